@@ -98,15 +98,12 @@ fn measure(
     Ok(runs)
 }
 
-fn label(
-    index: usize,
-    total: usize,
-    RunShape {
+fn label(index: usize, total: usize, shape: RunShape) -> String {
+    let RunShape {
         size_bytes,
         depth,
         connections,
-    }: RunShape,
-) -> String {
+    } = shape;
     let size = format_size(size_bytes);
     format!(
         "run {} of {total}: {size}, depth {depth}, connections {connections}",
@@ -117,9 +114,10 @@ fn label(
 /// Prints the results, and returns the exit code.
 fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
     let failure = failure(&report.runs);
-    match globals.json {
-        true => output::json(&report.json(failure.as_ref()))?,
-        false => output::line(report.text())?,
+    if globals.json {
+        output::json(&report.json(failure.as_ref()))?;
+    } else {
+        output::line(report.text())?;
     }
     if report.interrupted {
         let measured = report.runs.len();
@@ -132,7 +130,7 @@ fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
     let Some(error) = failure else {
         return Ok(Exit::DONE);
     };
-    message(&error.sentence);
+    message(&error.message);
     Ok(error.exit)
 }
 
@@ -142,5 +140,8 @@ fn failure(runs: &[MeasuredRun]) -> Option<ErrorReport> {
         .iter()
         .find_map(|run| run.measurements.first_error.as_ref())?;
     let succeeded = runs.iter().any(|run| run.measurements.operations() > 0);
-    (!succeeded).then(|| ErrorReport::of(&error.clone().into()))
+    if succeeded {
+        return None;
+    }
+    Some(ErrorReport::of(&error.clone().into()))
 }

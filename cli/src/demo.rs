@@ -35,7 +35,9 @@ use steps::DemoSteps;
 /// Runs the demo.
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     if let Some(program) = args.program {
-        args.parent.die_with.map_or(Ok(()), end_with)?;
+        if let Some(parent) = args.parent.die_with {
+            end_with(parent)?;
+        }
         return programs::run_one(&globals.config()?, program.into());
     }
     let events = Events::listen(&[SIGINT, SIGTERM, SIGHUP])
@@ -66,10 +68,9 @@ fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
     let result = DemoSteps::new(&context).and_then(|steps| steps.run(&mut report));
     if result.is_err() && events.stop_signal().is_none() {
         // The messages of the processes may explain the error.
-        context
-            .messages()
-            .iter()
-            .for_each(|line| drop(writeln!(std::io::stderr(), "{line}")));
+        for line in &context.messages() {
+            let _ = writeln!(std::io::stderr(), "{line}");
+        }
     }
     result?;
     report.finish()

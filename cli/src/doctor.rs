@@ -68,9 +68,10 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
             .flat_map(|check| check(&environment))
             .collect(),
     );
-    match globals.json {
-        true => output::json(&output::OkReply::with(&report))?,
-        false => output::line(report.text(globals.quiet))?,
+    if globals.json {
+        output::json(&output::OkReply::with(&report))?;
+    } else {
+        output::line(report.text(globals.quiet))?;
     }
     Ok(if report.is_ok() {
         Exit::DONE

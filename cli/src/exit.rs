@@ -71,10 +71,11 @@ impl Exit {
 
     /// The exit code of a command that has ended, as a shell reports it.
     pub(crate) fn of_command(status: ExitStatus) -> Exit {
-        let of_code = |code| Exit(u8::try_from(code).unwrap_or(u8::MAX));
-        status
-            .signal()
-            .map_or_else(|| of_code(status.code().unwrap_or(1)), Exit::of_signal)
+        if let Some(signal) = status.signal() {
+            return Exit::of_signal(signal);
+        }
+        let code = status.code().unwrap_or(1);
+        Exit(u8::try_from(code).unwrap_or(u8::MAX))
     }
 
     /// The exit code of a command that a signal has ended.
@@ -161,23 +162,23 @@ pub(crate) struct ErrorReport {
     /// Whether the memory may have changed.
     pub(crate) unknown: bool,
     /// Operation and error.
-    pub(crate) sentence: String,
+    pub(crate) message: String,
 }
 
 impl ErrorReport {
     /// Classifies the outermost known error. The sentence starts with the context around it. Causes
     /// of a known error are left out, because its own text contains them.
     pub(crate) fn of(error: &anyhow::Error) -> ErrorReport {
-        let mut sentence: Vec<String> = Vec::new();
+        let mut message: Vec<String> = Vec::new();
         for cause in error.chain() {
-            sentence.push(cause.to_string());
+            message.push(cause.to_string());
             if let Some((exit, kind)) = classify(cause) {
                 let unknown = exit == Exit::UNKNOWN;
                 return ErrorReport {
                     exit,
                     kind,
                     unknown,
-                    sentence: sentence.join(": "),
+                    message: message.join(": "),
                 };
             }
         }
@@ -185,7 +186,7 @@ impl ErrorReport {
             exit: Exit::BUG,
             kind: "bug",
             unknown: false,
-            sentence: sentence.join(": "),
+            message: message.join(": "),
         }
     }
 
@@ -252,9 +253,10 @@ fn of_client(error: &mcomp_client::Error) -> (Exit, &'static str) {
 }
 
 fn of_snapshot(error: &SnapshotError) -> (Exit, &'static str) {
-    match error.outcome_unknown() {
-        true => (Exit::UNKNOWN, error.kind()),
-        false => (Exit::from_code(error.exit_code()), error.kind()),
+    if error.outcome_unknown() {
+        (Exit::UNKNOWN, error.kind())
+    } else {
+        (Exit::from_code(error.exit_code()), error.kind())
     }
 }
 
@@ -468,14 +470,14 @@ mod tests {
     }
 
     #[test]
-    fn sentence_has_context_and_no_repeated_causes() {
+    fn message_has_context_and_no_repeated_causes() {
         let error = Err::<(), _>(CliError::io(
             "open image.bin",
             &io::Error::other("it is full"),
         ));
         let error = error.context("writing to address 64").unwrap_err();
         assert_eq!(
-            ErrorReport::of(&error).sentence,
+            ErrorReport::of(&error).message,
             "writing to address 64: cannot open image.bin: it is full"
         );
     }

@@ -79,7 +79,8 @@ Exit codes: 0 done, 1 negative answer, 2 outcome unknown, 64 usage, 65 bad data,
 /// Shared memory for processes on many machines
 #[derive(Debug, Parser)]
 #[command(name = "mcomp", version, after_help = EXAMPLES, max_term_width = 100)]
-#[command(help_template = command_groups::help_template(), subcommand_required = true, arg_required_else_help = true)]
+#[command(help_template = command_groups::help_template())]
+#[command(subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalFlags,
@@ -121,7 +122,8 @@ pub(crate) struct GlobalFlags {
     pub(crate) remote: bool,
     /// Write only while this lease or lock is held, as ID:NUMBER; `mcomp lock` sets it for its
     /// command
-    #[arg(long, global = true, value_name = "FENCE", env = "MCOMP_FENCE", hide_env_values = true, value_parser = allocations::fence)]
+    #[arg(long, global = true, value_name = "FENCE")]
+    #[arg(env = "MCOMP_FENCE", hide_env_values = true, value_parser = allocations::fence)]
     pub(crate) fence: Option<Fence>,
     /// Print only errors
     #[arg(short, long, global = true)]
@@ -130,7 +132,8 @@ pub(crate) struct GlobalFlags {
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
     /// Format of log events on stderr
-    #[arg(long, global = true, value_name = "FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    #[arg(long, global = true, value_name = "FORMAT")]
+    #[arg(value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Caught {
 
 /// Calls `take` in a thread for each signal that users send. An ignored signal stays ignored, so
 /// that the command inherits that.
-pub(crate) fn catch(take: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
+pub(crate) fn catch(handle: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
     let caught = [
         SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU,
     ];
@@ -36,7 +36,7 @@ pub(crate) fn catch(take: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
         for info in signals.forever() {
             let is_from_terminal =
                 info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&info.si_signo);
-            take(Caught {
+            handle(Caught {
                 signal: info.si_signo,
                 is_from_terminal,
             });
@@ -52,9 +52,10 @@ impl Caught {
     /// Sends the signal to a child that was not reaped yet, unless that has got it too.
     pub(crate) fn pass_to(self, child: Pid) {
         // The terminal reaches only its process group, which programs such as timeout(1) leave.
-        if !self.is_from_terminal || getpgid(Some(child)) != Ok(getpgrp()) {
+        let child_has_it = self.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
+        if !child_has_it && let Some(signal) = Signal::from_named_raw(self.signal) {
             // This fails only for a child that has changed its user.
-            let _ = Signal::from_named_raw(self.signal).map(|signal| kill_process(child, signal));
+            let _ = kill_process(child, signal);
         }
     }
 }

@@ -94,13 +94,16 @@ impl Globals {
     pub(crate) fn with_seeds(&self) -> anyhow::Result<Globals> {
         let search = self.search();
         let seeds = search.seeds(self.seeds.clone())?;
-        let of_seeds = match &self.of_seeds {
-            _ if seeds.is_empty() => None,
-            Some(known) => Some(Arc::clone(known)),
-            None => Some(Arc::new(ask_seeds(
-                Config::of_client(seeds, &search)?,
+        let of_seeds = if seeds.is_empty() {
+            None
+        } else if let Some(known) = &self.of_seeds {
+            Some(Arc::clone(known))
+        } else {
+            let client_config = Config::of_client(seeds, &search)?;
+            Some(Arc::new(ask_seeds(
+                client_config,
                 &Cancellation::default(),
-            )?)),
+            )?))
         };
         Ok(Globals {
             of_seeds,
@@ -140,9 +143,9 @@ impl Globals {
         // A command may load the configuration several times.
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
-            config
-                .distrusted()
-                .for_each(|file| self.note(format_args!("WARNING: {file}")))
+            for file in config.distrusted() {
+                self.note(format_args!("WARNING: {file}"));
+            }
         });
         Ok(config)
     }
@@ -161,11 +164,17 @@ impl Globals {
     /// with other connection settings, does not use the session of the REPL.
     pub(crate) fn with_line(&self, line: GlobalFlags) -> Globals {
         let has_cluster = line.config.is_some() || !line.seed.is_empty();
-        let own = has_cluster
+        let turns_remote_on = line.remote && !self.remote;
+        let needs_own_session = has_cluster
+            || turns_remote_on
             || line.base_dir.is_some()
             || line.timeout.is_some()
             || line.fence.is_some();
-        let uses_session = !own && (self.remote || !line.remote);
+        let (of_seeds, repl) = if needs_own_session {
+            (None, None)
+        } else {
+            (self.of_seeds.clone(), self.repl.clone())
+        };
         Globals {
             config_path: if has_cluster {
                 line.config
@@ -177,7 +186,7 @@ impl Globals {
             } else {
                 self.seeds.clone()
             },
-            of_seeds: self.of_seeds.clone().filter(|_| uses_session),
+            of_seeds,
             base_dir: line.base_dir.or_else(|| self.base_dir.clone()),
             json: line.json || self.json,
             timeout: line.timeout.or(self.timeout),
@@ -186,7 +195,7 @@ impl Globals {
             quiet: line.quiet || self.quiet,
             verbose: self.verbose,
             log_format: self.log_format,
-            repl: self.repl.clone().filter(|_| uses_session),
+            repl,
         }
     }
 

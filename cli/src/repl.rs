@@ -50,9 +50,10 @@ pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<
         globals: &globals,
         run_command,
     };
-    let result = match io::stdin().is_terminal() && io::stdout().is_terminal() {
-        true => repl.run_on_terminal(&session),
-        false => repl.run_script(),
+    let result = if io::stdin().is_terminal() && io::stdout().is_terminal() {
+        repl.run_on_terminal(&session)
+    } else {
+        repl.run_script()
     };
     if let Err(error) = session.close() {
         globals.note(format_args!(
@@ -109,12 +110,11 @@ impl Repl<'_> {
             // stdin is not locked while a line is executed: a command that reads stdin gets the
             // next lines, as in a shell.
             let mut lines = LineReader::new(io::stdin().lock());
-            let line = match lines
+            let next = lines
                 .next()
-                .map_err(|error| CliError::io("read stdin", &error))?
-            {
-                Some(line) => text_of(line),
-                None => return Ok(first_failure),
+                .map_err(|error| CliError::io("read stdin", &error))?;
+            let Some(line) = next.map(text_of) else {
+                return Ok(first_failure);
             };
             drop(lines);
             let outcome = match line {
@@ -168,7 +168,7 @@ impl Repl<'_> {
         }
         let is_restore = matches!(command, Command::Restore(_));
         let exit = (self.run_command)(globals, command)?;
-        if let Some(repl) = globals.repl.as_ref().filter(|_| is_restore) {
+        if is_restore && let Some(repl) = &globals.repl {
             // The user knows that the memory has changed, so the next line may use it.
             repl.cluster().reconnect();
         }
@@ -187,11 +187,8 @@ impl Repl<'_> {
                     Some(mcomp_client::Error::StaleEpoch { .. })
                 )
             };
-            if let Some(repl) = self
-                .globals
-                .repl
-                .as_ref()
-                .filter(|_| error.chain().any(is_stale))
+            if let Some(repl) = &self.globals.repl
+                && error.chain().any(is_stale)
             {
                 repl.cluster().reconnect();
             }

@@ -59,5 +59,7 @@ pub(crate) fn run_before_exit(close: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new()
         .name("close-session".into())
         .spawn(work);
-    let _ = thread.map(|_| closed.recv_timeout(CLOSE_TIMEOUT));
+    if thread.is_ok() {
+        let _ = closed.recv_timeout(CLOSE_TIMEOUT);
+    }
 }

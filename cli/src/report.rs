@@ -17,9 +17,11 @@ use crate::{hint, output};
 /// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an
 /// error.
 pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
-    let config = (result.is_err() && !globals.has_seeds())
-        .then(|| globals.config().ok())
-        .flatten();
+    let config = if result.is_err() && !globals.has_seeds() {
+        globals.config().ok()
+    } else {
+        None
+    };
     let flags = config
         .as_ref()
         .and_then(|config| missing_flags(globals, config));
@@ -41,8 +43,8 @@ fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
 
 /// Adds flags to the `mcomp` commands in an error. `mcomp up` without arguments is the name of a
 /// process.
-fn with_flags(sentence: &str, flags: &str) -> String {
-    map_commands(sentence, |command| {
+fn with_flags(message: &str, flags: &str) -> String {
+    map_commands(message, |command| {
         let lacks_flags =
             command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config");
         if lacks_flags {
@@ -66,16 +68,16 @@ fn finish_with(
     };
     let mut report = ErrorReport::of(&error);
     if let Some(flags) = flags {
-        report.sentence = with_flags(&report.sentence, flags);
+        report.message = with_flags(&report.message, flags);
     }
     if error.is::<ConfigError>() {
         // Each problem of mcomp.cfg has a line.
-        line(&format!("mcomp: {}", report.sentence));
+        line(&format!("mcomp: {}", report.message));
     } else {
-        message(&report.sentence);
+        message(&report.message);
     }
     if json {
-        json_error(report.outcome(), report.kind, &report.sentence);
+        json_error(report.outcome(), report.kind, &report.message);
     }
     if let Some(hint) = config.and_then(|config| hint::about(&error, config)) {
         line(&hint);
@@ -86,7 +88,7 @@ fn finish_with(
 /// Reports what clap returned in place of arguments: help, the version, or an error.
 pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let text = error.render().to_string();
-    let sentence = match error.kind() {
+    let message = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             let printed = output::Stdout::lock().write_all(text.as_bytes());
             return finish_with(
@@ -108,26 +110,26 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
             let text = text.trim_start_matches("error: ").trim_end();
             let (error, advice) = text.split_once("\n\n").unwrap_or((text, ""));
             // clap lists missing arguments and possible values on separate lines.
-            let sentence = error.lines().map(str::trim).collect::<Vec<_>>().join(" ");
-            line(format!("mcomp: {sentence}\n\n{advice}").trim_end());
-            sentence
+            let message = error.lines().map(str::trim).collect::<Vec<_>>().join(" ");
+            line(format!("mcomp: {message}\n\n{advice}").trim_end());
+            message
         }
     };
     if json {
-        json_error("fail", "usage", &sentence);
+        json_error("fail", "usage", &message);
     }
     Exit::USAGE
 }
 
 /// Returns whether `--json` is on a command line, even if the line has errors.
-pub(crate) fn has_json_flag(mut args: impl Iterator<Item = impl AsRef<OsStr>>) -> bool {
-    args.find(|arg| arg.as_ref() == "--json" || arg.as_ref() == "--")
-        .is_some_and(|arg| arg.as_ref() == "--json")
+pub(crate) fn has_json_flag(args: impl Iterator<Item = impl AsRef<OsStr>>) -> bool {
+    args.take_while(|arg| arg.as_ref() != "--")
+        .any(|arg| arg.as_ref() == "--json")
 }
 
 /// Prints an error as a JSON object. Ignores a closed stdout.
-pub(crate) fn json_error(outcome: &str, kind: &str, sentence: &str) {
-    let _ = output::json(&json!({"outcome": outcome, "kind": kind, "error": sentence}));
+pub(crate) fn json_error(outcome: &str, kind: &str, message: &str) {
+    let _ = output::json(&json!({"outcome": outcome, "kind": kind, "error": message}));
 }
 
 /// Prints a message of `mcomp` as one line on stderr.

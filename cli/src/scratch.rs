@@ -35,14 +35,14 @@ use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
 use crate::globals::Globals;
 use controller::Controller;
-use plan::Plan;
+use plan::ScratchPlan;
 
 pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit> {
     if args.node_daemon {
         return node_daemon::run(globals, args.host.as_deref());
     }
     let machines = launcher::machines(args)?;
-    let plan = Plan::new(args, machines.len())?;
+    let plan = ScratchPlan::new(args, machines.len())?;
     let (sender, events) = channel();
     job::catch_signals(sender.clone())
         .map_err(|error| CliError::io("listen for signals", &error))?;

@@ -30,7 +30,7 @@ const CLUSTER_PREFIX: &str = "scratch-";
 const DIGITS: usize = 12;
 
 const CONFIG: &str = "mcomp.cfg";
-const NODE_DAEMONS: &str = "node daemons";
+const NODE_DAEMONS: &str = "node_daemons";
 /// File on which each pager of the cluster holds a lock of fcntl(2), which reveals its process id.
 const PAGERS: &str = "pagers";
 /// Link to the temporary folder of the snapshots, which is on a disk.
@@ -100,12 +100,13 @@ impl ScratchFolder {
     /// Creates the folder, unless another node daemon of this user has done so.
     pub(crate) fn enter(&self) -> io::Result<Presence> {
         loop {
-            match DirBuilder::new().mode(0o700).create(&self.path) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-                _ => {}
+            if let Err(error) = DirBuilder::new().mode(0o700).create(&self.path)
+                && error.kind() != io::ErrorKind::AlreadyExists
+            {
+                return Err(error);
             }
             // A node daemon of another cluster removes a new folder that has no lock yet.
-            let Some(_gate) = self.lock(TIMEOUT)? else {
+            let Some(_folder_lock) = self.lock(TIMEOUT)? else {
                 continue;
             };
             let node_daemons = self.open(NODE_DAEMONS)?;
@@ -119,7 +120,7 @@ impl ScratchFolder {
 
     /// Lets the removal of the cluster end this pager, as long as the returned file is open.
     pub(crate) fn register_pager(&self) -> io::Result<File> {
-        let _gate = self.lock(TIMEOUT)?.ok_or(io::ErrorKind::NotFound)?;
+        let _folder_lock = self.lock(TIMEOUT)?.ok_or(io::ErrorKind::NotFound)?;
         let pagers = self.open(PAGERS)?;
         fcntl_lock(&pagers, FlockOperation::NonBlockingLockShared)?;
         Ok(pagers)
@@ -143,7 +144,7 @@ impl ScratchFolder {
 
     /// Removes the folder last, because the next node daemon finds a dead cluster by it.
     fn try_remove(&self, timeout: Duration) -> io::Result<()> {
-        let Some(_gate) = self.lock(timeout)? else {
+        let Some(_folder_lock) = self.lock(timeout)? else {
             return Ok(());
         };
         self.open(NODE_DAEMONS)?.try_lock()?;
@@ -233,7 +234,7 @@ impl Presence {
 
     /// Writes the secret and the configuration, unless another node daemon has done so.
     pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
-        let _gate = self.folder.lock(TIMEOUT)?;
+        let _folder_lock = self.folder.lock(TIMEOUT)?;
         if !self.folder.config().exists() {
             secret_file::write(keyring, &self.folder.secret(), true)?;
             fs::write(self.folder.config(), config)?;
@@ -246,7 +247,11 @@ impl Presence {
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
         let path = Path::new("/").join(std::env::temp_dir()).join(name);
         DirBuilder::new().mode(0o700).create(&path)?;
-        symlink(&path, self.folder.snapshots()).inspect_err(|_| drop(fs::remove_dir(&path)))
+        let linked = symlink(&path, self.folder.snapshots());
+        if linked.is_err() {
+            let _ = fs::remove_dir(&path);
+        }
+        linked
     }
 }
 
@@ -271,13 +276,10 @@ fn names_in_shm() -> io::Result<Vec<String>> {
 }
 
 fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 #[cfg(test)]
@@ -287,7 +289,8 @@ mod tests {
     #[test]
     fn the_last_node_daemon_removes_the_cluster() {
         let folder = ScratchFolder::random().unwrap();
-        let (first, second) = (folder.enter().unwrap(), folder.enter().unwrap());
+        let first = folder.enter().unwrap();
+        let second = folder.enter().unwrap();
         first.create_snapshots().unwrap();
         let segment = Path::new(SHM).join(format!("mcomp.{}.0", folder.cluster()));
         fs::write(&segment, "").unwrap();

@@ -11,6 +11,7 @@
 //!
 //! Leaves out prompts and history, because its users are programs.
 
+mod error;
 mod fields;
 mod help;
 pub(crate) mod line;
@@ -25,8 +26,9 @@ use serde::Serialize;
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
 use crate::output;
+use error::RequestError;
 use line::{Line, LineReader};
-use request::{Id, RequestError, ShellRequest};
+use request::{Id, ShellRequest};
 use session::ShellState;
 
 /// Adds all operations to `mcomp shell --help`. `-h` stays short.
@@ -66,7 +68,7 @@ fn reply_to(state: &mut ShellState, line: Line<'_>) -> io::Result<()> {
             let report = ErrorReport::of(&error);
             let fields = FailureReply {
                 kind: report.kind,
-                error: &report.sentence,
+                error: &report.message,
             };
             output::json(&Reply {
                 id: &id,

@@ -35,7 +35,7 @@ pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
 pub(crate) use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
-pub(crate) use wait_ready::wait_for_servers;
+pub(crate) use wait_ready::{NotReady, wait_for_servers};
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,10 +76,13 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     let mut supervisor = Supervisor::new(&events, launch(globals, &config)?);
     let started = supervisor
         .start(&processes.roles(), timeout)
-        .and_then(|()| match processes.is_whole_cluster() {
-            true => supervisor.wait_for_cluster(&config, processes.server_ids()),
-            // Other machines may start much later.
-            false => Ok(wait_ready::readiness(&config, processes.server_ids())),
+        .and_then(|()| {
+            if processes.is_whole_cluster() {
+                supervisor.wait_for_cluster(&config, processes.server_ids())
+            } else {
+                // Other machines may start much later.
+                Ok(wait_ready::readiness(&config, processes.server_ids()))
+            }
         });
     let problem = match started {
         Ok(readiness) => report_readiness(&config, &mut processes, readiness),
@@ -192,14 +195,16 @@ fn with_client<T>(
 /// Opens the control socket. The cluster runs also without it, for example if another `mcomp up` of
 /// this user has it.
 fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
-    let opened = ControlServer::open(config, events.sender());
-    let report = |error: &std::io::Error| {
-        print_line(&format!(
-            "mcomp up: cannot open the control socket: {error}. `mcomp up --restart`, `kill`, \
-             `freeze`, `thaw` and `start` do not work"
-        ));
-    };
-    opened.inspect_err(report).ok()
+    match ControlServer::open(config, events.sender()) {
+        Ok(server) => Some(server),
+        Err(error) => {
+            print_line(&format!(
+                "mcomp up: cannot open the control socket: {error}. `mcomp up --restart`, `kill`, \
+                 `freeze`, `thaw` and `start` do not work"
+            ));
+            None
+        }
+    }
 }
 
 fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
@@ -228,7 +233,7 @@ fn report_readiness(
     config: &Config,
     processes: &mut LocalProcesses<'_>,
     readiness: ClusterReadiness,
-) -> Option<String> {
+) -> Option<NotReady> {
     match readiness {
         ClusterReadiness::Ready => {}
         ClusterReadiness::NotReady(problem) => return Some(problem),
@@ -238,11 +243,10 @@ fn report_readiness(
                 &format!("member add {}", config.servers()[n as usize].address),
                 config,
             );
-            let advice = match was_removed {
-                true => {
-                    format!("server {n} was removed, so delete its [[server]], and set n = {n}")
-                }
-                false => format!("{add} adds server {n}"),
+            let advice = if was_removed {
+                format!("server {n} was removed, so delete its [[server]], and set n = {n}")
+            } else {
+                format!("{add} adds server {n}")
             };
             print_line(&format!(
                 "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: \
@@ -263,7 +267,7 @@ fn print_ready(
     config: &Config,
     processes: &LocalProcesses<'_>,
     supervisor: &Supervisor<'_>,
-    problem: Option<String>,
+    problem: Option<NotReady>,
 ) -> anyhow::Result<()> {
     let json = globals.json;
     let mut fields = processes.json(supervisor.running());
@@ -296,10 +300,12 @@ fn print_ready(
             .name("ready".into())
             .spawn(print_later);
     }
-    printed.or_else(|error| match error.kind() {
-        std::io::ErrorKind::BrokenPipe => Ok(()),
-        _ => Err(CliError::io("print the ready line", &error).into()),
-    })
+    match printed {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(CliError::io("print the ready line", &error).into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// An `mcomp` command for the same cluster that works in any folder, in backquotes.

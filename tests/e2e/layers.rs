@@ -340,6 +340,11 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "chunker name | bytes meta | chunk mac order poison | footer header",
     ),
     (
+        "cli",
+        "shell",
+        "error line ops | fields help | request | session",
+    ),
+    (
         "run/preload",
         "sync",
         "wait | barrier condition mutex rwlock semaphore",

@@ -19,7 +19,7 @@ use crate::exit::{CliError, Exit};
 /// Transport of requests to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Way {
+pub(super) enum Transport {
     /// Directly from its segment.
     Segment,
     /// Unix socket.
@@ -34,19 +34,19 @@ pub(super) enum Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(super) struct Path {
     pub(super) server: u32,
-    pub(super) reads: Way,
-    pub(super) writes: Way,
+    pub(super) reads: Transport,
+    pub(super) writes: Transport,
     /// Batches use one transport, because their requests are executed in order.
-    pub(super) batches: Way,
+    pub(super) batches: Transport,
 }
 
-impl Way {
+impl Transport {
     fn word(self) -> &'static str {
         match self {
-            Way::Segment => "segment",
-            Way::Unix => "unix",
-            Way::Tcp => "tcp",
-            Way::None => "none",
+            Transport::Segment => "segment",
+            Transport::Unix => "unix",
+            Transport::Tcp => "tcp",
+            Transport::None => "none",
         }
     }
 }
@@ -68,16 +68,14 @@ pub(super) fn paths(
             .collect()
     });
     let any_replied = replies.iter().any(|(_, reply)| reply.is_ok());
-    replies
-        .into_iter()
-        .map(|(path, reply)| {
-            if any_replied {
-                Ok(path)
-            } else {
-                reply.map(|()| path)
-            }
-        })
-        .collect()
+    let mut paths = Vec::new();
+    for (path, reply) in replies {
+        if !any_replied {
+            reply?;
+        }
+        paths.push(path);
+    }
+    Ok(paths)
 }
 
 fn path_to(
@@ -90,17 +88,21 @@ fn path_to(
     let first = plan.addr.max(u64::from(server) * cluster.space().k());
     let reply = cluster.checksum(first, 1).map(drop);
     let socket = match reply {
-        Err(_) => Way::None,
+        Err(_) => Transport::None,
         // The client falls back to TCP if a server has no Unix socket; that cannot be detected
         // here.
-        Ok(()) if options.unix && is_on_this_machine(config, server) => Way::Unix,
-        Ok(()) => Way::Tcp,
+        Ok(()) if options.unix && is_on_this_machine(config, server) => Transport::Unix,
+        Ok(()) => Transport::Tcp,
     };
     let has_segment = reply.is_ok() && cluster.is_local(server).unwrap_or(false);
     (
         Path {
             server,
-            reads: if has_segment { Way::Segment } else { socket },
+            reads: if has_segment {
+                Transport::Segment
+            } else {
+                socket
+            },
             writes: socket,
             batches: socket,
         },
@@ -119,7 +121,8 @@ pub(super) fn check_local(
                     turns off";
         return Err(CliError::usage(text).into());
     }
-    let Some(Path { server, .. }) = paths.iter().find(|path| path.reads != Way::Segment) else {
+    let Some(Path { server, .. }) = paths.iter().find(|path| path.reads != Transport::Segment)
+    else {
         return Ok(());
     };
     let address = &config.server(*server)?.address;
@@ -141,48 +144,52 @@ fn is_on_this_machine(config: &Config, server: u32) -> bool {
 /// The paths of all runs as text: "unix", or "reads segment, batches unix".
 pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
     let mut kinds = Vec::new();
-    let mut has_batches = false;
-    for shape in &plan.shapes {
-        has_batches |= shape.depth > 1;
-        if shape.depth == 1 && kinds.is_empty() {
-            kinds.extend(
-                (plan.reads_percent > 0).then(|| ("reads", ways_text(paths, |path| path.reads))),
-            );
-            kinds.extend(
-                (plan.reads_percent < 100)
-                    .then(|| ("writes", ways_text(paths, |path| path.writes))),
-            );
-        }
+    let has_single_requests = plan.shapes.iter().any(|shape| shape.depth == 1);
+    if has_single_requests && plan.reads_percent > 0 {
+        kinds.push(("reads", transports_text(paths, |path| path.reads)));
     }
-    kinds.extend(has_batches.then(|| ("batches", ways_text(paths, |path| path.batches))));
-    match kinds.iter().all(|(_, ways)| *ways == kinds[0].1) {
-        true => kinds.swap_remove(0).1,
-        false => kinds
+    if has_single_requests && plan.reads_percent < 100 {
+        kinds.push(("writes", transports_text(paths, |path| path.writes)));
+    }
+    if plan.shapes.iter().any(|shape| shape.depth > 1) {
+        kinds.push(("batches", transports_text(paths, |path| path.batches)));
+    }
+    if kinds
+        .iter()
+        .all(|(_, transports)| *transports == kinds[0].1)
+    {
+        kinds.swap_remove(0).1
+    } else {
+        kinds
             .iter()
-            .map(|(kind, ways)| format!("{kind} {ways}"))
+            .map(|(kind, transports)| format!("{kind} {transports}"))
             .collect::<Vec<_>>()
-            .join(", "),
+            .join(", ")
     }
 }
 
 /// "segment", or "segment to servers 0-1 and tcp to server 2".
-fn ways_text(paths: &[Path], way: impl Fn(&Path) -> Way) -> String {
-    let mut ways: Vec<Way> = paths.iter().map(&way).collect();
-    ways.sort_unstable();
-    ways.dedup();
-    if let [only] = ways[..] {
+fn transports_text(paths: &[Path], transport: impl Fn(&Path) -> Transport) -> String {
+    let mut transports: Vec<Transport> = paths.iter().map(&transport).collect();
+    transports.sort_unstable();
+    transports.dedup();
+    if let [only] = transports[..] {
         return only.word().to_owned();
     }
-    let part = |one: &Way| {
+    let part = |one: &Transport| {
         let servers: Vec<u32> = paths
             .iter()
-            .filter(|path| way(path) == *one)
+            .filter(|path| transport(path) == *one)
             .map(|path| path.server)
             .collect();
         let plural = if servers.len() == 1 { "" } else { "s" };
         format!("{} to server{plural} {}", one.word(), ranges(&servers))
     };
-    ways.iter().map(part).collect::<Vec<_>>().join(" and ")
+    transports
+        .iter()
+        .map(part)
+        .collect::<Vec<_>>()
+        .join(" and ")
 }
 
 /// Duration of one reading of the clock, which is part of every latency: the median of many.
@@ -245,10 +252,10 @@ mod tests {
         let path = |server, reads| Path {
             server,
             reads,
-            writes: Way::Tcp,
-            batches: Way::Tcp,
+            writes: Transport::Tcp,
+            batches: Transport::Tcp,
         };
-        let mut paths = vec![path(0, Way::Segment), path(1, Way::Segment)];
+        let mut paths = vec![path(0, Transport::Segment), path(1, Transport::Segment)];
         let shape = |depth| RunShape {
             size_bytes: 8,
             depth,
@@ -271,7 +278,7 @@ mod tests {
             paths_text(&paths, &plan(&[1, 8], 50)),
             "reads segment, writes tcp, batches tcp"
         );
-        paths.push(path(2, Way::Tcp));
+        paths.push(path(2, Transport::Tcp));
         assert_eq!(
             paths_text(&paths, &plan(&[1], 100)),
             "segment to servers 0-1 and tcp to server 2"

@@ -84,12 +84,14 @@ impl Measurements {
 
     /// Records a failed request.
     pub(super) fn fail(&mut self, error: Error) {
-        let kind = self.errors.entry(error.kind());
-        kind.or_insert_with(|| ErrorCount {
-            count: 0,
-            first: error.to_string(),
-        })
-        .count += 1;
+        let of_kind = self
+            .errors
+            .entry(error.kind())
+            .or_insert_with(|| ErrorCount {
+                count: 0,
+                first: error.to_string(),
+            });
+        of_kind.count += 1;
         self.first_error
             .get_or_insert_with(|| (Instant::now(), error));
     }
@@ -121,10 +123,11 @@ impl Measurements {
         self.warm_up_operations += other.warm_up_operations;
         self.is_complete &= other.is_complete;
         for (kind, ErrorCount { count, first }) in other.errors {
-            self.errors
+            let of_kind = self
+                .errors
                 .entry(kind)
-                .or_insert(ErrorCount { count: 0, first })
-                .count += count;
+                .or_insert(ErrorCount { count: 0, first });
+            of_kind.count += count;
         }
         let firsts = [self.first_error.take(), other.first_error];
         self.first_error = firsts.into_iter().flatten().min_by_key(|(at, _)| *at);

@@ -80,7 +80,7 @@ impl BenchPlan {
                 .map_or(Amount::Time(args.time.unwrap_or(TIME)), Amount::Count),
             warm_up: args.warm_up,
             reads_percent: args.reads,
-            fence: fence.filter(|_| args.reads < 100),
+            fence: if args.reads < 100 { fence } else { None },
             addr,
             len,
             // 32 bits, because some JSON parsers convert larger numbers to inexact floating-point
@@ -127,17 +127,20 @@ pub(super) fn check_flags(args: &BenchArgs) -> Result<(), CliError> {
         );
         return Err(CliError::usage(text));
     }
-    let depth = args.depth.iter().find(|depth| **depth > 1);
-    Err(CliError::usage(match depth {
-        _ if !args.local => return Ok(()),
-        _ if reads < 100 => {
-            format!("--reads {reads} writes, and writes go through the servers: remove --local")
-        }
-        Some(depth) => {
-            format!("--depth {depth} needs batches, which go through the servers: remove --local")
-        }
-        None => return Ok(()),
-    }))
+    if !args.local {
+        return Ok(());
+    }
+    if reads < 100 {
+        let text =
+            format!("--reads {reads} writes, and writes go through the servers: remove --local");
+        return Err(CliError::usage(text));
+    }
+    if let Some(depth) = args.depth.iter().find(|depth| **depth > 1) {
+        let text =
+            format!("--depth {depth} needs batches, which go through the servers: remove --local");
+        return Err(CliError::usage(text));
+    }
+    Ok(())
 }
 
 fn shapes(args: &BenchArgs) -> Vec<RunShape> {
@@ -149,11 +152,13 @@ fn shapes(args: &BenchArgs) -> Vec<RunShape> {
     let mut shapes = Vec::new();
     for &size_bytes in &args.size {
         for &depth in depths {
-            shapes.extend(args.connections.iter().map(|&connections| RunShape {
-                size_bytes,
-                depth,
-                connections,
-            }));
+            for &connections in &args.connections {
+                shapes.push(RunShape {
+                    size_bytes,
+                    depth,
+                    connections,
+                });
+            }
         }
     }
     shapes

@@ -88,7 +88,7 @@ impl BenchReport<'_> {
         if let Some(error) = failure {
             reply["outcome"] = error.outcome().into();
             reply["kind"] = error.kind.into();
-            reply["error"] = error.sentence.clone().into();
+            reply["error"] = error.message.clone().into();
         }
         reply
     }
@@ -121,15 +121,14 @@ impl BenchReport<'_> {
     /// Errors of all runs by kind.
     fn errors(&self) -> BTreeMap<&'static str, ErrorCount> {
         let mut all: BTreeMap<&'static str, ErrorCount> = BTreeMap::new();
-        for (kind, ErrorCount { count, first }) in
-            self.runs.iter().flat_map(|run| &run.measurements.errors)
-        {
-            all.entry(kind)
-                .or_insert_with(|| ErrorCount {
+        for run in &self.runs {
+            for (kind, ErrorCount { count, first }) in &run.measurements.errors {
+                let of_kind = all.entry(kind).or_insert_with(|| ErrorCount {
                     count: 0,
                     first: first.clone(),
-                })
-                .count += count;
+                });
+                of_kind.count += count;
+            }
         }
         all
     }
@@ -200,20 +199,21 @@ struct Latencies {
     max_us: f64,
 }
 
-fn figures(
-    MeasuredRun {
+fn figures(run: &MeasuredRun, reads_percent: u8) -> Figures {
+    let MeasuredRun {
         shape,
         measurements,
-    }: &MeasuredRun,
-    reads_percent: u8,
-) -> Figures {
+    } = run;
     let RunShape {
         size_bytes,
         depth,
         connections,
     } = *shape;
     let operations_per_s = per_second(measurements.operations(), measurements);
-    let error = |(kind, ErrorCount { count, first }): (&&str, &ErrorCount)| json!({"kind": kind, "count": count, "first": first});
+    let mut errors_by_kind = Vec::new();
+    for (kind, ErrorCount { count, first }) in &measurements.errors {
+        errors_by_kind.push(json!({"kind": kind, "count": count, "first": first}));
+    }
     Figures {
         size_bytes,
         depth,
@@ -229,7 +229,7 @@ fn figures(
         bytes_per_s: operations_per_s * size_bytes as f64,
         latency: Latencies::of(&measurements.latencies_ns),
         errors: measurements.errors(),
-        errors_by_kind: measurements.errors.iter().map(error).collect(),
+        errors_by_kind,
     }
 }
 

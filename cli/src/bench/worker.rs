@@ -141,9 +141,10 @@ impl<'a> Worker<'a> {
         let addr = self.task.places.draw(&mut self.random);
         let reads = self.next_reads();
         let began = Instant::now();
-        let result = match reads {
-            true => self.cluster.read_at(addr, &mut self.buffer),
-            false => self.fenced.write_at(addr, &self.payload),
+        let result = if reads {
+            self.cluster.read_at(addr, &mut self.buffer)
+        } else {
+            self.fenced.write_at(addr, &self.payload)
         };
         let ended = Instant::now();
         match result {
@@ -162,9 +163,10 @@ impl<'a> Worker<'a> {
         let began = Instant::now();
         let mut batch = self.fenced.batch();
         for (addr, reads) in requests {
-            match reads {
-                true => batch.read(addr, self.task.size_bytes as u64),
-                false => batch.write(addr, &self.payload[..]),
+            if reads {
+                batch.read(addr, self.task.size_bytes as u64);
+            } else {
+                batch.write(addr, &self.payload[..]);
             };
         }
         let results = batch.run();

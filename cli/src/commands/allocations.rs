@@ -31,11 +31,11 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
         split,
     } = args;
     let mut keys = BTreeSet::new();
-    if let Some((key, _)) = labels.iter().find(|(key, _)| !keys.insert(key)) {
-        return Err(CliError::usage(format!(
-            "the label {key:?} is given twice: each key has one value"
-        ))
-        .into());
+    for (key, _) in &labels {
+        if !keys.insert(key) {
+            let text = format!("the label {key:?} is given twice: each key has one value");
+            return Err(CliError::usage(text).into());
+        }
     }
     let cluster = globals.cluster()?;
     let parts = match split.or(server.map(|server| vec![server])) {
@@ -106,9 +106,10 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
     let session = globals.session(&cluster)?;
     let allocation = operations::realloc(&session, &target, args.size)?;
     session.close()?;
-    match globals.json {
-        true => output::ok(&allocation)?,
-        false => output::line(place_of(&allocation))?,
+    if globals.json {
+        output::ok(&allocation)?;
+    } else {
+        output::line(place_of(&allocation))?;
     }
     Ok(Exit::DONE)
 }
@@ -132,10 +133,9 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
         .problems
         .retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
     health.adapt_remedies(&Installation::new(&config, &servers));
-    health
-        .lines()
-        .into_iter()
-        .for_each(|line| globals.note(line));
+    for line in health.lines() {
+        globals.note(line);
+    }
     Ok(())
 }
 
@@ -289,13 +289,12 @@ pub(crate) fn gc(globals: &Globals, args: &GcArgs) -> anyhow::Result<Exit> {
     let session = globals.session(&cluster)?;
     let (allocations, bytes) = session.free_orphans()?;
     session.close()?;
-    match globals.json {
-        true => {
-            output::json(&json!({"outcome": "ok", "allocations": allocations, "bytes": bytes}))?
-        }
-        false => output::line(format_args!(
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "allocations": allocations, "bytes": bytes}))?;
+    } else {
+        output::line(format_args!(
             "freed {allocations} allocations, {bytes} bytes"
-        ))?,
+        ))?;
     }
     Ok(Exit::DONE)
 }

@@ -80,11 +80,10 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
         .iter()
         .map(|path| path.display().to_string())
         .collect();
-    match globals.json {
-        true => {
-            output::json(&json!({"outcome": "ok", "bundles": paths, "days": args.validity.days}))?
-        }
-        false => output::line(paths.join("\n"))?,
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "bundles": paths, "days": args.validity.days}))?;
+    } else {
+        output::line(paths.join("\n"))?;
     }
     Ok(Exit::DONE)
 }
@@ -95,7 +94,10 @@ impl BundleMaker {
         let certs = config.path().with_file_name(CERTS);
         let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
         let uses_authority = is_plain_file && config.tls().is_some() && Authority::is_in(&certs);
-        let Some(secret) = config.secret_file().filter(|_| uses_authority) else {
+        if !uses_authority {
+            return Ok(None);
+        }
+        let Some(secret) = config.secret_file() else {
             return Ok(None);
         };
         let folder = config
@@ -143,10 +145,9 @@ impl BundleMaker {
             days,
         )?;
         let mut draft = draft.clone();
-        CREDENTIAL_KEYS
-            .into_iter()
-            .zip(CREDENTIAL_FILES)
-            .for_each(|(key, file)| draft.set_text(key, file));
+        for (key, file) in CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES) {
+            draft.set_text(key, file);
+        }
         let config = draft.to_string();
         let secret = keyring.to_text();
         let bundle = Bundle {
@@ -174,15 +175,12 @@ impl BundleMaker {
         let mut draft = Config::parse(&bundle.config, &path, &Overrides::default())?.draft();
         draft.servers = servers.to_vec();
         check(&draft, &path)?;
-        self.folder.write(
-            &name,
-            &Bundle {
-                config: draft.to_string(),
-                ..bundle
-            }
-            .to_string(),
-            Access::PRIVATE,
-        )?;
+        let updated = Bundle {
+            config: draft.to_string(),
+            ..bundle
+        };
+        self.folder
+            .write(&name, &updated.to_string(), Access::PRIVATE)?;
         Ok(())
     }
 
@@ -190,11 +188,12 @@ impl BundleMaker {
         let has_all = roles
             .iter()
             .all(|role| self.keyring.of(*role).next().is_some());
-        self.keyring.only(roles).filter(|_| has_all).ok_or_else(|| {
-            let text = "the secret lacks a role, so it gives no bundle: use the whole secret of \
-                        the cluster";
-            CliError::new(Exit::CONFIG, "config", text)
-        })
+        if has_all && let Some(keyring) = self.keyring.only(roles) {
+            return Ok(keyring);
+        }
+        let text = "the secret lacks a role, so no bundle can be made from it: use the whole \
+                    secret of the cluster";
+        Err(CliError::new(Exit::CONFIG, "config", text))
     }
 }
 

@@ -55,9 +55,10 @@ pub(crate) fn run(globals: &Globals, args: &CertArgs) -> anyhow::Result<Exit> {
         authority.issue(&name, hosts, days)?;
         folders.push(args.dir.join(name).display().to_string());
     }
-    match globals.json {
-        true => output::json(&json!({"outcome": "ok", "folders": folders, "days": days}))?,
-        false => output::line(folders.join("\n"))?,
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "folders": folders, "days": days}))?;
+    } else {
+        output::line(folders.join("\n"))?;
     }
     Ok(Exit::DONE)
 }

@@ -20,19 +20,16 @@ const PART_LEN: u64 = 8 << 20;
 
 pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit> {
     let place = args.addr.open(&globals.cluster()?, None)?;
-    let difference = match args.file.as_os_str() == "-" {
-        true => compare(&place, io::stdin().lock(), "stdin", |_| ())?,
-        false => compare_file(globals, &place, &args.file)?,
+    let difference = if args.file.as_os_str() == "-" {
+        compare(&place, io::stdin().lock(), "stdin", |_| ())?
+    } else {
+        compare_file(globals, &place, &args.file)?
     };
-    match difference {
-        _ if globals.json => {
-            let equal = difference.is_none();
-            output::json(
-                &json!({"outcome": "ok", "equal": equal, "first_difference": difference}),
-            )?;
-        }
-        Some(ref position) => output::line(position)?,
-        None => {}
+    if globals.json {
+        let equal = difference.is_none();
+        output::json(&json!({"outcome": "ok", "equal": equal, "first_difference": difference}))?;
+    } else if let Some(position) = &difference {
+        output::line(position)?;
     }
     Ok(if difference.is_none() {
         Exit::DONE

@@ -37,9 +37,10 @@ pub(crate) fn run(globals: &Globals, args: &ConfigArgs) -> anyhow::Result<Exit> 
 
 fn show(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    match globals.json {
-        true => output::json(&shown_json(&config))?,
-        false => output::line(shown_text(&config))?,
+    if globals.json {
+        output::json(&shown_json(&config))?;
+    } else {
+        output::line(shown_text(&config))?;
     }
     Ok(Exit::DONE)
 }
@@ -58,11 +59,14 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
         .chain(zone_warning(&Topology::listed(&config)))
         .collect();
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-    match globals.json {
-        true => output::json(&checked_json(&config, warning.as_deref()))?,
-        false => output::line(checked_text(&config))?,
+    if globals.json {
+        output::json(&checked_json(&config, warning.as_deref()))?;
+    } else {
+        output::line(checked_text(&config))?;
     }
-    warnings.iter().for_each(|warning| globals.note(warning));
+    for warning in &warnings {
+        globals.note(warning);
+    }
     Ok(Exit::DONE)
 }
 
@@ -95,12 +99,14 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
     })?;
     let secret = path.with_file_name(secret_file::NAME);
     // Without the configuration, the command can be repeated.
-    keep_or_create_secret(&secret).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
-    match globals.json {
-        true => output::json(
-            &json!({ "outcome": "ok", "path": path, "cluster": name, "secret": secret }),
-        )?,
-        false => output::line(path.display())?,
+    if let Err(error) = keep_or_create_secret(&secret) {
+        let _ = std::fs::remove_file(&path);
+        return Err(error);
+    }
+    if globals.json {
+        output::json(&json!({ "outcome": "ok", "path": path, "cluster": name, "secret": secret }))?;
+    } else {
+        output::line(path.display())?;
     }
     Ok(Exit::DONE)
 }

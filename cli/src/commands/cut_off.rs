@@ -187,16 +187,14 @@ impl Settings {
             return Ok(None);
         };
         let has_credentials = self.keyring.is_some() || self.tls.is_some();
-        if !has_credentials
-            && !peers
-                .iter()
-                .any(|peer| config.metadata_file(peer.id).exists())
-        {
+        let has_metadata = |peer: &Peer<'_>| config.metadata_file(peer.id).exists();
+        if !has_credentials && !peers.iter().any(has_metadata) {
             // This is the valid file of a client without access. No server would reload it.
             return Ok(Some(format!("WARNING: {first}")));
         }
         let has_server = denials.iter().any(|(is_server, _)| *is_server);
-        if denials.len() > accepted || has_server && !is_split(config) {
+        let most_deny = denials.len() > accepted;
+        if most_deny || (has_server && !is_split(config)) {
             return Err(rejection(first).into());
         }
         Ok(Some(format!(
@@ -234,46 +232,43 @@ impl Settings {
         match tls.doubt(address.map(HostPort::as_str), SystemTime::now()) {
             None => Ok(()),
             Some(CertificateProblem::Authority(_)) if !needs_own_authority => Ok(()),
-            Some(doubt) => Err(TlsError::Bad {
+            Some(problem) => Err(TlsError::Bad {
                 what: "certificate",
                 path,
-                why: doubt.to_string(),
+                why: problem.to_string(),
             }),
         }
     }
 
     /// Reason why a peer with these settings would reject one with `next`.
     fn misfit(&self, next: &Settings, roles: &[Role]) -> Option<String> {
-        let switch = |what: &str, is_on: bool| {
-            Some(format!(
-                "{what} would be switched {}",
-                if is_on { "on" } else { "off" }
-            ))
-        };
-        let of_secret = match (&self.keyring, &next.keyring) {
-            (None, None) => None,
+        match (&self.keyring, &next.keyring) {
+            (None, None) => {}
+            (None, Some(_)) => return Some("the secret would be switched on".to_owned()),
+            (Some(_), None) => return Some("the secret would be switched off".to_owned()),
             (Some(old), Some(new)) => {
-                let is_lost = |role: &&Role| {
-                    old.of(**role).next().is_some() && !old.shares_key_with(new, **role)
-                };
-                roles
-                    .iter()
-                    .find(is_lost)
-                    .map(|role| format!("the new secret has no key of the role {role} from before"))
+                for &role in roles {
+                    if old.of(role).next().is_some() && !old.shares_key_with(new, role) {
+                        return Some(format!(
+                            "the new secret has no key of the role {role} from before"
+                        ));
+                    }
+                }
             }
-            (_, new) => switch("the secret", new.is_some()),
-        };
-        of_secret.or_else(|| match (&self.tls, &next.tls) {
-            (None, None) => None,
+        }
+        let reason = match (&self.tls, &next.tls) {
+            (None, None) => return None,
+            (None, Some(_)) => "TLS would be switched on",
+            (Some(_), None) => "TLS would be switched off",
             (Some(old), Some(new)) => {
-                let fits = !old.trusts_issuer_of(old)
-                    || old.trusts_issuer_of(new) && new.trusts_issuer_of(old);
-                (!fits).then(|| {
-                    "the new certificates have another authority than those from before".to_owned()
-                })
+                let trust_each_other = old.trusts_issuer_of(new) && new.trusts_issuer_of(old);
+                if trust_each_other || !old.trusts_issuer_of(old) {
+                    return None;
+                }
+                "the new certificates have another authority than those from before"
             }
-            (_, new) => switch("TLS", new.is_some()),
-        })
+        };
+        Some(reason.to_owned())
     }
 
     /// Tries those of `roles` that have a key. Without a secret, only the role client is open to
@@ -372,23 +367,18 @@ fn peers(config: &Config) -> impl Iterator<Item = Peer<'_>> {
 fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> Vec<T> {
     let ask = &ask;
     thread::scope(|scope| {
-        let start = |&peer| {
-            (
-                peer,
-                thread::Builder::new()
-                    .name("probe".into())
-                    .spawn_scoped(scope, move || ask(peer)),
-            )
-        };
-        let started: Vec<_> = peers.iter().map(start).collect();
-        // A peer without a thread is asked here.
-        let finish = |(peer, thread): (_, std::io::Result<thread::ScopedJoinHandle<'_, T>>)| {
-            thread
-                .ok()
-                .and_then(|thread| thread.join().ok())
-                .unwrap_or_else(|| ask(peer))
-        };
-        started.into_iter().map(finish).collect()
+        let mut started = Vec::new();
+        for &peer in peers {
+            let builder = thread::Builder::new().name("probe".into());
+            started.push((peer, builder.spawn_scoped(scope, move || ask(peer))));
+        }
+        let mut replies = Vec::new();
+        for (peer, thread) in started {
+            let reply = thread.ok().and_then(|thread| thread.join().ok());
+            // A peer without a thread is asked here.
+            replies.push(reply.unwrap_or_else(|| ask(peer)));
+        }
+        replies
     })
 }
 

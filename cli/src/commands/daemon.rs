@@ -121,10 +121,12 @@ impl Daemon {
             .map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 4));
         let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
         loop {
-            self.is_rejected = self.is_rejected
-                && !self
-                    .read(service)
-                    .is_ok_and(|files| files.changed.is_empty());
+            if self.is_rejected
+                && let Ok(files) = self.read(service)
+                && files.changed.is_empty()
+            {
+                self.is_rejected = false;
+            }
             service.report_rejection(self.is_rejected);
             if has_systemd {
                 // A newline would begin another message.
@@ -135,10 +137,8 @@ impl Daemon {
                     NotifyState::Status(&state),
                 ]);
             }
-            match self
-                .signals
-                .next((has_systemd || self.is_rejected).then_some(interval))
-            {
+            let must_poll = has_systemd || self.is_rejected;
+            match self.signals.next(must_poll.then_some(interval)) {
                 None => {}
                 Some(Wakeup::Reload) => match self.reload(service) {
                     Ok(()) if self.pending.is_some() => return Wakeup::Reload,
@@ -165,9 +165,10 @@ impl Daemon {
             .map(String::as_str)
             .filter(|key| *key != "trace.log_level")
             .collect();
-        match service.reload(&of_service)? {
-            true => self.pending = Some(reload),
-            false => self.apply(reload),
+        if service.reload(&of_service)? {
+            self.pending = Some(reload);
+        } else {
+            self.apply(reload);
         }
         Ok(())
     }
@@ -194,14 +195,12 @@ impl Daemon {
         })
     }
 
-    fn apply(
-        &mut self,
-        Reload {
+    fn apply(&mut self, reload: Reload) {
+        let Reload {
             settings,
             changed,
             needs_restart,
-        }: Reload,
-    ) {
+        } = reload;
         logging::set_level(settings.config.log_level());
         self.settings = settings;
         self.is_rejected = false;
@@ -223,7 +222,7 @@ impl Daemon {
         self.is_rejected = true;
         tracing::error!(
             "reload rejected, the settings from before stay: {}",
-            ErrorReport::of(error).sentence
+            ErrorReport::of(error).message
         );
     }
 }

@@ -20,10 +20,11 @@ use dashboard::ClusterDashboard;
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
     // The page keeps its history during a reload.
-    let dashboard = (!args.no_page)
-        .then(|| ClusterDashboard::start(globals, &args.allow))
-        .transpose()?
-        .map(Arc::new);
+    let dashboard = if args.no_page {
+        None
+    } else {
+        Some(Arc::new(ClusterDashboard::start(globals, &args.allow)?))
+    };
     // The operating system provides the 122 random bits.
     let button_token = Uuid::new_v4().simple().to_string();
     let options = |kept: &KeptListeners| GatewayOptions {
@@ -63,9 +64,9 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
             return Ok(Exit::DONE);
         };
         gateway = daemon.start(|config| {
-            dashboard
-                .iter()
-                .try_for_each(|dashboard| dashboard.reload(config))?;
+            if let Some(dashboard) = &dashboard {
+                dashboard.reload(config)?;
+            }
             start(config, &kept)
         })?;
     }

@@ -106,14 +106,16 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
                 .to_owned(),
         );
     }
-    let servers = match ids.is_empty() {
-        true => format!("the processes of {}", args.zones.join(", ")),
-        false => id_list(&ids, "server", "servers"),
+    let servers = if ids.is_empty() {
+        format!("the processes of {}", args.zones.join(", "))
+    } else {
+        id_list(&ids, "server", "servers")
     };
     if globals.json {
         let server = (ids.len() == 1).then(|| ids[0]);
         output::json(&json!({
-            "outcome": "ok", "server": server, "servers": ids, "ok_to_stop": reasons.is_empty(), "reasons": reasons,
+            "outcome": "ok", "server": server, "servers": ids,
+            "ok_to_stop": reasons.is_empty(), "reasons": reasons,
         }))?;
     } else if reasons.is_empty() {
         let text = "all memory and the metadata keep a majority of their copies";
@@ -184,24 +186,26 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
     let _ = std::thread::Builder::new()
         .name("linger".into())
-        .spawn(move || -> Option<()> {
-            let mut present = PresentServers::listed(&config, STATUS_TIMEOUT).ok()?;
+        .spawn(move || {
+            let Ok(mut present) = PresentServers::listed(&config, STATUS_TIMEOUT) else {
+                return;
+            };
             loop {
                 let servers = present.request_statuses();
                 let topology = present.request_topology(&servers);
-                let [now, then] =
-                    [&[][..], &[id]].map(|stopped| unavailable(&topology, &servers, stopped));
-                sender
-                    .send((then.len() > now.len()).then(|| then.join("; "))?)
-                    .ok()?;
+                let with_server = unavailable(&topology, &servers, &[]);
+                let without_server = unavailable(&topology, &servers, &[id]);
+                let is_needed = without_server.len() > with_server.len();
+                if !is_needed || sender.send(without_server.join("; ")).is_err() {
+                    return;
+                }
                 std::thread::sleep(POLL_INTERVAL);
             }
         });
     let mut last = None;
     while Instant::now() < deadline && !signals.has_come() {
-        match reasons
-            .recv_timeout(POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now())))
-        {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        match reasons.recv_timeout(POLL_INTERVAL.min(time_left)) {
             Ok(reason) => {
                 if last.is_none() {
                     tracing::warn!(
@@ -234,7 +238,7 @@ fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
         .servers
         .iter()
         .find(|server| server.status.as_ref().is_err_and(is_denied));
-    if let Some(server) = rejecting.filter(|_| !has_reply) {
+    if !has_reply && let Some(server) = rejecting {
         // The status has only the text of the error.
         cluster.status(server.id)?;
     }

@@ -41,14 +41,17 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
     let mut files = vec![path.clone(), path.with_file_name(secret_file::NAME)];
     files.extend(bundles.iter().map(|(_, path)| path.clone()));
     let folder = claim_folder(&path, &files)?;
-    write(folder, &draft, &path, args.validity.days).inspect_err(|_| {
-        files.iter().for_each(|file| drop(fs::remove_file(file)));
-        drop(fs::remove_dir_all(path.with_file_name(CERTS)));
-    })?;
+    if let Err(error) = write(folder, &draft, &path, args.validity.days) {
+        for file in &files {
+            let _ = fs::remove_file(file);
+        }
+        let _ = fs::remove_dir_all(path.with_file_name(CERTS));
+        return Err(error);
+    }
     print(globals, &config, &bundles)?;
-    zone_warning(&Topology::listed(&config))
-        .into_iter()
-        .for_each(|warning| globals.note(warning));
+    if let Some(warning) = zone_warning(&Topology::listed(&config)) {
+        globals.note(warning);
+    }
     Ok(Exit::DONE)
 }
 
@@ -72,10 +75,9 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
         of_clients("cert.pem"),
         of_clients("key.pem"),
     ];
-    CREDENTIAL_KEYS
-        .into_iter()
-        .zip(files)
-        .for_each(|(key, file)| draft.set_text(key, file));
+    for (key, file) in CREDENTIAL_KEYS.into_iter().zip(files) {
+        draft.set_text(key, file);
+    }
     Ok(draft)
 }
 
@@ -153,10 +155,8 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     segment_spec(&config, 0).sizes()?;
     let is_loopback = |server: &&ServerEntry| server.address.default_zone() == "localhost";
     let loopback: Vec<&ServerEntry> = config.servers().iter().filter(is_loopback).collect();
-    if let Some(server) = loopback
-        .first()
-        .filter(|_| loopback.len() < config.servers().len())
-    {
+    let has_other_hosts = loopback.len() < config.servers().len();
+    if has_other_hosts && let Some(server) = loopback.first() {
         let text = format!(
             "the other hosts cannot reach {}: name it as they do",
             server.address.host()
@@ -215,8 +215,8 @@ fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> a
             .map(|(host, path)| (host.clone(), path.display().to_string().into()))
             .collect();
         return Ok(output::json(&json!({
-            "outcome": "ok", "cluster": config.name(), "path": config.path().display().to_string(), "n": config.n(),
-            "k": config.k(), "replicas": config.replicas(), "bundles": of_hosts,
+            "outcome": "ok", "cluster": config.name(), "path": config.path().display().to_string(),
+            "n": config.n(), "k": config.k(), "replicas": config.replicas(), "bundles": of_hosts,
             "client_bundle": client.display().to_string(), "commands": commands,
         }))?);
     }

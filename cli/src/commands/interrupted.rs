@@ -17,10 +17,10 @@ use crate::repl_session::close_before_exit;
 pub(crate) struct InterruptGuard(Handle);
 
 impl InterruptGuard {
-    /// `sentence` is called when SIGINT or SIGTERM arrives.
+    /// `message` is called when SIGINT or SIGTERM arrives.
     pub(crate) fn new(
         globals: &Globals,
-        sentence: impl Fn() -> String + Send + 'static,
+        message: impl Fn() -> String + Send + 'static,
     ) -> Result<InterruptGuard, CliError> {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(failed)?;
@@ -29,7 +29,7 @@ impl InterruptGuard {
         let repl = globals.repl.clone();
         let end = move || {
             if signals.forever().next().is_some() {
-                report(json, &sentence());
+                report(json, &message());
                 // The REPL ends as well. Closing its session keeps its allocations from becoming
                 // orphans.
                 if let Some(repl) = repl {
@@ -52,12 +52,11 @@ impl Drop for InterruptGuard {
     }
 }
 
-fn report(json: bool, sentence: &str) {
+fn report(json: bool, message: &str) {
     // The newline ends the line of the progress bar, or of ^C on a terminal.
-    let _ = writeln!(io::stderr(), "\nmcomp: {sentence}");
+    let _ = writeln!(io::stderr(), "\nmcomp: {message}");
     if json {
-        let _ = output::json(
-            &json!({ "outcome": "unknown", "kind": "interrupted", "error": sentence }),
-        );
+        let _ =
+            output::json(&json!({ "outcome": "unknown", "kind": "interrupted", "error": message }));
     }
 }

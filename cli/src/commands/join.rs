@@ -52,17 +52,19 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
         None
     };
     if installed.is_none() {
-        units.iter().try_for_each(Units::check_stopped)?;
-        machine::old_metadata(&contents)
-            .into_iter()
-            .for_each(|warning| globals.note(warning));
+        if let Some(units) = &units {
+            units.check_stopped()?;
+        }
+        if let Some(warning) = machine::old_metadata(&contents) {
+            globals.note(warning);
+        }
     }
 
     let changed = place(globals, &folder, &contents, &destination)?;
     if !contents.ids.is_empty() {
         destination.create_data_folder()?;
     }
-    let units = units.filter(|_| !args.no_start);
+    let units = if args.no_start { None } else { units };
     if let Some(units) = &units {
         units.start(!changed.is_empty())?;
     }
@@ -94,9 +96,9 @@ fn place(
         .collect::<Result<Vec<_>, _>>()?;
     let mut changed = Vec::new();
     for ((name, text, access), old) in files.into_iter().zip(found) {
-        if let Some(old) = old
-            .as_ref()
-            .filter(|old| name == CONFIG_FILE && old.text != *text)
+        if name == CONFIG_FILE
+            && let Some(old) = &old
+            && old.text != *text
         {
             let kept = folder.write(OLD_CONFIG_FILE, &old.text, Access::PUBLIC)?;
             globals.note(format_args!(
@@ -132,8 +134,8 @@ fn print(
             .map(|path| path.display().to_string())
             .collect();
         return Ok(output::json(&json!({
-            "outcome": "ok", "cluster": name, "path": path, "host": contents.bundle.host, "servers": contents.ids,
-            "changed": changed, "units": units, "commands": commands,
+            "outcome": "ok", "cluster": name, "path": path, "host": contents.bundle.host,
+            "servers": contents.ids, "changed": changed, "units": units, "commands": commands,
         }))?);
     }
     let role = if contents.ids.is_empty() {
@@ -159,10 +161,9 @@ fn print(
         );
     }
     output::line(text)?;
-    destination
-        .advice()
-        .into_iter()
-        .for_each(|advice| globals.note(advice));
+    if let Some(advice) = destination.advice() {
+        globals.note(advice);
+    }
     Ok(())
 }
 

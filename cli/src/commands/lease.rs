@@ -48,9 +48,10 @@ fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
     };
     let allocation = operations::alloc(&session, spec)?;
     session.close()?;
-    match globals.json {
-        true => output::ok(allocation)?,
-        false => output::line(allocation.details.lease.expect("the request has a lease"))?,
+    if globals.json {
+        output::ok(allocation)?;
+    } else {
+        output::line(allocation.details.lease.expect("the request has a lease"))?;
     }
     Ok(Exit::DONE)
 }

@@ -26,10 +26,11 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     let timeout = globals
         .timeout
         .map(|timeout| timeout.max(REPLY_TIMEOUT_MIN));
-    let of_seeds = globals
-        .of_seeds
-        .clone()
-        .filter(|_| timeout == globals.timeout);
+    let of_seeds = if timeout == globals.timeout {
+        globals.of_seeds.clone()
+    } else {
+        None
+    };
     let for_requests = Globals {
         timeout,
         of_seeds,
@@ -43,11 +44,16 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     // the lock at once. The REPL closes its own session.
     let abandon = move || {
         let waiting = waiting.clone();
-        run_before_exit(move || drop(waiting.upgrade().map(|session| session.abandon())));
+        run_before_exit(move || {
+            if let Some(session) = waiting.upgrade() {
+                let _ = session.abandon();
+            }
+        });
     };
-    let signals = matches!(*session, CommandSession::Own(_))
-        .then(|| SignalCleanup::new(abandon))
-        .transpose()?;
+    let signals = match *session {
+        CommandSession::Own(_) => Some(SignalCleanup::new(abandon)?),
+        CommandSession::Repl(_) => None,
+    };
     let lock = session.acquire(&args.name, args.permits, wait)?;
     drop(signals);
     let fence = lock.fence();
@@ -61,9 +67,9 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     // was lost before.
     let _ = lock.unlock();
     let is_lost = session.is_lost();
-    Arc::into_inner(session)
-        .map(CommandSession::close)
-        .transpose()?;
+    if let Some(session) = Arc::into_inner(session) {
+        session.close()?;
+    }
     let status = status?;
     if is_lost {
         globals.note(format_args!(
@@ -106,7 +112,9 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let exited = wait_for_exit(pid);
     // The thread must stop before `wait` frees the process id for another process.
     handle.close();
-    drop(forward.map(|thread| thread.join()));
+    if let Ok(thread) = forward {
+        let _ = thread.join();
+    }
     exited
         .and_then(|()| child.wait())
         .map_err(|error| CliError::io("wait for the command", &error))

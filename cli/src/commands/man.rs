@@ -55,7 +55,8 @@ fn write_pages(command: &Command, dir: &Path) -> io::Result<()> {
         .control("fi", []);
     roff.to_writer(&mut page)?;
     fs::write(dir.join(man.get_filename()), page)?;
-    command
-        .get_subcommands()
-        .try_for_each(|command| write_pages(command, dir))
+    for subcommand in command.get_subcommands() {
+        write_pages(subcommand, dir)?;
+    }
+    Ok(())
 }

@@ -134,9 +134,10 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
         });
         let mappings = Vec::from_iter(mappings);
         let pagers = Vec::from_iter(pagers);
-        output::json(
-            &json!({"outcome": "ok", "mappings": mappings, "pagers": pagers, "missing_servers": survey.missing_ids()}),
-        )?;
+        output::json(&json!({
+            "outcome": "ok", "mappings": mappings, "pagers": pagers,
+            "missing_servers": survey.missing_ids(),
+        }))?;
         return Ok(());
     }
     let mut tables = Vec::new();
@@ -181,7 +182,7 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 "STATE",
                 "OLDEST STORE",
                 "POISONED BLOCKS",
-                "GIVEN UP IN",
+                "EXPELLED IN",
             ],
             rows,
         ));
@@ -224,7 +225,10 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
         .collect();
     blocks.sort_by_key(|block| Reverse(block.moves_per_second));
     if globals.json {
-        let access = |(machine, addr): &(String, u64)| json!({"machine": machine, "addr": addr, "place": survey.place(*addr)});
+        let access = |(machine, addr): &(String, u64)| {
+            let place = survey.place(*addr);
+            json!({"machine": machine, "addr": addr, "place": place})
+        };
         let blocks = blocks.iter().map(|block| {
             json!({
                 "moves_per_second": block.moves_per_second,
@@ -232,9 +236,10 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 "accesses": block.accesses.each_ref().map(access),
             })
         });
-        output::json(
-            &json!({"outcome": "ok", "blocks": blocks.collect::<Vec<_>>(), "missing_servers": survey.missing_ids()}),
-        )?;
+        output::json(&json!({
+            "outcome": "ok", "blocks": blocks.collect::<Vec<_>>(),
+            "missing_servers": survey.missing_ids(),
+        }))?;
     } else if blocks.is_empty() {
         globals.note("no block has moved back and forth between machines in the last 10 seconds");
     } else {
@@ -294,24 +299,24 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
             machines.extend(writers.map(|pager| pager.machine));
         }
     }
-    for machine in machines.iter().filter(|_| !globals.json) {
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "blocks": blocks, "expelled_machines": machines}))?;
+        return Ok(());
+    }
+    for machine in &machines {
         globals.note(format_args!(
-            "gave up the expired pager of machine {machine:?}: its programs end with SIGBUS"
+            "expelled the expired pager of machine {machine:?}: its programs will get SIGBUS"
         ));
     }
-    if blocks == 0 && !globals.json {
-        globals.note(format_args!(
-            "no block is poisoned; those of a killed pager get their mark after mapping.lease"
-        ));
+    if blocks == 0 {
+        globals.note(
+            "no block is poisoned; the blocks of a killed pager become poisoned only after \
+             mapping.lease",
+        );
     }
-    match globals.json {
-        true => output::json(
-            &json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}),
-        )?,
-        false => output::line(format_args!(
-            "accepted the older bytes of {}",
-            count(blocks as usize, "block")
-        ))?,
-    }
+    output::line(format_args!(
+        "accepted the older bytes of {}",
+        count(blocks as usize, "block")
+    ))?;
     Ok(())
 }

@@ -41,11 +41,8 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
             let has_bundle = new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
             #[cfg(not(feature = "tls"))]
             let has_bundle = false;
-            Ok(finish(
-                globals,
-                replace::replace(globals, args, has_bundle)?,
-                args.no_wait,
-            ))
+            let exit = replace::replace(globals, args, has_bundle)?;
+            Ok(finish(globals, exit, args.no_wait))
         }
         MemberCommand::Add {
             address,
@@ -54,22 +51,18 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         } => {
             #[cfg(feature = "tls")]
             new_host::prepare_addition(globals, address, zone, *no_wait)?;
-            Ok(finish(
-                globals,
-                add::add(globals, address, *no_wait)?,
-                *no_wait,
-            ))
+            let exit = add::add(globals, address, *no_wait)?;
+            Ok(finish(globals, exit, *no_wait))
         }
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
         MemberCommand::Remove {
             id,
             discard,
             no_wait,
-        } => Ok(finish(
-            globals,
-            remove::remove(globals, *id, *discard, *no_wait)?,
-            *no_wait,
-        )),
+        } => {
+            let exit = remove::remove(globals, *id, *discard, *no_wait)?;
+            Ok(finish(globals, exit, *no_wait))
+        }
         MemberCommand::Upgrade => upgrade::upgrade(globals),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
@@ -77,9 +70,10 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
 
 fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
     admin(&globals.config()?)?.accept_loss(id)?;
-    match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "server": id }))?,
-        false => output::line(format_args!("server {id} has accepted the loss"))?,
+    if globals.json {
+        output::json(&json!({ "outcome": "ok", "server": id }))?;
+    } else {
+        output::line(format_args!("server {id} has accepted the loss"))?;
     }
     Ok(Exit::DONE)
 }
@@ -129,10 +123,8 @@ fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<
     let Some(theirs) = id_at(stranger, id) else {
         return Ok(());
     };
-    if (0..cluster.server_count())
-        .find_map(|server| id_at(cluster, server))
-        .is_none_or(|own| own == theirs)
-    {
+    let ours = (0..cluster.server_count()).find_map(|server| id_at(cluster, server));
+    if ours.is_none_or(|ours| ours == theirs) {
         return Ok(());
     }
     let address = stranger.address(id);

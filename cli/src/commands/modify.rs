@@ -12,9 +12,10 @@ use crate::position::Position;
 
 pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
     let exchanged = operations::cas(&globals.cluster()?, &args.addr, args.old, args.new)?;
-    match globals.json {
-        true => output::ok(&exchanged)?,
-        false => output::line(exchanged.value)?,
+    if globals.json {
+        output::ok(&exchanged)?;
+    } else {
+        output::line(exchanged.value)?;
     }
     Ok(if exchanged.swapped {
         Exit::DONE
@@ -38,9 +39,10 @@ pub(crate) fn swap(globals: &Globals, args: &SwapArgs) -> anyhow::Result<Exit> {
 }
 
 fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exit> {
-    match globals.json {
-        true => output::ok(previous)?,
-        false => output::line(previous.value)?,
+    if globals.json {
+        output::ok(previous)?;
+    } else {
+        output::line(previous.value)?;
     }
     Ok(Exit::DONE)
 }

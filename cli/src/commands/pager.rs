@@ -43,7 +43,7 @@ pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     };
     let waker = signals.waker();
     let served = std::thread::scope(|scope| {
-        scope.spawn(|| obey_signals(&mut signals, &pager, args));
+        scope.spawn(|| handle_signals(&mut signals, &pager, args));
         let served = pager.run(args.on_demand.then_some(IDLE_TIME));
         waker.wake();
         served
@@ -74,13 +74,15 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
 /// A scheduler may send these signals to all processes of a job, for example to ask for a
 /// checkpoint. Without SIGXFSZ, a cache that exceeds `ulimit -f` is an error for the program.
 fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
-    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ]
-        .into_iter()
-        .chain(args.on_demand.then_some(SIGQUIT));
-    let ignore = |signal| signal_hook::flag::register(signal, Arc::default()).map(drop);
-    signals
-        .try_for_each(ignore)
-        .map_err(|error| CliError::io("catch signals", &error))
+    let mut signals = vec![SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ];
+    if args.on_demand {
+        signals.push(SIGQUIT);
+    }
+    for signal in signals {
+        signal_hook::flag::register(signal, Arc::default())
+            .map_err(|error| CliError::io("catch signals", &error))?;
+    }
+    Ok(())
 }
 
 /// Returns `None` if the job has a pager already.
@@ -111,7 +113,9 @@ fn join_scratch(cluster: &str) -> Option<PathBuf> {
 /// the cores of its job.
 fn use_all_cores() {
     let mut cores = CpuSet::new();
-    (0..CpuSet::MAX_CPU).for_each(|core| cores.set(core));
+    for core in 0..CpuSet::MAX_CPU {
+        cores.set(core);
+    }
     // After an error the pager is only slower.
     let _ = sched_setaffinity(None, &cores);
 }
@@ -127,7 +131,7 @@ fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>,
 }
 
 /// Returns when the pager has ended, or after the second signal to the service.
-fn obey_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
+fn handle_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
     if next_wakeup(signals, None) == Some(Wakeup::Woken) {
         return;
     }
@@ -152,9 +156,8 @@ fn obey_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArg
 /// server rejects them.
 fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
     while deadline.is_none_or(|deadline| Instant::now() < deadline) {
-        match signals
-            .next(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())))
-        {
+        let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        match signals.next(timeout) {
             None | Some(Wakeup::Reload) => {}
             wakeup => return wakeup,
         }

@@ -110,21 +110,30 @@ impl StopSignals {
 
     /// Waits for at most `timeout`. May return `None` earlier.
     pub(crate) fn next(&mut self, timeout: Option<Duration>) -> Option<Wakeup> {
-        let pending = |signals: &mut StopSignals| {
-            let woken = signals
-                .pending_stop()
-                .or_else(|| signals.waker.reset().then_some(Wakeup::Woken));
-            woken.or_else(|| std::mem::take(&mut signals.wants_reload).then_some(Wakeup::Reload))
-        };
-        pending(self).or_else(|| {
-            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-            // An interrupted wait is the same as one that ends early.
-            let _ = poll(
-                &mut [PollFd::new(self.signals.get_read(), PollFlags::IN)],
-                timeout.as_ref(),
-            );
-            pending(self)
-        })
+        if let Some(wakeup) = self.pending() {
+            return Some(wakeup);
+        }
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        // An interrupted wait is the same as one that ends early.
+        let _ = poll(
+            &mut [PollFd::new(self.signals.get_read(), PollFlags::IN)],
+            timeout.as_ref(),
+        );
+        self.pending()
+    }
+
+    fn pending(&mut self) -> Option<Wakeup> {
+        if let Some(stop) = self.pending_stop() {
+            return Some(stop);
+        }
+        if self.waker.reset() {
+            return Some(Wakeup::Woken);
+        }
+        if self.wants_reload {
+            self.wants_reload = false;
+            return Some(Wakeup::Reload);
+        }
+        None
     }
 
     /// Returns whether a signal has arrived that stops the process. Each signal is returned once.
@@ -135,7 +144,7 @@ impl StopSignals {
     fn pending_stop(&mut self) -> Option<Wakeup> {
         for signal in self.signals.pending() {
             // A terminal that is closed sends SIGHUP too.
-            if signal != SIGHUP || self.ends_with_terminal && !has_terminal() {
+            if signal != SIGHUP || (self.ends_with_terminal && !has_terminal()) {
                 tracing::info!(
                     signal = signal_name(signal).unwrap_or("a signal"),
                     "stopping"
@@ -151,8 +160,10 @@ impl StopSignals {
 }
 
 fn has_terminal() -> bool {
-    rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty())
-        .map_or_else(|errno| errno == Errno::MFILE, |_| true)
+    matches!(
+        rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty()),
+        Ok(_) | Err(Errno::MFILE)
+    )
 }
 
 /// The configured id, or that of the only server whose address belongs to this machine.
@@ -165,9 +176,10 @@ pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigErro
 
 /// Prints that the process is ready. Ignores a closed stdout.
 pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) {
-    let _ = match globals.json {
-        true => output::ok(fields),
-        false => output::line(text),
+    let _ = if globals.json {
+        output::ok(fields)
+    } else {
+        output::line(text)
     };
 }
 

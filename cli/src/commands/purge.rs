@@ -51,15 +51,15 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         summary["copies"] = json!(copies);
         output::json(&summary)?;
     } else {
-        copies
-            .iter()
-            .try_for_each(|copy| output::line(removed_copy_line(copy)))?;
-        removed
-            .iter()
-            .try_for_each(|segment| output::line(removed_line(segment)))?;
-        metadata
-            .iter()
-            .try_for_each(|file| output::line(removed_metadata_line(file)))?;
+        for copy in &copies {
+            output::line(removed_copy_line(copy))?;
+        }
+        for segment in &removed {
+            output::line(removed_line(segment))?;
+        }
+        for file in &metadata {
+            output::line(removed_metadata_line(file))?;
+        }
         if removed.is_empty() && metadata.is_empty() && rejections.is_empty() {
             globals.note(format_args!(
                 "this machine has no segments and no metadata of cluster {}",
@@ -67,9 +67,9 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
             ));
         }
     }
-    rejections
-        .iter()
-        .for_each(|rejection| report::message(&rejection.error.sentence));
+    for rejection in &rejections {
+        report::message(&rejection.error.message);
+    }
     if args.ids.is_empty() && !running.is_empty() && !idle.is_empty() {
         let idle: Vec<String> = idle.iter().map(|listed| listed.id.to_string()).collect();
         globals.note(format_args!(
@@ -93,9 +93,9 @@ pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
         }
     }
     let (_, rejected) = metadata::purge(config, |other| other == id)?;
-    rejected
-        .iter()
-        .for_each(|(_, error)| report::message(&error.sentence));
+    for (_, error) in &rejected {
+        report::message(&error.message);
+    }
     Ok(())
 }
 
@@ -242,9 +242,9 @@ fn summary_json(
     let removed = removed.iter().map(
         |segment| json!({"id": segment.id, "path": segment.path, "bytes": segment.allocated_bytes}),
     );
-    let rejected = rejections.iter().map(
-        |Rejection { id, path, error }| json!({"id": id, "path": path, "kind": error.kind, "error": error.sentence}),
-    );
+    let rejected = rejections.iter().map(|Rejection { id, path, error }| {
+json!({"id": id, "path": path, "kind": error.kind, "error": error.message})
+});
     let mut summary = json!({
         "outcome": "ok",
         "removed": removed.collect::<Vec<_>>(),
@@ -254,7 +254,7 @@ fn summary_json(
     if let Some(Rejection { error, .. }) = rejections.first() {
         summary["outcome"] = error.outcome().into();
         summary["kind"] = error.kind.into();
-        summary["error"] = error.sentence.clone().into();
+        summary["error"] = error.message.clone().into();
     }
     summary
 }
@@ -278,9 +278,9 @@ mod tests {
         let rejection = Rejection::of_segment(&busy);
         assert_eq!(rejection.error.exit, Exit::TRY_AGAIN);
         assert!(
-            rejection.error.sentence.contains("process 77"),
+            rejection.error.message.contains("process 77"),
             "{}",
-            rejection.error.sentence
+            rejection.error.message
         );
         let file = MetadataFile {
             id: 2,

@@ -62,9 +62,10 @@ pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyho
         place,
         format: None,
     };
-    match globals.json {
-        true => to_json(&range)?,
-        false => stream(&range, format, true, &mut Stdout::lock(), |_| ())?,
+    if globals.json {
+        to_json(&range)?;
+    } else {
+        stream(&range, format, true, &mut Stdout::lock(), |_| ())?;
     }
     Ok(Exit::DONE)
 }
@@ -83,8 +84,9 @@ fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<
     file.finish().map_err(|error| failed("write", error))?;
     if globals.json {
         let path = path.display().to_string();
+        let addr = range.first().addr();
         output::json(
-            &json!({"outcome": "ok", "addr": range.first().addr(), "len": range.place.len, "path": path}),
+            &json!({"outcome": "ok", "addr": addr, "len": range.place.len, "path": path}),
         )?;
     }
     Ok(())

@@ -43,9 +43,10 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     origin::warn(globals, &plan.macs, config.secret_file().is_some());
     check_origin(globals, &config, args, restore.chain())?;
     if args.dry_run {
-        match globals.json {
-            true => output::json(&restore_json(&plan, None))?,
-            false => output::line(plan_text(&plan))?,
+        if globals.json {
+            output::json(&restore_json(&plan, None))?;
+        } else {
+            output::line(plan_text(&plan))?;
         }
         return Ok(Exit::DONE);
     }
@@ -125,7 +126,9 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
         "the latest snapshot is {}",
         latest.path.display()
     ));
-    latest.notes.iter().for_each(|note| globals.note(note));
+    for note in &latest.notes {
+        globals.note(note);
+    }
     Ok(latest.restore)
 }
 
@@ -189,7 +192,7 @@ fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> 
 
 /// The plan as text, one fact on each line.
 fn plan_text(plan: &RestorePlan) -> String {
-    let facts = [
+    let mut facts = vec![
         (
             "snapshot",
             format!(
@@ -224,11 +227,14 @@ fn plan_text(plan: &RestorePlan) -> String {
             ),
         ),
     ];
-    let facts = facts
-        .into_iter()
-        .chain(missing(plan).map(|text| ("missing", text)));
-    let facts = facts.chain(poisoned(plan).map(|text| ("lost", text)));
+    if let Some(missing) = missing(plan) {
+        facts.push(("missing", missing));
+    }
+    if let Some(poisoned) = poisoned(plan) {
+        facts.push(("lost", poisoned));
+    }
     facts
+        .into_iter()
         .map(|(name, fact)| printable::line(&format!("{name:<11}{fact}")))
         .collect::<Vec<_>>()
         .join("\n")
@@ -242,8 +248,11 @@ fn missing(plan: &RestorePlan) -> Option<String> {
 fn poisoned(plan: &RestorePlan) -> Option<String> {
     let poisoned = poisoned_text(plan.poisoned_blocks)?;
     let other = match &plan.newest_unpoisoned {
-        Some(path) => format!("the newest snapshot without marks is {}", path.display()),
-        None => "no snapshot without marks was found".to_owned(),
+        Some(path) => format!(
+            "the newest snapshot without poisoned blocks is {}",
+            path.display()
+        ),
+        None => "no snapshot without poisoned blocks was found".to_owned(),
     };
     Some(format!(
         "{poisoned}; `mcomp map accept-loss` serves the saved bytes; {other}"

@@ -63,7 +63,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     let status = run_to_end(&mut command);
     let report = channel
         .call::<Report>(&Request::Finish)
-        .map_err(|refusal| unavailable(refusal.during("confirm the last stores")));
+        .map_err(|error| unavailable(error.during("confirm the last stores")));
     let status = status?;
     match report {
         Ok(report) if settings.is_verbose => print(globals, args, &report),
@@ -81,20 +81,20 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
 }
 
 /// A failure that this command finds before the program starts.
-fn refused(message: impl Into<String>) -> CliError {
+fn setup_error(message: impl Into<String>) -> CliError {
     CliError::new(Exit::CONFIG, "config", message)
 }
 
-fn unavailable(refusal: KeeperError) -> CliError {
-    CliError::new(Exit::UNAVAILABLE, "unavailable", refusal.to_string())
+fn unavailable(error: KeeperError) -> CliError {
+    CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string())
 }
 
 /// Programs read files into their heap all the time. Few do that with shared memory, and they get
 /// an error.
 fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
-    match available_userfault().map_err(|error| refused(error.to_string()))? {
+    match available_userfault().map_err(|error| setup_error(error.to_string()))? {
         UserfaultLevel::Full => Ok(()),
-        _ if args.heap.is_some() => Err(refused(format!(
+        _ if args.heap.is_some() => Err(setup_error(format!(
             "--heap needs userfaultfd also for system calls: {USERFAULT_REMEDY}"
         ))),
         _ => {
@@ -118,7 +118,8 @@ fn preloaded(mut libraries: OsString) -> OsString {
 /// which may wait for a server.
 fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let running = Arc::new(Mutex::new(None));
-    let (mut starting, receiver) = (running.lock(), Arc::clone(&running));
+    let mut starting = running.lock();
+    let receiver = Arc::clone(&running);
     let pass = move |caught: forward::Caught| match *receiver.lock() {
         Some(child) => caught.pass_to(child),
         None => drop(emulate_default_handler(caught.signal)),
@@ -141,16 +142,13 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
 /// A shell ends a loop only if its command has died of the signal.
 fn end_like(status: ExitStatus) -> Exit {
     // The program has written its own core file.
-    if let Some(signal) = status.signal().filter(|_| {
-        setrlimit(
-            Resource::Core,
-            Rlimit {
-                current: Some(0),
-                maximum: Some(0),
-            },
-        )
-        .is_ok()
-    }) {
+    let no_core_dump = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    if let Some(signal) = status.signal()
+        && setrlimit(Resource::Core, no_core_dump).is_ok()
+    {
         // It fails for a signal without a name, which the exit code tells then.
         let _ = emulate_default_handler(signal);
     }
@@ -162,13 +160,12 @@ fn print(globals: &Globals, args: &RunArgs, report: &Report) {
         // The standard output belongs to the program.
         return globals.note(serde_json::json!(report));
     }
-    report.shared.iter().for_each(|(name, size)| {
-        globals.note(format_args!("shared: {name} ({})", format_size(*size)))
-    });
-    report
-        .local
-        .iter()
-        .for_each(|name| globals.note(format_args!("local: {name}")));
+    for (name, size) in &report.shared {
+        globals.note(format_args!("shared: {name} ({})", format_size(*size)));
+    }
+    for name in &report.local {
+        globals.note(format_args!("local: {name}"));
+    }
     if let Some(size) = args.heap {
         globals.note(format_args!(
             "heap: at most {} of {}",

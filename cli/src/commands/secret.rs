@@ -63,11 +63,10 @@ impl SecretPath {
 
     /// The steps that bring new keys to all machines.
     fn distribution(&self) -> &'static str {
-        match self.path.with_file_name("client.bundle").exists() {
-            true => "run `mcomp bundle`, and `mcomp join` on every machine",
-            false => {
-                "copy the file to every machine, and send SIGHUP to servers and snapshot processes"
-            }
+        if self.path.with_file_name("client.bundle").exists() {
+            "run `mcomp bundle`, and `mcomp join` on every machine"
+        } else {
+            "copy the file to every machine, and send SIGHUP to servers and snapshot processes"
         }
     }
 
@@ -173,9 +172,10 @@ fn export(globals: &Globals, from: &SecretPath, args: &SecretExport) -> anyhow::
 }
 
 fn print_path(globals: &Globals, path: &Path) -> anyhow::Result<Exit> {
-    match globals.json {
-        true => output::json(&json!({"outcome": "ok", "path": path.display().to_string()}))?,
-        false => output::line(path.display())?,
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "path": path.display().to_string()}))?;
+    } else {
+        output::line(path.display())?;
     }
     Ok(Exit::DONE)
 }

@@ -153,7 +153,8 @@ fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
         .path()
         .exists();
     let start = || Server::start(config, options);
-    Ok(if is_saved { keep_alive(start) } else { start() }?)
+    let started = if is_saved { keep_alive(start) } else { start() };
+    Ok(started?)
 }
 
 impl Service for Server {
@@ -283,8 +284,8 @@ impl Announcement {
             ..self.line.clone()
         };
         let fields = json!({
-            state: "server", "id": line.id, "address": line.address, "k": self.k, "segment": line.segment.word(),
-            "pid": std::process::id(),
+            state: "server", "id": line.id, "address": line.address, "k": self.k,
+            "segment": line.segment.word(), "pid": std::process::id(),
         });
         say_ready(&self.globals, &line.to_string(), &fields);
     }

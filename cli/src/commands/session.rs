@@ -17,7 +17,9 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
                 role: Role::Admin,
                 ..Options::from_config(&globals.config()?)
             })?;
-            ids.iter().try_for_each(|id| cluster.end_session(*id))?;
+            for id in ids {
+                cluster.end_session(*id)?;
+            }
             if globals.json {
                 output::json(&json!({"outcome": "ok", "ended": ids.len()}))?;
             }

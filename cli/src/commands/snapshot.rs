@@ -55,10 +55,10 @@ pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyho
     // No other place can replace a file that was named.
     wait_for_object_store();
     // With --backup, the path of a snapshot stands for its copy.
-    let file = file
-        .file_name()
-        .filter(|_| which.backup)
-        .map_or(file, Path::new);
+    let file = match file.file_name() {
+        Some(name) if which.backup => Path::new(name),
+        _ => file,
+    };
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
         _ if is_in_object_store(file) => match globals.config() {
@@ -106,12 +106,13 @@ fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
         );
         CliError::new(Exit::CONFIG, "config", text)
     };
-    match which.backup {
-        true => Ok(in_store_of(
+    if which.backup {
+        Ok(in_store_of(
             config,
             config.snapshot().backup.as_deref().ok_or_else(missing)?,
-        )),
-        false => Ok(&config.snapshot().dir),
+        ))
+    } else {
+        Ok(&config.snapshot().dir)
     }
 }
 
@@ -157,9 +158,10 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     if which.backup {
         created.path = folder.join(&created.name).display().to_string();
     }
-    match globals.json {
-        true => output::ok(SnapshotReply::of(&created))?,
-        false => output::line(&created.path)?,
+    if globals.json {
+        output::ok(SnapshotReply::of(&created))?;
+    } else {
+        output::line(&created.path)?;
     }
     globals.note_on_terminal(created_note(&created, args.incremental));
     if let Some(warning) = created_warning(&created) {
@@ -170,11 +172,10 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
 
 /// Prints the error of the master's backup. Returns whether there is one.
 fn note_backup_error(globals: &Globals, config: &Config) -> bool {
-    let status = config
-        .snapshot()
-        .backup
-        .as_ref()
-        .and_then(|_| snapshotter_status(config, config.snapshot().master).ok());
+    if config.snapshot().backup.is_none() {
+        return false;
+    }
+    let status = snapshotter_status(config, config.snapshot().master).ok();
     let error = status
         .and_then(|status| status.backup)
         .map(|backup| backup.error)
@@ -265,12 +266,12 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals);
-    match globals.json {
-        true => output::json(&describe::list_json(path, &entries, keys.as_ref()))?,
-        false if entries.is_empty() => {
-            globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
-        }
-        false => output::line(describe::list_table(&entries, keys.as_ref()))?,
+    if globals.json {
+        output::json(&describe::list_json(path, &entries, keys.as_ref()))?;
+    } else if entries.is_empty() {
+        globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
+    } else {
+        output::line(describe::list_table(&entries, keys.as_ref()))?;
     }
     Ok(Exit::DONE)
 }
@@ -281,19 +282,20 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     let chain = Chain::open(&path);
     let keys = origin::keys_if_any(globals);
     let names = describe::names(&snapshot)?;
-    match globals.json {
-        true => output::json(&describe::show_json(
+    if globals.json {
+        output::json(&describe::show_json(
             &snapshot,
             &chain,
             keys.as_ref(),
             &names,
-        ))?,
-        false => output::line(describe::show_text(
+        ))?;
+    } else {
+        output::line(describe::show_text(
             &snapshot,
             &chain,
             keys.as_ref(),
             &names,
-        ))?,
+        ))?;
     }
     Ok(Exit::DONE)
 }
@@ -308,8 +310,8 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
     verified?;
     let files = chain.files().len();
     let file_bytes = chain.file_bytes();
-    match globals.json {
-        true => output::json(&json!({
+    if globals.json {
+        output::json(&json!({
             "outcome": "ok",
             "valid": true,
             "path": path,
@@ -319,13 +321,14 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             "poisoned_blocks": chain.poison().blocks(),
             "signed": mac.is_signed(),
             "mac": mac.word(),
-        }))?,
-        false => output::line(format_args!(
+        }))?;
+    } else {
+        output::line(format_args!(
             "{} is valid: all bytes of {} ({}) are correct; {mac}",
             path.display(),
             output::count(files, "file"),
             BinaryBytes(file_bytes)
-        ))?,
+        ))?;
     }
     if let Some(poisoned) = poisoned_text(chain.poison().blocks()) {
         globals.note(format_args!("the snapshot has {poisoned}"));
@@ -391,9 +394,9 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         }))?;
         return Ok(Exit::DONE);
     }
-    removed
-        .iter()
-        .try_for_each(|entry| output::line(printable::line(&entry.name)))?;
+    for entry in &removed {
+        output::line(printable::line(&entry.name))?;
+    }
     for entry in &broken {
         globals.note(format_args!("damaged file, not deleted: {}", reason(entry)));
     }
@@ -429,22 +432,28 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     let folder = folder_of(&args.out);
     // Deletes unfinished files of killed exports. If that fails, the export itself reports the
     // error.
-    let _ = Folder::open(&folder).and_then(|folder| folder.sweep());
-    let signals =
-        SignalCleanup::new(move || drop(Folder::open(&folder).and_then(|folder| folder.abandon())));
+    if let Ok(folder) = Folder::open(&folder) {
+        let _ = folder.sweep();
+    }
+    let signals = SignalCleanup::new(move || {
+        if let Ok(folder) = Folder::open(&folder) {
+            let _ = folder.abandon();
+        }
+    });
     let exported = chain.export(&args.out, &mut bar);
     drop((bar, signals));
     exported.context("cannot write the image")?;
     let bytes = chain.meta().space_bytes();
-    match globals.json {
-        true => output::json(
+    if globals.json {
+        output::json(
             &json!({ "outcome": "ok", "path": args.out, "bytes": bytes, "cut": chain.meta().cut }),
-        )?,
-        false => globals.note_on_terminal(format_args!(
+        )?;
+    } else {
+        globals.note_on_terminal(format_args!(
             "{}: {} of memory",
             args.out.display(),
             BinaryBytes(bytes)
-        )),
+        ));
     }
     Ok(Exit::DONE)
 }

@@ -35,7 +35,9 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if is_master { " (master)" } else { "" }
     );
     let pid = std::process::id();
-    let fields = json!({"ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid});
+    let fields = json!({
+        "ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid,
+    });
     say_ready(globals, &text, &fields);
     loop {
         let waker = daemon.signals.waker();

@@ -22,9 +22,10 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = Cluster::connect(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
-    match globals.json {
-        true => output::ok(&status)?,
-        false => output::line(text(&status))?,
+    if globals.json {
+        output::ok(&status)?;
+    } else {
+        output::line(text(&status))?;
     }
     if let Some(hint) = hint_without_servers(&config, &status) {
         globals.note(hint);
@@ -46,18 +47,25 @@ fn exit(status: &ClusterStatus) -> Exit {
         .iter()
         .filter_map(|server| Some(server.status.as_ref().ok()?.uptime_ms));
     let is_starting = uptimes.any(|uptime_ms| uptime_ms < START_MS);
-    let needs_operator = status.health.health == Level::Down && !is_starting
+    let stays_down = status.health.health == Level::Down && !is_starting;
+    let needs_operator = stays_down
         || status.health.has(ProblemKind::MemoryLost)
         || is_down(ProblemKind::Restoring)
         || is_down(ProblemKind::LogFailed);
-    match missing
+    if missing.is_empty() {
+        return if needs_operator {
+            Exit::UNAVAILABLE
+        } else {
+            Exit::DONE
+        };
+    }
+    let all_denied = missing
         .iter()
-        .all(|no_status| no_status.kind == NoStatus::DENIED)
-    {
-        _ if missing.is_empty() && needs_operator => Exit::UNAVAILABLE,
-        _ if missing.is_empty() => Exit::DONE,
-        true => Exit::NOT_PERMITTED,
-        false => Exit::UNAVAILABLE,
+        .all(|no_status| no_status.kind == NoStatus::DENIED);
+    if all_denied {
+        Exit::NOT_PERMITTED
+    } else {
+        Exit::UNAVAILABLE
     }
 }
 
@@ -81,9 +89,9 @@ fn text(status: &ClusterStatus) -> String {
         "cluster {cluster}: {n} servers x {} = {size}\n",
         format_size(*k)
     );
-    text += &members.cluster_version.map_or_else(String::new, |version| {
-        format!("cluster version {version}; ")
-    });
+    if let Some(version) = members.cluster_version {
+        text += &format!("cluster version {version}; ");
+    }
     text += &format!("{}\n\n", members.phrase());
     let headers = [
         "SERVER",

@@ -39,13 +39,15 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         watch(&monitor, live)?;
         return Ok(Exit::DONE);
     }
-    while began.elapsed() < MEASURING || monitor.catalog().revision == 0 && !live.is_catalog_old {
+    let awaits_catalog = |live: &Live| monitor.catalog().revision == 0 && !live.is_catalog_old;
+    while began.elapsed() < MEASURING || awaits_catalog(&live) {
         live = monitor.live(live.version);
     }
     live = monitor.live(0);
-    match globals.json {
-        true => output::ok(live)?,
-        false => output::line(Screen::new(&monitor, &live, 0).text())?,
+    if globals.json {
+        output::ok(live)?;
+    } else {
+        output::line(Screen::new(&monitor, &live, 0).text())?;
     }
     Ok(Exit::DONE)
 }

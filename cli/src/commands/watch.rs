@@ -42,11 +42,12 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
         let words = (0..).step_by(8).zip(before.iter().zip(&now));
         for (at, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
             let addr = first.after(at);
-            match globals.json {
-                true => output::json(
+            if globals.json {
+                output::json(
                     &json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}),
-                )?,
-                false => output::line(format_args!("{addr}: {previous} -> {value}"))?,
+                )?;
+            } else {
+                output::line(format_args!("{addr}: {previous} -> {value}"))?;
             }
             printed += 1;
             if args.count == Some(printed) {

@@ -92,9 +92,10 @@ impl<'e> DemoContext<'e> {
 
     /// Fails if a signal asked the demo to stop.
     pub(super) fn check_signal(&self) -> Result<(), CliError> {
-        self.events
-            .stop_signal()
-            .map_or(Ok(()), |signal| Err(interrupted(signal)))
+        match self.events.stop_signal() {
+            Some(signal) => Err(interrupted(signal)),
+            None => Ok(()),
+        }
     }
 
     /// Lines that the processes have written to stderr.

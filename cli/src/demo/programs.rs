@@ -82,7 +82,9 @@ pub(super) fn run_one(config: &Config, program: usize) -> anyhow::Result<Exit> {
     let array = client(config, program)?.open(NAME)?;
     let mapping = array.map_range(0, array.size())?;
     let numbers = mapping.view::<u64>().map_err(mcomp_client::Error::from)?;
-    half(program).for_each(|index| numbers.set(index, square(index)));
+    for index in half(program) {
+        numbers.set(index, square(index));
+    }
     array.barrier(0, PROGRAMS as u32)?.wait(TIMEOUT)?;
     output::line(
         half(program + 1)
@@ -141,19 +143,17 @@ fn sum_of(child: Child) -> Result<u64, CliError> {
     let ended = child
         .wait_with_output()
         .map_err(|error| CliError::io("wait for a program", &error))?;
-    let sum = String::from_utf8_lossy(&ended.stdout)
-        .trim()
-        .parse()
-        .ok()
-        .filter(|_| ended.status.success());
-    sum.ok_or_else(|| {
-        let text = format!(
-            "a program has failed ({}): {}",
-            ended.status,
-            String::from_utf8_lossy(&ended.stderr).trim()
-        );
-        CliError::new(Exit::UNAVAILABLE, "unavailable", text)
-    })
+    if ended.status.success()
+        && let Ok(sum) = String::from_utf8_lossy(&ended.stdout).trim().parse()
+    {
+        return Ok(sum);
+    }
+    let text = format!(
+        "a program has failed ({}): {}",
+        ended.status,
+        String::from_utf8_lossy(&ended.stderr).trim()
+    );
+    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
 /// Ends the threads of the pagers when it is dropped.
@@ -161,6 +161,8 @@ struct StopPagers<'a>(&'a [MachinePager]);
 
 impl Drop for StopPagers<'_> {
     fn drop(&mut self) {
-        self.0.iter().for_each(MachinePager::stop);
+        for pager in self.0 {
+            pager.stop();
+        }
     }
 }

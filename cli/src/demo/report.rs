@@ -67,14 +67,15 @@ impl DemoReport {
     /// Prints the end of a successful demo.
     pub(super) fn finish(self) -> anyhow::Result<()> {
         let took = self.began.elapsed();
-        match self.json {
-            true => output::json(
+        if self.json {
+            output::json(
                 &json!({ "outcome": "ok", "took_ms": millis(took), "steps": self.steps }),
-            )?,
-            false => output::line(format_args!(
+            )?;
+        } else {
+            output::line(format_args!(
                 "all steps succeeded, in {:.1} s",
                 took.as_secs_f64()
-            ))?,
+            ))?;
         }
         Ok(())
     }
@@ -86,10 +87,9 @@ fn lines(number: usize, name: &str, result: &StepResult, took: Duration) -> Stri
         result.text,
         took.as_secs_f64()
     );
-    result
-        .details
-        .iter()
-        .for_each(|detail| text.push_str(&format!("\n             {detail}")));
+    for detail in &result.details {
+        text.push_str(&format!("\n             {detail}"));
+    }
     text
 }
 
@@ -134,7 +134,7 @@ mod tests {
             .unwrap_err();
         let report = ErrorReport::of(&error);
         assert_eq!(
-            report.sentence,
+            report.message,
             "step 1 of the demo (store) failed: too large"
         );
         assert_eq!(report.exit.code(), 64);

@@ -284,15 +284,16 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             config, cluster, ..
         } = running;
         let sums = programs::run_all(config, cluster, || self.context.child_command(config))?;
-        let (pagers, way) = match programs::can_use_pagers() {
-            true => (
+        let (pagers, way) = if programs::can_use_pagers() {
+            (
                 PROGRAMS,
                 format!("on {PROGRAMS} pagers, as on {PROGRAMS} machines,"),
-            ),
-            false => (
+            )
+        } else {
+            (
                 0,
                 "without pagers, because userfaultfd is not available,".to_owned(),
-            ),
+            )
         };
         let text = format!("{PROGRAMS} programs {way} shared an array through pointers");
         let mut result = StepResult::new(
@@ -351,12 +352,13 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         }
         let ours = crc32.finalize();
         let theirs = cluster.checksum(file_addr, file_bytes)?;
-        match ours == theirs {
-            true => Ok(ours),
-            false => Err(wrong(format!(
+        if ours == theirs {
+            Ok(ours)
+        } else {
+            Err(wrong(format!(
                 "the CRC-32 is {ours:08x} here and {theirs:08x} on the servers"
             ))
-            .into()),
+            .into())
         }
     }
 
@@ -386,12 +388,13 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
 /// sum of the counters.
 fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Result<u64> {
     let counts = read_counts(cluster, &layout.counters)?;
-    match counts.iter().all(|count| *count == rounds) {
-        true => Ok(counts.iter().sum()),
-        false => Err(wrong(format!(
+    if counts.iter().all(|count| *count == rounds) {
+        Ok(counts.iter().sum())
+    } else {
+        Err(wrong(format!(
             "the writers did {rounds} rounds, and the counters are {counts:?}"
         ))
-        .into()),
+        .into())
     }
 }
 
@@ -399,12 +402,13 @@ fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Re
 fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError> {
     let TakenSnapshot { before, after, .. } = taken;
     let is_between = |i: usize| (before[i]..=after[i]).contains(&counts[i]);
-    match (0..counts.len()).all(is_between) {
-        true => Ok(()),
-        false => Err(wrong(format!(
+    if (0..counts.len()).all(is_between) {
+        Ok(())
+    } else {
+        Err(wrong(format!(
             "the counters of the snapshot are {counts:?}, but they were {before:?} before it and \
              {after:?} after it"
-        ))),
+        )))
     }
 }
 

@@ -36,12 +36,13 @@ pub(super) fn read_counts(cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<
 pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
     let falls = counts.is_sorted_by(|a, b| a >= b);
     let is_close = counts[0].saturating_sub(counts[COUNTERS - 1]) <= WRITERS;
-    match falls && is_close {
-        true => Ok(()),
-        false => Err(wrong(format!(
+    if falls && is_close {
+        Ok(())
+    } else {
+        Err(wrong(format!(
             "the counters are {counts:?}, which is not a consistent cut: each must be at least \
              the next one, and the first at most {WRITERS} above the last"
-        ))),
+        )))
     }
 }
 

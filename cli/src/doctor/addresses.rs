@@ -51,14 +51,14 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         .servers()
         .iter()
         .any(|server| !is_loopback(&server.address));
-    let mut findings: Vec<Finding> = processes
-        .map(
-            |process| match process.loopback_name().filter(|_| has_other_machines) {
-                Some(finding) => finding,
-                None => process.check(),
-            },
-        )
-        .collect();
+    let mut findings = Vec::new();
+    for process in processes {
+        if has_other_machines && let Some(finding) = process.loopback_name() {
+            findings.push(finding);
+        } else {
+            findings.push(process.check());
+        }
+    }
     findings.extend(monitors.map(|process| process.check()));
     findings.extend(unix_sockets(environment));
     findings
@@ -115,11 +115,10 @@ impl<'a> LocalProcess<'a> {
     /// have started.
     fn monitor(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
         let server = LocalProcess::server(environment, local);
-        let endpoint = local
-            .entry
-            .http
-            .as_ref()
-            .filter(|_| server.status.is_err())?;
+        if server.status.is_ok() {
+            return None;
+        }
+        let endpoint = local.entry.http.as_ref()?;
         Some(LocalProcess {
             key: "http",
             endpoint,
@@ -183,14 +182,13 @@ impl<'a> LocalProcess<'a> {
             .iter()
             .filter_map(|address| Some((*address, try_bind(*address).err()?)))
             .collect();
-        let all_rejected = rejections
-            .last()
-            .filter(|_| rejections.len() == addresses.len());
-        match rejections
+        let mut fatal = rejections
             .iter()
-            .find(|(_, errno)| !is_absent_address(*errno))
-            .or(all_rejected)
-        {
+            .find(|(_, errno)| !is_absent_address(*errno));
+        if fatal.is_none() && rejections.len() == addresses.len() {
+            fatal = rejections.last();
+        }
+        match fatal {
             Some((address, errno)) => self.rejected(*address, *errno, error),
             _ if self.is_missed => {
                 let what = format!(
@@ -239,16 +237,13 @@ impl<'a> LocalProcess<'a> {
     fn share_secret(&self) -> String {
         let role = self.role;
         let flags = self.installation.flags();
-        match self.has_secret {
-            true => {
-                format!(
-                    "mcomp secret show {flags}; compare the keys with those of the secret with \
+        if self.has_secret {
+            format!(
+                "mcomp secret show {flags}; compare the keys with those of the secret with \
                      which {role} runs"
-                )
-            }
-            false => format!(
-                "secret_file = \"...\" in [security] of mcomp.cfg, as when {role} was started"
-            ),
+            )
+        } else {
+            format!("secret_file = \"...\" in [security] of mcomp.cfg, as when {role} was started")
         }
     }
 
@@ -420,13 +415,14 @@ fn unix_sockets(environment: &Environment) -> Vec<Finding> {
         name_in_use(local, &name, *names.get(&name)?)
     };
     let found: Vec<Finding> = environment.locals.iter().filter_map(check).collect();
-    match found.is_empty() {
-        true => vec![Finding::ok(
+    if found.is_empty() {
+        vec![Finding::ok(
             UNIX_SOCKET,
             "abstract names",
             "each is free or used by its server",
-        )],
-        false => found,
+        )]
+    } else {
+        found
     }
 }
 

@@ -107,8 +107,9 @@ fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> 
          {keys}"
     );
     // A service has its credentials from a file that the shell of an operator does not read.
-    match environment.status.health.has_working_backup() {
-        true => Finding::warn(BACKUP, backup.display(), what, fix),
-        false => Finding::fail(BACKUP, backup.display(), what, fix),
+    if environment.status.health.has_working_backup() {
+        Finding::warn(BACKUP, backup.display(), what, fix)
+    } else {
+        Finding::fail(BACKUP, backup.display(), what, fix)
     }
 }

@@ -237,7 +237,10 @@ pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
             .is_err_and(|error| error.kind == NoStatus::NOT_SENT)
     });
     let reasons = unavailable(&status.topology, &status.servers, &[]);
-    let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else {
+    if !was_asked || awaits_start {
+        return Vec::new();
+    }
+    let Some(reason) = reasons.first() else {
         return Vec::new();
     };
     let fix = status
@@ -306,29 +309,28 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
             )
         })
         .collect();
-    match findings.is_empty() {
-        true => vec![Finding::ok(
+    if findings.is_empty() {
+        vec![Finding::ok(
             REACH,
             OTHER_MACHINES,
             format!("all {} processes there reply", remote.len()),
-        )],
-        false => findings,
+        )]
+    } else {
+        findings
     }
 }
 
 fn reach_finding(flags: &str, doctor: &str, process: &str, error: &NoStatus) -> Finding {
-    match REJECTIONS.contains(&error.kind) {
-        true => {
-            let fix =
-                format!("compare `mcomp config show {flags}` with its output on that machine");
-            Finding::fail(REACH, process, &error.error, fix)
-        }
-        false => Finding::warn(
+    if REJECTIONS.contains(&error.kind) {
+        let fix = format!("compare `mcomp config show {flags}` with its output on that machine");
+        Finding::fail(REACH, process, &error.error, fix)
+    } else {
+        Finding::warn(
             REACH,
             process,
             &error.error,
             format!("on that machine: {doctor}"),
-        ),
+        )
     }
 }
 
@@ -349,7 +351,10 @@ impl ConfigDifference {
         role: Role,
         error: &NoStatus,
     ) -> Option<ConfigDifference> {
-        let mismatch = Mismatch::find(&error.error).filter(|_| is_wrong_cluster(error))?;
+        if !is_wrong_cluster(error) {
+            return None;
+        }
+        let mismatch = Mismatch::find(&error.error)?;
         Some(ConfigDifference {
             process: describe(role, &mismatch)?,
             fix: difference_fix(environment, role, &mismatch),

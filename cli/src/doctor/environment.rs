@@ -29,7 +29,7 @@ pub(super) struct Environment {
     /// Status of all processes of the cluster.
     pub(super) status: ClusterStatus,
     /// Segments of the cluster on this machine, or the reason why they cannot be listed.
-    pub(super) segments: Result<Vec<SegmentInfo>, String>,
+    pub(super) segments: Result<Vec<SegmentInfo>, ShmError>,
     /// The snapshot folder and its files, or the reason why it cannot be read.
     pub(super) snapshots: Result<(Folder, Vec<SnapshotEntry>), FileError>,
     /// Flags that give another command the same configuration, quoted for a shell.
@@ -88,7 +88,7 @@ impl Environment {
             .iter()
             .map(|server| server.address.clone())
             .collect();
-        let segments = list(config.name()).map_err(|error| error.to_string());
+        let segments = list(config.name());
         let installation = Installation::new(&config, &status.servers);
         let mut local_ids = config.server_ids_local(is_local);
         local_ids.retain(|id| {
@@ -104,8 +104,11 @@ impl Environment {
             .flatten()
             .any(|keyring| keyring.of(Role::Node).next().is_none());
         let is_guest = runs_here && (is_client || installation.other_user().is_some());
+        if is_guest {
+            local_ids.clear();
+        }
         let mut locals = Vec::new();
-        for id in local_ids.into_iter().filter(|_| !is_guest) {
+        for id in local_ids {
             let spec = segment_spec(&config, id);
             let listed = segments.iter().flatten().find(|listed| listed.id == id);
             let snapshotter = status.snapshotters.iter().find(|process| process.id == id);

@@ -110,9 +110,10 @@ impl Finding {
 
 /// A command that needs root, with sudo unless this user is root.
 pub(super) fn as_root(command: impl Display) -> String {
-    match geteuid().is_root() {
-        true => command.to_string(),
-        false => format!("sudo {command}"),
+    if geteuid().is_root() {
+        command.to_string()
+    } else {
+        format!("sudo {command}")
     }
 }
 

@@ -73,9 +73,10 @@ fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
          limit is {limit}: clients are rejected from about the {served}th connection on"
     );
     let fix = group.raise_open_files(bound, needed);
-    match served < one_client {
-        true => Finding::fail(OPEN_FILES, group.servers(), what, fix),
-        false => Finding::warn(OPEN_FILES, group.servers(), what, fix),
+    if served < one_client {
+        Finding::fail(OPEN_FILES, group.servers(), what, fix)
+    } else {
+        Finding::warn(OPEN_FILES, group.servers(), what, fix)
     }
 }
 
@@ -93,12 +94,11 @@ pub(super) fn connections(environment: &Environment) -> (u64, u64) {
 fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) -> Finding {
     let subject = group.snapshotters(&group.ids);
     let snapshot = environment.config.snapshot();
-    let of_master = match group.ids.contains(&snapshot.master) {
-        true => {
-            2 * u64::from(environment.config.n())
-                + u64::from(snapshot.full_every).min(MAX_CHAIN_FILES as u64)
-        }
-        false => 0,
+    let of_master = if group.ids.contains(&snapshot.master) {
+        2 * u64::from(environment.config.n())
+            + u64::from(snapshot.full_every).min(MAX_CHAIN_FILES as u64)
+    } else {
+        0
     };
     let needed = MAX_CONNECTIONS as u64 * CONNECTION_FILES + of_master + OTHER_FILES;
     let bound = group.bounds.open_files;
@@ -108,9 +108,10 @@ fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) ->
     };
     let what = format!("each needs up to {needed} open files, but the limit is {limit}");
     let fix = group.raise_open_files(bound, needed);
-    match limit < of_master + OTHER_FILES {
-        true => Finding::fail(OPEN_FILES, subject, what, fix),
-        false => Finding::warn(OPEN_FILES, subject, what, fix),
+    if limit < of_master + OTHER_FILES {
+        Finding::fail(OPEN_FILES, subject, what, fix)
+    } else {
+        Finding::warn(OPEN_FILES, subject, what, fix)
     }
 }
 
@@ -134,25 +135,25 @@ fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
         "a segment is a file of {}, and the limit on file sizes is {shown}",
         BinaryBytes(bytes)
     );
-    match limit < bytes {
-        true => Finding::fail(
+    if limit < bytes {
+        Finding::fail(
             FILE_SIZE,
             group.servers(),
             what,
             group.raise("fsize", bound, bytes),
-        ),
-        false => Finding::ok(FILE_SIZE, group.servers(), what),
+        )
+    } else {
+        Finding::ok(FILE_SIZE, group.servers(), what)
     }
 }
 
 /// A snapshot can be as large as the memory, although compression makes most of them smaller.
 fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Option<Finding> {
     let master = environment.config.snapshot().master;
-    let limit = group
-        .bounds
-        .file_bytes
-        .soft
-        .filter(|_| group.ids.contains(&master))?;
+    if !group.ids.contains(&master) {
+        return None;
+    }
+    let limit = group.bounds.file_bytes.soft?;
     let space = environment.config.space();
     let subject = group.snapshotters(&[master]);
     let what = format!(
@@ -160,14 +161,15 @@ fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Optio
         BinaryBytes(space),
         BinaryBytes(limit)
     );
-    Some(match limit < space {
-        true => Finding::warn(
+    Some(if limit < space {
+        Finding::warn(
             FILE_SIZE,
             subject,
             what,
             group.raise("fsize", group.bounds.file_bytes, space),
-        ),
-        false => Finding::ok(FILE_SIZE, subject, what),
+        )
+    } else {
+        Finding::ok(FILE_SIZE, subject, what)
     })
 }
 
@@ -195,21 +197,15 @@ fn address_space(environment: &Environment, group: &ProcessGroup) -> Finding {
         BinaryBytes(needed),
         BinaryBytes(limit)
     );
-    match () {
-        // A running server has mapped its segment already.
-        () if limit < minimum && group.pids.is_empty() => Finding::fail(
-            ADDRESS_SPACE,
-            group.servers(),
-            what,
-            group.raise("as", bound, needed),
-        ),
-        () if limit < needed => Finding::warn(
-            ADDRESS_SPACE,
-            group.servers(),
-            what,
-            group.raise("as", bound, needed),
-        ),
-        () => Finding::ok(ADDRESS_SPACE, group.servers(), what),
+    // A running server has mapped its segment already.
+    let cannot_start = limit < minimum && group.pids.is_empty();
+    let fix = group.raise("as", bound, needed);
+    if cannot_start {
+        Finding::fail(ADDRESS_SPACE, group.servers(), what, fix)
+    } else if limit < needed {
+        Finding::warn(ADDRESS_SPACE, group.servers(), what, fix)
+    } else {
+        Finding::ok(ADDRESS_SPACE, group.servers(), what)
     }
 }
 
@@ -275,8 +271,12 @@ pub(super) fn groups(
 fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
     let read =
         |name: String| parse_bounds(&fs::read_to_string(format!("/proc/{name}/limits")).ok()?);
-    let running = pid.and_then(|pid| Some((Some(pid), read(pid.to_string())?)));
-    running.or_else(|| Some((None, read("self".to_owned())?)))
+    if let Some(pid) = pid
+        && let Some(bounds) = read(pid.to_string())
+    {
+        return Some((Some(pid), bounds));
+    }
+    Some((None, read("self".to_owned())?))
 }
 
 /// Parses /proc/PID/limits.
@@ -314,9 +314,10 @@ impl ProcessGroup {
     }
 
     fn subject(&self, names: &str) -> String {
-        match self.pids.is_empty() {
-            true => format!("{names}, if started from here"),
-            false => format!("{names}, running"),
+        if self.pids.is_empty() {
+            format!("{names}, if started from here")
+        } else {
+            format!("{names}, running")
         }
     }
 
@@ -326,12 +327,13 @@ impl ProcessGroup {
         let max: Option<u64> = fs::read_to_string(NR_OPEN)
             .ok()
             .and_then(|text| text.trim().parse().ok());
-        match max.is_some_and(|max| max < needed) {
-            true => format!(
+        if max.is_some_and(|max| max < needed) {
+            format!(
                 "{} && {raise}",
                 as_root(format_args!("sysctl -w fs.nr_open={needed}"))
-            ),
-            false => raise,
+            )
+        } else {
+            raise
         }
     }
 
@@ -339,20 +341,23 @@ impl ProcessGroup {
     /// not run. `flag` is that of prlimit(1).
     pub(super) fn raise(&self, flag: &str, bound: Bound, needed: u64) -> String {
         let is_allowed = bound.hard.is_none_or(|hard| hard >= needed);
-        let raise = |pid: &str| match is_allowed {
-            true => format!("prlimit --pid {pid} --{flag}={needed}:"),
-            false => as_root(format_args!(
-                "prlimit --pid {pid} --{flag}={needed}:{needed}"
-            )),
+        let raise = |pid: &str| {
+            if is_allowed {
+                format!("prlimit --pid {pid} --{flag}={needed}:")
+            } else {
+                as_root(format_args!(
+                    "prlimit --pid {pid} --{flag}={needed}:{needed}"
+                ))
+            }
         };
-        match self.pids.is_empty() {
-            true => raise("$$"),
-            false => self
-                .pids
+        if self.pids.is_empty() {
+            raise("$$")
+        } else {
+            self.pids
                 .iter()
                 .map(|pid| raise(&pid.to_string()))
                 .collect::<Vec<_>>()
-                .join(" && "),
+                .join(" && ")
         }
     }
 }

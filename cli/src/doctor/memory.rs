@@ -119,9 +119,10 @@ impl MemoryNeed {
         let free = BinaryBytes(capacity.free_bytes);
         let total = BinaryBytes(capacity.total_bytes);
         let what = format!("{free} free of {total}; {}", self.words());
-        match capacity.free_bytes >= self.start_bytes {
-            true => Finding::ok(check, &capacity.limiter, what),
-            false => Finding::fail(check, &capacity.limiter, what, self.fix(capacity)),
+        if capacity.free_bytes >= self.start_bytes {
+            Finding::ok(check, &capacity.limiter, what)
+        } else {
+            Finding::fail(check, &capacity.limiter, what, self.fix(capacity))
         }
     }
 

@@ -155,23 +155,19 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
         }
     };
     let free = format!("{} free", BinaryBytes(free_bytes));
-    let finding = match () {
-        () if free_bytes == 0 => {
-            Finding::fail(METADATA, dir.display(), "the disk is full", other_disk)
-        }
-        () if free_bytes < SPACE_BYTES => {
-            let what = format!(
-                "{free}, but the metadata may need {}",
-                BinaryBytes(SPACE_BYTES)
-            );
-            Finding::warn(METADATA, dir.display(), what, other_disk)
-        }
-        () if is_memory => {
-            let what =
-                format!("it is on a tmpfs, in memory: a reboot deletes the metadata; {free}");
-            Finding::warn(METADATA, dir.display(), what, other_disk)
-        }
-        () => Finding::ok(METADATA, dir.display(), format!("{state}; {free}")),
+    let finding = if free_bytes == 0 {
+        Finding::fail(METADATA, dir.display(), "the disk is full", other_disk)
+    } else if free_bytes < SPACE_BYTES {
+        let what = format!(
+            "{free}, but the metadata may need {}",
+            BinaryBytes(SPACE_BYTES)
+        );
+        Finding::warn(METADATA, dir.display(), what, other_disk)
+    } else if is_memory {
+        let what = format!("it is on a tmpfs, in memory: a reboot deletes the metadata; {free}");
+        Finding::warn(METADATA, dir.display(), what, other_disk)
+    } else {
+        Finding::ok(METADATA, dir.display(), format!("{state}; {free}"))
     };
     vec![finding]
 }

@@ -75,7 +75,9 @@ fn keys(environment: &Environment, path: &Path, keyring: &Keyring) -> Finding {
     let (present, missing): (Vec<Role>, Vec<Role>) = Role::ALL
         .iter()
         .partition(|&&role| keyring.of(role).next().is_some());
-    if let ([missing, ..], false) = (&missing[..], environment.locals.is_empty()) {
+    if !environment.locals.is_empty()
+        && let Some(missing) = missing.first()
+    {
         let servers = id_list(&environment.local_ids(), "server", "servers");
         let what = format!("it has no key for the role {missing}, which is needed by {servers}");
         let fix = format!(

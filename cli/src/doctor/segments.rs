@@ -118,17 +118,20 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
 /// Process id and address of a process that serves the segment at another address than that of
 /// mcomp.cfg. A process that does not listen yet is still starting.
 fn served_elsewhere(local: &Local) -> Option<(u32, SocketAddr)> {
-    let pid = local.holder.filter(|_| local.server_pid.is_none())?;
+    if local.server_pid.is_some() {
+        return None;
+    }
+    let pid = local.holder?;
     let expected = local.entry.address.resolve().ok()?;
     let is_expected = expected
         .into_iter()
         .filter_map(holder_of_tcp)
         .any(|holder| holder.pid == pid);
-    addresses_of(pid)
-        .into_iter()
-        .next()
-        .filter(|_| !is_expected)
-        .map(|address| (pid, address))
+    if is_expected {
+        return None;
+    }
+    let address = addresses_of(pid).into_iter().next()?;
+    Some((pid, address))
 }
 
 /// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the
@@ -141,9 +144,10 @@ fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
         served_by,
         ..
     } = listed;
-    let reason = match *id < environment.config.n() {
-        true => "which mcomp.cfg has on another machine",
-        false => "which mcomp.cfg does not list",
+    let reason = if *id < environment.config.n() {
+        "which mcomp.cfg has on another machine"
+    } else {
+        "which mcomp.cfg does not list"
     };
     let config = shell_quoted(environment.config.path());
     let fix =
@@ -218,36 +222,23 @@ pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
 }
 
 fn removal(subject: &str, root: &Path, user: u32) -> Finding {
-    match () {
-        // This folder exists while systemd-logind runs.
-        () if !root.join("run/systemd/users").is_dir() => {
-            Finding::ok(REMOVE_IPC, subject, "it does not run here")
-        }
-        () if user <= SYSTEM_USER_MAX => Finding::ok(
-            REMOVE_IPC,
-            subject,
-            format!("it keeps the segments of user {user}, a system user"),
-        ),
-        () if !removes(root) => {
-            Finding::ok(REMOVE_IPC, subject, "RemoveIPC=no: it keeps all segments")
-        }
-        () if lingers(root, user) => Finding::ok(
-            REMOVE_IPC,
-            subject,
-            format!("it keeps the segments of user {user}, because that user lingers"),
-        ),
-        () => {
-            let what = format!(
-                "RemoveIPC=yes: it deletes the segments of user {user} when that user logs out"
-            );
-            Finding::warn(
-                REMOVE_IPC,
-                subject,
-                what,
-                format!("loginctl enable-linger {user}"),
-            )
-        }
-    }
+    // This folder exists while systemd-logind runs.
+    let what = if !root.join("run/systemd/users").is_dir() {
+        "it does not run here".to_owned()
+    } else if user <= SYSTEM_USER_MAX {
+        format!("it keeps the segments of user {user}, a system user")
+    } else if !removes(root) {
+        "RemoveIPC=no: it keeps all segments".to_owned()
+    } else if lingers(root, user) {
+        format!("it keeps the segments of user {user}, because that user lingers")
+    } else {
+        let what = format!(
+            "RemoveIPC=yes: it deletes the segments of user {user} when that user logs out"
+        );
+        let fix = format!("loginctl enable-linger {user}");
+        return Finding::warn(REMOVE_IPC, subject, what, fix);
+    };
+    Finding::ok(REMOVE_IPC, subject, what)
 }
 
 /// The value of `RemoveIPC`. Without a setting, a commented line shows the default of the

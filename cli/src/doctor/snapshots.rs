@@ -164,10 +164,12 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
     };
     let what = estimate.words();
     let other_disk = format!("dir = \"...\" in [snapshot] of {config}, on a larger disk");
-    match () {
-        () if estimate.next_fails() => Finding::fail(SNAPSHOT_DIR, dir, what, other_disk),
-        () if !estimate.next_fits() => Finding::warn(SNAPSHOT_DIR, dir, what, other_disk),
-        () if !estimate.all_fit() => Finding::warn(
+    if estimate.next_fails() {
+        Finding::fail(SNAPSHOT_DIR, dir, what, other_disk)
+    } else if !estimate.next_fits() {
+        Finding::warn(SNAPSHOT_DIR, dir, what, other_disk)
+    } else if !estimate.all_fit() {
+        Finding::warn(
             SNAPSHOT_DIR,
             dir,
             what,
@@ -175,13 +177,12 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
                 "keep = {} in [snapshot] of {config}",
                 estimate.possible_keep()
             ),
-        ),
-        () if is_memory => {
-            let what =
-                format!("it is on a tmpfs, in memory: a reboot deletes the snapshots; {what}");
-            Finding::warn(SNAPSHOT_DIR, dir, what, other_disk)
-        }
-        () => Finding::ok(SNAPSHOT_DIR, dir, what),
+        )
+    } else if is_memory {
+        let what = format!("it is on a tmpfs, in memory: a reboot deletes the snapshots; {what}");
+        Finding::warn(SNAPSHOT_DIR, dir, what, other_disk)
+    } else {
+        Finding::ok(SNAPSHOT_DIR, dir, what)
     }
 }
 

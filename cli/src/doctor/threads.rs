@@ -46,11 +46,13 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 /// Findings for all limits that are too low, or one finding for the lowest limit.
 fn compare(limits: &[ThreadLimit]) -> Vec<Finding> {
     let problems: Vec<Finding> = limits.iter().filter_map(ThreadLimit::problem).collect();
+    if !problems.is_empty() {
+        return problems;
+    }
     let lowest = limits
         .iter()
         .min_by_key(|limit| limit.limit.saturating_sub(limit.used + limit.needed));
     match lowest {
-        _ if !problems.is_empty() => problems,
         Some(ThreadLimit {
             name,
             limit,
@@ -84,10 +86,12 @@ impl ThreadLimit {
              {free}: further clients are rejected"
         );
         let fix = (self.raise)(used.saturating_add(*needed));
-        match () {
-            () if free < *minimum => Some(Finding::fail(THREADS, SUBJECT, what, fix)),
-            () if free < *needed => Some(Finding::warn(THREADS, SUBJECT, what, fix)),
-            () => None,
+        if free < *minimum {
+            Some(Finding::fail(THREADS, SUBJECT, what, fix))
+        } else if free < *needed {
+            Some(Finding::warn(THREADS, SUBJECT, what, fix))
+        } else {
+            None
         }
     }
 }
@@ -159,12 +163,15 @@ fn cgroup(folder: &Path, needed: u64, minimum: u64) -> Option<ThreadLimit> {
 /// limit.
 fn user_limit(environment: &Environment, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let user = geteuid().as_raw();
+    if user == 0 {
+        return None;
+    }
     let groups = groups(environment, |local| Some(local.server_pid));
     let lowest = groups
         .into_iter()
         .min_by_key(|group| group.bounds.processes.soft.unwrap_or(u64::MAX))?;
     let bound = lowest.bounds.processes;
-    let limit = bound.soft.filter(|_| user != 0)?;
+    let limit = bound.soft?;
     let name = format!("the limit of user {user} (ulimit -u)");
     let raise = Box::new(move |value| lowest.raise("nproc", bound, value));
     Some(ThreadLimit {

@@ -48,7 +48,8 @@ pub(crate) struct AllocArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) server: Option<u32>,
     /// Divide the memory among all servers, or among those of a list such as 0,2
-    #[arg(long, value_name = "LIST", num_args = 0..=1, require_equals = true, value_delimiter = ',', conflicts_with_all = ["server", "lease"])]
+    #[arg(long, value_name = "LIST", num_args = 0..=1, require_equals = true)]
+    #[arg(value_delimiter = ',', conflicts_with_all = ["server", "lease"])]
     pub(crate) split: Option<Vec<u32>>,
 }
 
@@ -221,6 +222,8 @@ pub(crate) struct LockArgs {
     pub(crate) command: Vec<OsString>,
 }
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -229,6 +232,8 @@ fn label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Parses a fencing token in the form of `$MCOMP_FENCE` and `--fence`: `ID:NUMBER`.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn fence(text: &str) -> Result<Fence, String> {
     let parsed = text
         .split_once(':')

@@ -1,13 +1,12 @@
 //! Arguments of `mcomp bench`.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
 
 use super::value;
 
-const WARM_UP: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(3600);
+const WARM_UP: value::DurationRange = Duration::ZERO..=Duration::from_secs(3600);
 
 /// `mcomp bench`.
 #[derive(Args, Debug)]
@@ -38,14 +37,17 @@ pub(crate) struct BenchArgs {
     #[arg(default_value = "8,4KiB")]
     pub(crate) size: Vec<u64>,
     /// Requests in one batch; a comma-separated list [default: 1,64, or 1 with --local]
-    #[arg(long, value_name = "DEPTHS", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, value_name = "DEPTHS", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) depth: Vec<u32>,
     /// Threads, each with its own connections; a comma-separated list
-    #[arg(long, value_name = "COUNTS", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1024))]
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     #[arg(default_value = "1,8")]
     pub(crate) connections: Vec<u32>,
     /// Percentage of reads; the other requests write, and need --at and --len
-    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(0..=100))]
+    #[arg(long, value_name = "PERCENT", default_value_t = 100)]
+    #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) reads: u8,
     /// First address of the range [default: 0]
     #[arg(long, value_name = "ADDR", value_parser = value::address)]
@@ -70,6 +72,8 @@ pub(crate) struct BenchArgs {
     pub(crate) random_seed: Option<u64>,
 }
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn warm_up(text: &str) -> Result<Duration, String> {
     value::duration_within(WARM_UP, text)
 }

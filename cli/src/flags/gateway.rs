@@ -38,7 +38,8 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = body)]
     pub(crate) max_body: u64,
     /// Limit the number of connections; further ones get status 503
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, value_name = "N", default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) max_connections: u32,
     /// Close a connection after this time without a request
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = value::timeout)]
@@ -68,6 +69,8 @@ pub(crate) enum Buttons {
 }
 
 /// Checks that a text is `HOST:PORT`. The host name is resolved later.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn listen(text: &str) -> Result<String, String> {
     let is_port =
         |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok();
@@ -82,6 +85,8 @@ fn listen(text: &str) -> Result<String, String> {
 /// Maximum of `--max-body`, because every connection may need this memory several times.
 const BODY_LEN_MAX: u64 = 1 << 30;
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn body(text: &str) -> Result<u64, String> {
     match value::size(text)? {
         size @ 1..=BODY_LEN_MAX => Ok(size),

@@ -33,7 +33,8 @@ Examples:
   mcomp init --hosts a,b,c,d,e,f --zones r1,r1,r2,r2,r3,r3 --replicas 3")]
 pub(crate) struct InitArgs {
     /// Names or IP addresses of the machines, each with an optional first port
-    #[arg(long, required = true, value_name = "HOST,...", value_delimiter = ',', value_parser = host_arg)]
+    #[arg(long, required = true, value_name = "HOST,...")]
+    #[arg(value_delimiter = ',', value_parser = host_arg)]
     pub(crate) hosts: Vec<HostPort>,
     /// Number of servers of all hosts together [default: one on each]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -109,7 +110,8 @@ pub(crate) struct BundleArgs {
 #[derive(Args, Debug)]
 pub(crate) struct ValidityFlag {
     /// Let the certificates expire after this number of days
-    #[arg(long, value_name = "N", default_value_t = CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "N", default_value_t = CERTIFICATE_DAYS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub(crate) days: u32,
 }
 
@@ -140,6 +142,8 @@ pub(crate) struct CertArgs {
     pub(crate) validity: ValidityFlag,
 }
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn host(text: &str) -> Result<String, String> {
     let address =
         with_first_port(text).ok_or("write a host name or an IP address, without a port")?;
@@ -147,6 +151,8 @@ fn host(text: &str) -> Result<String, String> {
 }
 
 /// A host with a port, which by default is that of its first server.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(super) fn host_arg(text: &str) -> Result<HostPort, String> {
     let address = with_first_port(text).or_else(|| text.parse().ok());
     address.ok_or_else(|| {

@@ -9,8 +9,9 @@ use super::value;
 
 /// `mcomp run`.
 #[derive(Args, Debug)]
-#[command(group = ArgGroup::new("memory").args(["share", "heap"]).required(true).multiple(true), after_help = "\
-The program needs no change. It works, or a call fails with one sentence on stderr. Pipes, sockets, signals and file locks \
+#[command(group = ArgGroup::new("memory").args(["share", "heap"]).required(true).multiple(true))]
+#[command(after_help = "\
+The program needs no change. It works, or a call fails with one message on stderr. Pipes, sockets, signals and file locks \
 stay on their machine. With -v, the command ends with a list of what was shared, what stayed local, and how much moved.
 
 The exit code is that of the program.
@@ -27,7 +28,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SIZE", value_parser = heap_size)]
     pub(crate) heap: Option<u64>,
     /// Choose what the child of a fork gets
-    #[arg(long, value_name = "MODE", value_enum, default_value_t = HeapFork::None, requires = "heap")]
+    #[arg(long, value_name = "MODE", requires = "heap")]
+    #[arg(value_enum, default_value_t = HeapFork::None)]
     pub(crate) heap_fork: HeapFork,
     /// Be the keeper of a run, at the socket with this name
     #[arg(long, hide = true, value_name = "NAME")]
@@ -46,6 +48,8 @@ pub(crate) enum HeapFork {
     Copy,
 }
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn pattern(text: &str) -> Result<String, String> {
     match text.trim_start_matches('/') {
         name if name.is_empty() || name.contains('/') => Err(format!(
@@ -55,6 +59,8 @@ fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn heap_size(text: &str) -> Result<u64, String> {
     let size = value::size(text)?
         .checked_next_multiple_of(BLOCK_SIZE)

@@ -44,7 +44,8 @@ pub(crate) struct ScratchArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
     /// Command to run, with its arguments
-    #[arg(value_name = "COMMAND", last = true, required_unless_present_any = ["owner", "node_daemon"])]
+    #[arg(value_name = "COMMAND", last = true)]
+    #[arg(required_unless_present_any = ["owner", "node_daemon"])]
     pub(crate) command: Vec<OsString>,
     /// Keep the cluster for this process, until it ends or closes stdin
     #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
@@ -79,6 +80,8 @@ pub(crate) enum Machines {
 }
 
 /// Parses `--on`. A comma at the end makes a host of any word.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 fn machines(text: &str) -> Result<Machines, String> {
     match text {
         "slurm" => return Ok(Machines::Slurm),

@@ -129,7 +129,9 @@ fn each_subcommand_has_examples() {
             "{} has none",
             command.get_name()
         );
-        command.get_subcommands().for_each(check);
+        for subcommand in command.get_subcommands() {
+            check(subcommand);
+        }
     }
     check(&Cli::command());
 }

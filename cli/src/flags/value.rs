@@ -10,9 +10,13 @@ use mcomp_config::{QuantityError, format_duration, parse_address, parse_duration
 use mcomp_wire::limits::{LEASE_MS, MAX_NAME};
 use mcomp_wire::meta::is_name;
 
-const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
+pub(super) type DurationRange = RangeInclusive<Duration>;
+
+const TIMEOUT: DurationRange = Duration::from_millis(1)..=Duration::from_secs(86_400);
 
 /// An address: a number, or a size such as `64MiB`.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn address(text: &str) -> Result<u64, String> {
     match place(text)? {
         AddressArg::Addr(addr) => Ok(addr),
@@ -23,20 +27,27 @@ pub(crate) fn address(text: &str) -> Result<u64, String> {
 }
 
 /// An address, `NAME`, `NAME+64`, or `NAME[0:64]`.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn place(text: &str) -> Result<AddressArg, String> {
     AddressArg::parse(text).map_err(|error| error.to_string())
 }
 
 /// The name of an allocation or a lock.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    match text.len() {
-        _ if is_name(text) => Ok(text.to_owned()),
-        length if length > MAX_NAME => Err(format!(
+    let length = text.len();
+    if is_name(text) {
+        Ok(text.to_owned())
+    } else if length > MAX_NAME {
+        Err(format!(
             "a name has at most {MAX_NAME} characters, not {length}"
-        )),
-        _ => Err(format!(
+        ))
+    } else {
+        Err(format!(
             "{text:?} is not a name: use at least one byte, and no control characters"
-        )),
+        ))
     }
 }
 
@@ -50,6 +61,8 @@ pub(crate) enum WhichServer {
 }
 
 /// The id of a server, or `all`.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn which_server(text: &str) -> Result<WhichServer, String> {
     match text {
         "all" => Ok(WhichServer::All),
@@ -60,11 +73,15 @@ pub(crate) fn which_server(text: &str) -> Result<WhichServer, String> {
 }
 
 /// A number of bytes.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     parse_size(text).map_err(|error| error.to_string())
 }
 
 /// An unsigned 64-bit number.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn number(text: &str) -> Result<u64, String> {
     magnitude(text).ok_or_else(|| match delta(text) {
         Ok(wrapped) => format!(
@@ -80,6 +97,8 @@ pub(crate) fn number(text: &str) -> Result<u64, String> {
 }
 
 /// A 64-bit number to add modulo 2^64: -1 becomes 2^64 - 1.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn delta(text: &str) -> Result<u64, String> {
     let wrapped = match text.strip_prefix('-') {
         Some(rest) => magnitude(rest)
@@ -96,6 +115,8 @@ pub(crate) fn delta(text: &str) -> Result<u64, String> {
 }
 
 /// One byte.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn byte(text: &str) -> Result<u8, String> {
     let byte = magnitude(text).and_then(|number| u8::try_from(number).ok());
     byte.ok_or_else(|| format!("{text:?} is not a byte: write 0 to 255 or 0x00 to 0xff"))
@@ -107,6 +128,8 @@ pub(crate) fn byte(text: &str) -> Result<u8, String> {
 pub(crate) struct HexBytes(pub(crate) Vec<u8>);
 
 /// Pairs of hexadecimal digits, optionally separated by spaces or colons.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn hex(text: &str) -> Result<HexBytes, String> {
     let malformed = || {
         format!(
@@ -119,11 +142,15 @@ pub(crate) fn hex(text: &str) -> Result<HexBytes, String> {
 }
 
 /// A time limit for a request.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
     duration_within(TIMEOUT, text)
 }
 
 /// The duration of a lease.
+// clap only displays the error.
+// ast-grep-ignore: string-error
 pub(crate) fn lease(text: &str) -> Result<Duration, String> {
     duration_within(
         Duration::from_millis(*LEASE_MS.start())..=Duration::from_millis(*LEASE_MS.end()),
@@ -133,10 +160,9 @@ pub(crate) fn lease(text: &str) -> Result<Duration, String> {
 
 /// A duration within `range`. On the command line, a number without a unit means seconds, as in
 /// `sleep` and `timeout`.
-pub(super) fn duration_within(
-    range: RangeInclusive<Duration>,
-    text: &str,
-) -> Result<Duration, String> {
+// clap only displays the error.
+// ast-grep-ignore: string-error
+pub(super) fn duration_within(range: DurationRange, text: &str) -> Result<Duration, String> {
     let duration = match parse_duration(text) {
         Err(QuantityError::NoUnit { .. }) => parse_duration(&format!("{}s", text.trim())),
         parsed => parsed,
@@ -164,7 +190,7 @@ fn hex_pairs(text: &str) -> Option<Vec<u8>> {
             .and_then(|digit| u8::try_from(digit).ok())
     };
     let pair = |pair: &[u8]| match pair {
-        [high, low] => Some(digit(*high)? << 4 | digit(*low)?),
+        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
         _ => None,
     };
     text.as_bytes().chunks(2).map(pair).collect()

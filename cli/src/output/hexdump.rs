@@ -107,9 +107,9 @@ mod tests {
     fn dump(addr: u64, parts: &[&[u8]]) -> String {
         let mut text = Vec::new();
         let mut hexdump = Hexdump::new(&mut text, addr);
-        parts
-            .iter()
-            .for_each(|part| hexdump.write_all(part).unwrap());
+        for part in parts {
+            hexdump.write_all(part).unwrap();
+        }
         hexdump.finish().unwrap();
         String::from_utf8(text).unwrap()
     }

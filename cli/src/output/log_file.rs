@@ -31,10 +31,12 @@ impl LogFile {
     /// Sends all further log events and messages of this process to the file of its user in
     /// `folder`.
     pub(crate) fn replace_stderr(folder: PathBuf, prefix: String) {
-        let folder = Some(folder).filter(|folder| folder.is_absolute());
-        let path = folder
-            .unwrap_or_else(|| "/tmp".into())
-            .join(format!("mcomp-pager.{}.log", own_user()));
+        let folder = if folder.is_absolute() {
+            folder
+        } else {
+            "/tmp".into()
+        };
+        let path = folder.join(format!("mcomp-pager.{}.log", own_user()));
         LOG_FILE.get_or_init(|| LogFile { path, prefix });
     }
 

@@ -47,9 +47,10 @@ pub(crate) fn share(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
 
 /// A bar that appears with its first update.
 fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> ErasedBar {
-    let target = match globals.shows_progress() {
-        true => ProgressDrawTarget::stderr(),
-        false => ProgressDrawTarget::hidden(),
+    let target = if globals.shows_progress() {
+        ProgressDrawTarget::stderr()
+    } else {
+        ProgressDrawTarget::hidden()
     };
     let template = if columns() < COLUMNS_WANTED {
         NARROW_TEMPLATE

@@ -47,8 +47,13 @@ impl Replacement {
         // Other users must not open the file before it has the mode of the old one.
         let (file, path) = create_new_beside(&target, if old.is_some() { 0o600 } else { 0o666 })?;
         let unfinished = path.clone();
-        let _signals =
-            SignalCleanup::new(move || remove(&unfinished)).inspect_err(|_| remove(&path))?;
+        let _signals = match SignalCleanup::new(move || remove(&unfinished)) {
+            Ok(signals) => signals,
+            Err(error) => {
+                remove(&path);
+                return Err(error);
+            }
+        };
         let temporary = Temporary {
             path,
             target,

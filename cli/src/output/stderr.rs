@@ -31,11 +31,8 @@ impl Write for LossyStderr {
         let mut stderr = io::stderr().lock();
         let dropped = DROPPED.swap(0, Ordering::Relaxed);
         let note = format!("mcomp: {dropped} lines are missing here, because stderr was full\n");
-        let parts = Some(note.as_bytes())
-            .filter(|_| dropped > 0)
-            .into_iter()
-            .chain(line.chunks(PART_BYTES));
-        for part in parts {
+        let note = (dropped > 0).then_some(note.as_bytes());
+        for part in note.into_iter().chain(line.chunks(PART_BYTES)) {
             if !is_ready(&stderr) {
                 DROPPED.fetch_add(dropped + 1, Ordering::Relaxed);
                 break;

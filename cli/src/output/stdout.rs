@@ -19,13 +19,13 @@ pub(crate) fn suppress(yes: bool) {
 /// Returns whether `path` is stdout: `-`, or the file to which stdout is redirected. Replacing that
 /// file would lose other output.
 pub(crate) fn is_stdout(path: &Path) -> bool {
-    let id = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino);
-    let same = || {
-        Ok::<_, rustix::io::Errno>(
-            id(rustix::fs::stat(path)?) == id(rustix::fs::fstat(io::stdout())?),
-        )
-    };
-    path.as_os_str() == "-" || same().unwrap_or_default()
+    if path.as_os_str() == "-" {
+        return true;
+    }
+    match (rustix::fs::stat(path), rustix::fs::fstat(io::stdout())) {
+        (Ok(file), Ok(stdout)) => file.st_dev == stdout.st_dev && file.st_ino == stdout.st_ino,
+        _ => false,
+    }
 }
 
 /// Inner error of an [`io::Error`] of [`Stdout`] if the reader has closed stdout, as after
@@ -58,9 +58,10 @@ impl Stdout {
 
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match SUPPRESSED.load(Ordering::Relaxed) {
-            true => Err(describe(io::ErrorKind::BrokenPipe.into())),
-            false => rustix::io::write(&self.0, bytes).map_err(|errno| describe(errno.into())),
+        if SUPPRESSED.load(Ordering::Relaxed) {
+            Err(describe(io::ErrorKind::BrokenPipe.into()))
+        } else {
+            rustix::io::write(&self.0, bytes).map_err(|errno| describe(errno.into()))
         }
     }
 

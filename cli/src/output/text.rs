@@ -48,7 +48,9 @@ impl<W: Write> Write for Text<W> {
         let mut text = String::with_capacity(all.len());
         let mut chunks = all.utf8_chunks().peekable();
         while let Some(chunk) = chunks.next() {
-            chunk.valid().chars().for_each(|c| push(&mut text, c));
+            for c in chunk.valid().chars() {
+                push(&mut text, c);
+            }
             match chunks.peek() {
                 None if is_incomplete(chunk.invalid()) => {
                     self.incomplete = chunk.invalid().to_vec()
@@ -91,7 +93,9 @@ mod tests {
     fn text(parts: &[&[u8]], end_line: bool) -> String {
         let mut out = Vec::new();
         let mut text = Text::new(&mut out);
-        parts.iter().for_each(|part| text.write_all(part).unwrap());
+        for part in parts {
+            text.write_all(part).unwrap();
+        }
         text.finish(end_line).unwrap();
         String::from_utf8(out).unwrap()
     }

@@ -71,8 +71,9 @@ impl Assistant {
                 .map(|long| format!("--{long}"))
                 .collect();
         }
-        if let Some(command) =
-            command.filter(|command| command.has_subcommands() && depth == before.len())
+        if let Some(command) = command
+            && command.has_subcommands()
+            && depth == before.len()
         {
             return command
                 .get_subcommands()
@@ -112,7 +113,7 @@ impl Assistant {
             .and_then(|word| command.find_subcommand(word))
         {
             command = next;
-            depth = depth + 1;
+            depth += 1;
         }
         ((depth > 0).then_some(command), depth)
     }
@@ -222,20 +223,20 @@ impl Hinter for Assistant {
         if pos < line.len() {
             return None;
         }
-        let arguments = self
-            .arguments(line.trim_end())
-            .filter(|arguments| !arguments.is_empty());
-        if let Some(arguments) = arguments.filter(|_| !line.ends_with("  ")) {
+        if let Some(arguments) = self.arguments(line.trim_end())
+            && !arguments.is_empty()
+            && !line.ends_with("  ")
+        {
             let blank = if line.ends_with(' ') { "" } else { " " };
             return Some(LineHint {
                 text: format!("{blank}{arguments}"),
                 is_completion: false,
             });
         }
-        let text = self
-            .is_coloured
-            .then(|| self.history.hint(line, pos, ctx))
-            .flatten()?;
+        if !self.is_coloured {
+            return None;
+        }
+        let text = self.history.hint(line, pos, ctx)?;
         Some(LineHint {
             text,
             is_completion: true,

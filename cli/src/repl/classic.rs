@@ -54,8 +54,9 @@ fn open_for_file(
     place: &AddressArg,
     len: Option<u64>,
 ) -> anyhow::Result<OpenPlace> {
-    let (&AddressArg::Addr(addr), None) = (place, len) else {
-        return Ok(place.open(cluster, len)?);
+    let addr = match *place {
+        AddressArg::Addr(addr) if len.is_none() => addr,
+        _ => return Ok(place.open(cluster, len)?),
     };
     let found = cluster
         .allocation_at(addr)?
@@ -121,9 +122,9 @@ fn net(globals: &Globals) -> anyhow::Result<Exit> {
     } else {
         let rows = (0..).zip(&servers).map(|(id, server)| server.row(id));
         output::line(table(&["SERVER", "ADDRESS", "STATE", "LEADER"], rows))?;
-        errors
-            .clone()
-            .try_for_each(|no_status| output::line(&no_status.error))?;
+        for no_status in errors.clone() {
+            output::line(&no_status.error)?;
+        }
     }
     Ok(if errors.count() == 0 {
         Exit::DONE
@@ -162,7 +163,10 @@ impl ServerRow {
                 json!({"id": id, "address": address, "state": status.state, "leader": leader})
             }
             Err(NoStatus { kind, error, .. }) => {
-                json!({"id": id, "address": address, "state": UNREACHABLE, "kind": kind, "error": error})
+                json!({
+                    "id": id, "address": address, "state": UNREACHABLE,
+                    "kind": kind, "error": error,
+                })
             }
         }
     }

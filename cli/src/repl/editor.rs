@@ -63,7 +63,13 @@ impl Editor {
         );
         // The terminal turns a Ctrl-D during a command into a zero byte.
         editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
-        let history = history::file().filter(|path| is_usable(editor.load_history(path)));
+        let history = if let Some(path) = history::file()
+            && is_usable(editor.load_history(&path))
+        {
+            Some(path)
+        } else {
+            None
+        };
         Ok(Editor {
             editor,
             history,
@@ -107,7 +113,7 @@ impl Editor {
     fn remember(&mut self, line: &str) {
         // Errors are ignored: the REPL works also without a history.
         let is_new = self.editor.history_mut().add(line).unwrap_or(false);
-        if let Some(path) = self.history.as_ref().filter(|_| is_new) {
+        if is_new && let Some(path) = &self.history {
             let _ = self.editor.append_history(path);
         }
     }

@@ -11,11 +11,12 @@ pub(super) const LINES_MAX: usize = 1000;
 /// Creates the folder, and returns the path of the file. None if this is impossible.
 pub(super) fn file() -> Option<PathBuf> {
     let path = path_of(std::env::var_os("XDG_STATE_HOME"), std::env::var_os("HOME"))?;
-    let made = DirBuilder::new()
+    DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(path.parent()?);
-    made.is_ok().then_some(path)
+        .create(path.parent()?)
+        .ok()?;
+    Some(path)
 }
 
 /// The path according to the XDG Base Directory Specification, which ignores relative paths.

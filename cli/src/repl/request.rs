@@ -69,7 +69,7 @@ impl ReplCommand {
             ("r", rest) => read(rest),
             ("d", ["net"]) => Ok(ReplCommand::Net),
             ("d", [place]) => Ok(ReplCommand::Dump {
-                place: parsed(value::place, place)?,
+                place: parse_place(place)?,
             }),
             ("d", _) => Err(wrong_arguments(D)),
             _ => Ok(ReplCommand::Command(long(words))),
@@ -97,7 +97,7 @@ fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
     let [place, second, rest @ ..] = words else {
         return Err(wrong_arguments(W));
     };
-    let place = parsed(value::place, place)?;
+    let place = parse_place(place)?;
     match (value::size(second), rest) {
         (Ok(len), [data]) => Ok(ReplCommand::Write {
             place,
@@ -133,7 +133,7 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
     let [place, second, rest @ ..] = words else {
         return Err(wrong_arguments(R));
     };
-    let place = parsed(value::place, place)?;
+    let place = parse_place(place)?;
     match (value::size(second), rest) {
         (Ok(len), []) => Ok(ReplCommand::Read { place, len }),
         (Ok(_), _) => {
@@ -187,8 +187,8 @@ fn padded(data: &str, len: u64) -> Result<Vec<u8>, CliError> {
     Ok(data)
 }
 
-fn parsed<T>(parse: fn(&str) -> Result<T, String>, text: &str) -> Result<T, CliError> {
-    parse(text).map_err(CliError::usage)
+fn parse_place(text: &str) -> Result<AddressArg, CliError> {
+    value::place(text).map_err(CliError::usage)
 }
 
 fn wrong_arguments(form: &str) -> CliError {

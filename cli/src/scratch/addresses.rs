@@ -39,13 +39,11 @@ pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<T
     };
     candidates.retain(|ip| mcomp_net::is_local(SocketAddr::new(*ip, 0)));
     // A tunnel or a wrong /etc/hosts can mislead ssh and Slurm.
-    if candidates.is_empty() || matches!(launcher, Launcher::Ssh | Launcher::Slurm) {
+    let may_be_wrong = matches!(launcher, Launcher::Ssh | Launcher::Slurm);
+    if candidates.is_empty() || may_be_wrong {
         candidates.extend(route_to(FAR_AWAY));
     }
-    if launcher != Launcher::Owner
-        && launcher != Launcher::Controller
-        && candidates.iter().all(IpAddr::is_loopback)
-    {
+    if may_be_wrong && candidates.iter().all(IpAddr::is_loopback) {
         candidates.extend(resolve(
             &rustix::system::uname().nodename().to_string_lossy(),
         ));

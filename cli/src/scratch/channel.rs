@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// Time limit for the proof, and for sending a message.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Time without any packet after which the other machine counts as dead.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum length of a line before the proof, and after it.
@@ -29,7 +29,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// A message of the controller.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Order {
+pub(super) enum ControllerMessage {
     /// Create the folder, and reserve ports at an address.
     Prepare {
         cluster: String,
@@ -44,7 +44,7 @@ pub(super) enum Order {
 
 /// A message of a node daemon.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum DaemonMessage {
     Prepared { ports: Vec<u16> },
     Started,
     Failed { reason: String },
@@ -120,7 +120,7 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
     Ok(sockopt::set_tcp_user_timeout(
         stream,
-        SILENCE_MAX.as_millis() as u32,
+        DEAD_PEER_TIMEOUT.as_millis() as u32,
     )?)
 }
 

@@ -1,7 +1,7 @@
 //! The controller's side of a scratch cluster: the start of all node daemons, and their end.
 //!
 //! Each machine has a thread that connects to its node daemon and receives its reports. All that
-//! happens is an [`Event`] for the main thread, so a signal ends any wait. Dropping the
+//! happens is an [`ControllerEvent`] for the main thread, so a signal ends any wait. Dropping the
 //! [`Controller`] returns when all machines that reply are clean.
 
 use std::io;
@@ -16,13 +16,13 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::is_local;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
+use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, Side};
 use super::launch_spec::{self, Launcher};
-use super::launcher::{Machine, Output};
-use super::plan::{Endpoints, Plan};
+use super::launcher::{Machine, NoAnnouncement, Output};
+use super::plan::{Endpoints, ScratchPlan};
 use crate::exit::{CliError, Exit};
 use crate::forward::Caught;
-use crate::up::{LaunchError, wait_for_servers};
+use crate::up::{LaunchError, NotReady, wait_for_servers};
 
 /// Time limit for the start of all node daemons, and for their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,22 +37,41 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An event for the main thread. A number is the position of a machine.
-pub(super) enum Event {
+pub(super) enum ControllerEvent {
     /// The owner has started a node daemon, or has failed to.
     Launched(usize, Output),
     /// A node daemon has proved the secret.
     Connected(usize, Outgoing),
-    Reported(usize, Report),
+    Reported(usize, DaemonMessage),
     /// A node daemon has ended or cannot be reached, for this reason. No event of its connection
     /// follows.
     Left(usize, String),
     /// A launcher or its node daemon has printed a line.
     Printed(usize, String),
     /// The servers work, or have this problem.
-    Checked(Result<(), String>),
+    Checked(Result<(), NotReady>),
     Signal(Caught),
     /// The job or the owner has ended.
     Finished,
+}
+
+/// Why the controller has no connection to a node daemon.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    NoAnnouncement(#[from] NoAnnouncement),
+    #[error(transparent)]
+    Thread(io::Error),
+    #[error("cannot connect to {}: allow TCP between the machines", describe_attempts(.0))]
+    Unreachable(Vec<(SocketAddr, io::Error)>),
+}
+
+fn describe_attempts(attempts: &[(SocketAddr, io::Error)]) -> String {
+    let attempts: Vec<String> = attempts
+        .iter()
+        .map(|(address, error)| format!("{address} ({error})"))
+        .collect();
+    attempts.join(" or ")
 }
 
 /// The state of one machine.
@@ -62,26 +81,26 @@ struct NodeDaemon {
     process: Option<Child>,
     connection: Option<Outgoing>,
     /// The reply to the last order.
-    report: Option<Report>,
+    report: Option<DaemonMessage>,
     /// The reason for its end.
     left: Option<String>,
 }
 
 /// The node daemons of a cluster. The last one is that of this machine.
 pub(super) struct Controller {
-    plan: Plan,
+    plan: ScratchPlan,
     keyring: Keyring,
     node_daemons: Vec<NodeDaemon>,
-    sender: Sender<Event>,
-    events: Receiver<Event>,
+    sender: Sender<ControllerEvent>,
+    events: Receiver<ControllerEvent>,
 }
 
 impl Controller {
     pub(super) fn new(
-        plan: Plan,
+        plan: ScratchPlan,
         machines: Vec<Machine>,
-        sender: Sender<Event>,
-        events: Receiver<Event>,
+        sender: Sender<ControllerEvent>,
+        events: Receiver<ControllerEvent>,
     ) -> io::Result<Controller> {
         let node_daemon = |machine| NodeDaemon {
             machine,
@@ -104,7 +123,7 @@ impl Controller {
         })
     }
 
-    pub(super) fn sender(&self) -> Sender<Event> {
+    pub(super) fn sender(&self) -> Sender<ControllerEvent> {
         self.sender.clone()
     }
 
@@ -114,7 +133,7 @@ impl Controller {
             .node_daemons
             .iter()
             .any(|node_daemon| node_daemon.machine.launcher == Launcher::Owner);
-        is_needed.then(|| launch_spec::invite(Launcher::Owner, &self.keyring))
+        is_needed.then(|| launch_spec::encode(Launcher::Owner, &self.keyring))
     }
 
     /// Name of a machine.
@@ -133,13 +152,13 @@ impl Controller {
             .unwrap_or(0);
         let text = self.plan.text(&endpoints, master as u32);
         let config = self.plan.parse(&text)?;
-        let orders = (0..self.node_daemons.len()).map(|at| Order::Start {
+        let requests = (0..self.node_daemons.len()).map(|at| ControllerMessage::Start {
             config: text.clone(),
             ids: self.plan.ids_of(at),
         });
-        self.order(orders.collect(), START_TIMEOUT)?;
+        self.request_all(requests.collect(), START_TIMEOUT)?;
         let sender = self.sender();
-        let check = move || drop(sender.send(Event::Checked(wait_for_servers(&config))));
+        let check = move || drop(sender.send(ControllerEvent::Checked(wait_for_servers(&config))));
         thread::Builder::new()
             .name("wait-ready".into())
             .spawn(check)?;
@@ -155,14 +174,14 @@ impl Controller {
             .and_then(|node_daemon| node_daemon.connection.as_mut())
         {
             // The end of that node daemon is an event of its own.
-            let _ = connection.send(&Order::Watch {
+            let _ = connection.send(&ControllerMessage::Watch {
                 pid: job.as_raw_pid(),
             });
         }
     }
 
     /// Waits for the next event that concerns the caller.
-    pub(super) fn next(&mut self) -> Event {
+    pub(super) fn next(&mut self) -> ControllerEvent {
         loop {
             let event = self.events.recv().expect("this struct holds a sender");
             if let Some(event) = self.apply(event) {
@@ -201,9 +220,9 @@ impl Controller {
         let follow = move || {
             let reason = match connect(at, output, &keyring, &events) {
                 Ok(incoming) => receive_reports(at, incoming, &events),
-                Err(reason) => reason,
+                Err(error) => error.to_string(),
             };
-            let _ = events.send(Event::Left(at, reason));
+            let _ = events.send(ControllerEvent::Left(at, reason));
         };
         if let Err(error) = thread::Builder::new()
             .name("node-daemon".into())
@@ -218,24 +237,24 @@ impl Controller {
     fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
-        let order = |at| Order::Prepare {
+        let request = |at| ControllerMessage::Prepare {
             cluster: cluster.into(),
             ip: ips[at],
             ports: 2 * self.plan.ids_of(at).len(),
         };
-        self.order((0..ips.len()).map(order).collect(), LAUNCH_TIMEOUT)?;
+        self.request_all((0..ips.len()).map(request).collect(), LAUNCH_TIMEOUT)?;
         let mut endpoints = Vec::new();
         for at in (0..self.plan.servers).map(|id| self.plan.machine_of(id)) {
-            let mut next = || match &mut self.node_daemons[at].report {
-                Some(Report::Prepared { ports }) => {
-                    ports.pop().map(|port| SocketAddr::new(ips[at], port))
-                }
-                _ => None,
-            };
-            let pair = next()
-                .zip(next())
-                .ok_or_else(|| failure(self.name(at), "its node daemon has sent too few ports"))?;
-            endpoints.push(pair.into());
+            if let Some(DaemonMessage::Prepared { ports }) = &mut self.node_daemons[at].report
+                && let Some(server) = ports.pop()
+                && let Some(snapshotter) = ports.pop()
+            {
+                endpoints.push([server, snapshotter].map(|port| SocketAddr::new(ips[at], port)));
+            } else {
+                return Err(
+                    failure(self.name(at), "its node daemon has sent too few ports").into(),
+                );
+            }
         }
         Ok(endpoints)
     }
@@ -256,26 +275,30 @@ impl Controller {
             .iter()
             .find(|(_, far)| !is_local(*far))
             .map(|(near, _)| near.ip());
-        Ok(ends
-            .iter()
-            .map(|(_, far)| {
-                outward
-                    .filter(|_| far.ip().is_loopback())
-                    .unwrap_or(far.ip())
-            })
-            .collect())
+        let mut ips = Vec::new();
+        for (_, far) in ends {
+            match outward {
+                Some(outward) if far.ip().is_loopback() => ips.push(outward),
+                _ => ips.push(far.ip()),
+            }
+        }
+        Ok(ips)
     }
 
     /// Sends an order to each node daemon, and waits for their reports.
-    fn order(&mut self, orders: Vec<Order>, timeout: Duration) -> Result<(), CliError> {
-        for (node_daemon, order) in self.node_daemons.iter_mut().zip(orders) {
+    fn request_all(
+        &mut self,
+        requests: Vec<ControllerMessage>,
+        timeout: Duration,
+    ) -> Result<(), CliError> {
+        for (node_daemon, request) in self.node_daemons.iter_mut().zip(requests) {
             node_daemon.report = None;
             let connection = node_daemon
                 .connection
                 .as_mut()
                 .expect("all node daemons are connected");
             connection
-                .send(&order)
+                .send(&request)
                 .map_err(|error| failure(&node_daemon.machine.name, error))?;
         }
         self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
@@ -296,9 +319,9 @@ impl Controller {
             let Some(event) = self.receive(deadline) else {
                 break;
             };
-            self.apply(event)
-                .as_ref()
-                .map_or(Ok(()), check_interruption)?;
+            if let Some(event) = self.apply(event) {
+                check_interruption(&event)?;
+            }
         }
         self.check_left()?;
         match self
@@ -318,8 +341,8 @@ impl Controller {
     fn await_check(&mut self) -> Result<(), CliError> {
         loop {
             match self.next() {
-                Event::Checked(Ok(())) => return Ok(()),
-                Event::Checked(Err(problem)) => {
+                ControllerEvent::Checked(Ok(())) => return Ok(()),
+                ControllerEvent::Checked(Err(problem)) => {
                     let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
                     let places: Vec<String> = (0..self.plan.servers).map(place).collect();
                     let text = format!(
@@ -328,35 +351,41 @@ impl Controller {
                     );
                     return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
                 }
-                event => check_interruption(&event).and_then(|()| self.check_left())?,
+                event => {
+                    check_interruption(&event)?;
+                    self.check_left()?;
+                }
             }
         }
     }
 
     fn check_left(&self) -> Result<(), CliError> {
-        let left = self.node_daemons.iter().find_map(|node_daemon| {
-            Some(failure(
-                &node_daemon.machine.name,
-                node_daemon.left.as_ref()?,
-            ))
-        });
-        left.map_or(Ok(()), Err)
+        for node_daemon in &self.node_daemons {
+            if let Some(reason) = &node_daemon.left {
+                return Err(failure(&node_daemon.machine.name, reason));
+            }
+        }
+        Ok(())
     }
 
-    fn receive(&self, deadline: Instant) -> Option<Event> {
+    fn receive(&self, deadline: Instant) -> Option<ControllerEvent> {
         self.events
             .recv_timeout(deadline.saturating_duration_since(Instant::now()))
             .ok()
     }
 
     /// Updates the state of the node daemons. Returns the event if it may concern the caller.
-    fn apply(&mut self, event: Event) -> Option<Event> {
+    fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
         match event {
-            Event::Launched(at, output) if at < self.node_daemons.len() => self.follow(at, output),
-            Event::Launched(..) => {}
-            Event::Connected(at, connection) => self.node_daemons[at].connection = Some(connection),
-            Event::Reported(at, report) => self.node_daemons[at].report = Some(report),
-            Event::Left(at, ref reason) => {
+            ControllerEvent::Launched(at, output) if at < self.node_daemons.len() => {
+                self.follow(at, output)
+            }
+            ControllerEvent::Launched(..) => {}
+            ControllerEvent::Connected(at, connection) => {
+                self.node_daemons[at].connection = Some(connection)
+            }
+            ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
+            ControllerEvent::Left(at, ref reason) => {
                 self.node_daemons[at].left = Some(reason.clone());
                 return Some(event);
             }
@@ -412,7 +441,9 @@ impl Controller {
                 thread::sleep(POLL_INTERVAL);
             }
             // Both calls do nothing for a process that was reaped.
-            let _ = process.kill().and_then(|()| process.wait());
+            if process.kill().is_ok() {
+                let _ = process.wait();
+            }
         }
     }
 }
@@ -431,54 +462,55 @@ fn connect(
     at: usize,
     mut output: Output,
     keyring: &Keyring,
-    events: &Sender<Event>,
-) -> Result<Incoming, String> {
+    events: &Sender<ControllerEvent>,
+) -> Result<Incoming, ConnectError> {
     let addresses = output.addresses()?;
     let printed = events.clone();
-    let forward = move || output.for_each(|line| drop(printed.send(Event::Printed(at, line))));
+    let forward = move || {
+        for line in output {
+            let _ = printed.send(ControllerEvent::Printed(at, line));
+        }
+    };
     thread::Builder::new()
         .name("output".into())
         .spawn(forward)
-        .map_err(|error| error.to_string())?;
+        .map_err(ConnectError::Thread)?;
     let mut errors = Vec::new();
     for address in addresses {
         let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
         match stream.and_then(|stream| channel::open(stream, keyring, Side::Controller)) {
             Ok((outgoing, incoming)) => {
-                let _ = events.send(Event::Connected(at, outgoing));
+                let _ = events.send(ControllerEvent::Connected(at, outgoing));
                 return Ok(incoming);
             }
-            Err(error) => errors.push(format!("{address} ({error})")),
+            Err(error) => errors.push((address, error)),
         }
     }
-    Err(format!(
-        "cannot connect to {}: allow TCP between the machines",
-        errors.join(" or ")
-    ))
+    Err(ConnectError::Unreachable(errors))
 }
 
 /// Passes the reports on, and returns the reason for the end of the node daemon.
-fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Event>) -> String {
+fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<ControllerEvent>) -> String {
     loop {
         match incoming.receive() {
-            Ok(Report::Failed { reason }) => return reason,
-            Ok(report) => drop(events.send(Event::Reported(at, report))),
+            Ok(DaemonMessage::Failed { reason }) => return reason,
+            Ok(report) => drop(events.send(ControllerEvent::Reported(at, report))),
             Err(error) => return format!("its node daemon has ended: {error}"),
         }
     }
 }
 
 /// Fails if the event ends the start.
-fn check_interruption(event: &Event) -> Result<(), CliError> {
+fn check_interruption(event: &ControllerEvent) -> Result<(), CliError> {
     match *event {
-        Event::Signal(Caught { signal, .. }) => {
+        ControllerEvent::Signal(Caught { signal, .. }) => {
             let text = CliError::from(LaunchError::Signal { signal }).to_string();
             Err(CliError::new(Exit::of_signal(signal), "interrupted", text))
         }
-        Event::Finished => Err(CliError::new(
+        ControllerEvent::Finished => Err(CliError::new(
             Exit::TRY_AGAIN,
             "interrupted",
-            "the program has given up the start",
+            "the program cancelled the start",
         )),
         _ => Ok(()),
     }

@@ -10,16 +10,18 @@ use std::thread;
 use mcomp_config::SEEDS_VARIABLE;
 use rustix::process::Pid;
 
-use super::controller::{Controller, Event};
+use super::controller::{Controller, ControllerEvent};
 use crate::exit::{CliError, Exit};
 use crate::forward;
 use crate::globals::Globals;
 use crate::up::wait_for_exit;
 
 /// Turns signals into events.
-pub(super) fn catch_signals(events: Sender<Event>) -> io::Result<()> {
+pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<()> {
     // This fails only if the process is ending anyway.
-    forward::catch(move |caught| _ = events.send(Event::Signal(caught)))
+    forward::catch(move |caught| {
+        let _ = events.send(ControllerEvent::Signal(caught));
+    })
 }
 
 /// Starts the cluster, runs the job to its end, and returns its exit code.
@@ -49,10 +51,10 @@ pub(super) fn run(
     // The job is reaped after the last signal, so that no other process has its id.
     let wait = move || {
         let _ = wait_for_exit(pid);
-        let _ = events.send(Event::Finished);
+        let _ = events.send(ControllerEvent::Finished);
     };
     thread::Builder::new().name("job".into()).spawn(wait)?;
-    attend(globals, controller, pid);
+    supervise(globals, controller, pid);
     let status = job
         .wait()
         .map_err(|error| CliError::io("wait for the command", &error))?;
@@ -60,12 +62,12 @@ pub(super) fn run(
 }
 
 /// Passes signals to the job, and reports the troubles of machines, until the job has ended.
-fn attend(globals: &Globals, controller: &mut Controller, job: Pid) {
+fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
     loop {
         match controller.next() {
-            Event::Finished => return,
-            Event::Signal(caught) => caught.pass_to(job),
-            Event::Left(at, text) | Event::Printed(at, text) => {
+            ControllerEvent::Finished => return,
+            ControllerEvent::Signal(caught) => caught.pass_to(job),
+            ControllerEvent::Left(at, text) | ControllerEvent::Printed(at, text) => {
                 globals.note(format_args!(
                     "mcomp scratch: {}: {text}",
                     controller.name(at)

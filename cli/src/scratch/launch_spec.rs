@@ -36,7 +36,7 @@ struct LaunchSpec {
 }
 
 /// Formats a launch spec, with its newline.
-pub(super) fn invite(launcher: Launcher, keyring: &Keyring) -> String {
+pub(super) fn encode(launcher: Launcher, keyring: &Keyring) -> String {
     let launch_spec = LaunchSpec {
         version: VERSION.to_owned(),
         launcher,
@@ -46,7 +46,7 @@ pub(super) fn invite(launcher: Launcher, keyring: &Keyring) -> String {
 }
 
 /// Parses a launch spec. An error shows no part of the secret.
-pub(super) fn accept(line: &str) -> Result<(Launcher, Keyring), CliError> {
+pub(super) fn decode(line: &str) -> Result<(Launcher, Keyring), CliError> {
     let invalid =
         || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
     let LaunchSpec {

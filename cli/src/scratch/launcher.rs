@@ -24,7 +24,8 @@ const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 /// `PATH`. The first argument is the owner of the controller's program. Another user's file at that
 /// path is passed over, because the node daemon gets the secret.
 const SSH_SCRIPT: &str = concat!(
-    r#"owner=$1; shift; test -x "$0" && case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
+    r#"owner=$1; shift; test -x "$0" && "#,
+    r#"case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
     r#"exec mcomp "$@""#
 );
 /// Runs the node daemon, or its ssh, inside a job. Slurm sends these signals to all its processes,
@@ -122,7 +123,7 @@ impl Machine {
             .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
         // The output of a process that has ended explains more than this error.
-        let _ = stdin.write_all(launch_spec::invite(self.launcher, keyring).as_bytes());
+        let _ = stdin.write_all(launch_spec::encode(self.launcher, keyring).as_bytes());
         Ok(Some((child, Output::new(reader))))
     }
 
@@ -187,6 +188,16 @@ impl Machine {
     }
 }
 
+/// A launcher's output ended before the node daemon announced its addresses.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoAnnouncement {
+    #[error("its node daemon has ended without a message")]
+    NoOutput,
+    /// The last lines of the output, which usually explain the failure.
+    #[error("{}", .0.join(" "))]
+    LastLines(Vec<String>),
+}
+
 /// The lines that a launcher and its node daemon print.
 pub(super) struct Output(BufReader<Box<dyn Read + Send>>);
 
@@ -196,7 +207,7 @@ impl Output {
     }
 
     /// Reads up to the announcement. The error has the last lines of an output without one.
-    pub(super) fn addresses(&mut self) -> Result<Vec<SocketAddr>, String> {
+    pub(super) fn addresses(&mut self) -> Result<Vec<SocketAddr>, NoAnnouncement> {
         let mut last = Vec::new();
         for line in self {
             if let Some(addresses) = launch_spec::announced(&line) {
@@ -205,11 +216,11 @@ impl Output {
             last.push(line);
             last.drain(..last.len().saturating_sub(REASON_LINES));
         }
-        Err(if last.is_empty() {
-            "its node daemon has ended without a message".to_owned()
+        if last.is_empty() {
+            Err(NoAnnouncement::NoOutput)
         } else {
-            last.join(" ")
-        })
+            Err(NoAnnouncement::LastLines(last))
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use signal_hook::consts::SIGHUP;
 
 use super::addresses::{self, ReservedPort};
-use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
+use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, Side};
 use super::launch_spec::{self, Launcher};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
@@ -42,7 +42,7 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
         .lock()
         .take(LAUNCH_SPEC_BYTES_MAX)
         .read_line(&mut line)?;
-    let (launcher, keyring) = launch_spec::accept(&line)?;
+    let (launcher, keyring) = launch_spec::decode(&line)?;
     if launcher == Launcher::Controller {
         // Signals to the controller's terminal or group must not reach the node daemon. A child is
         // no leader, so this succeeds.
@@ -55,8 +55,8 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
     let (mut controller, incoming) = await_controller(listeners, &keyring, launcher)?;
     if let Err(error) = serve(globals, &keyring, &mut controller, incoming) {
         // Without the controller, no process needs the reason.
-        let _ = controller.send(&Report::Failed {
-            reason: ErrorReport::of(&error).sentence,
+        let _ = controller.send(&DaemonMessage::Failed {
+            reason: ErrorReport::of(&error).message,
         });
     }
     // The connection closes with this process, so the controller waits for that too.
@@ -84,14 +84,15 @@ fn await_controller(
     keyring: &Keyring,
     launcher: Launcher,
 ) -> anyhow::Result<(Outgoing, Incoming)> {
-    listeners
-        .iter()
-        .try_for_each(|listener| listener.set_nonblocking(true))?;
+    for listener in &listeners {
+        listener.set_nonblocking(true)?;
+    }
     let (sender, proven) = channel();
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // The stdin of the other node daemons ends with the controller.
-    while Instant::now() < deadline && (launcher == Launcher::Owner || !has_stdin_ended()) {
+    let is_controller_gone = || launcher != Launcher::Owner && has_stdin_ended();
+    while Instant::now() < deadline && !is_controller_gone() {
         for (stream, peer) in listeners
             .iter()
             .filter_map(|listener| listener.accept().ok())
@@ -139,13 +140,14 @@ fn serve(
     incoming: Incoming,
 ) -> anyhow::Result<()> {
     let events = Events::listen(&stop_signals())?;
-    let (sender, orders) = channel();
+    let (sender, requests) = channel();
     let stop = events.sender();
     thread::Builder::new()
         .name("controller".into())
-        .spawn(move || receive_orders(incoming, &sender, &stop))?;
+        .spawn(move || receive_requests(incoming, &sender, &stop))?;
 
-    let Some(Order::Prepare { cluster, ip, ports }) = next_order(&orders, &events) else {
+    let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, &events)
+    else {
         return Ok(());
     };
     let folder = ScratchFolder::of(&cluster)
@@ -159,35 +161,42 @@ fn serve(
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
-    controller.send(&Report::Prepared {
+    controller.send(&DaemonMessage::Prepared {
         ports: reserved.iter().map(|reserved| reserved.port).collect(),
     })?;
 
-    let Some(Order::Start { config: text, ids }) = next_order(&orders, &events) else {
+    let Some(ControllerMessage::Start { config: text, ids }) = next_request(&requests, &events)
+    else {
         return Ok(());
     };
     let config = Config::parse(&text, &folder.config(), &Overrides::default())?;
-    ids.iter().try_for_each(|id| config.server(*id).map(drop))?;
+    for id in &ids {
+        config.server(*id)?;
+    }
     presence.configure(keyring, &text)?;
     if ids.contains(&config.snapshot().master) {
         prepare_snapshots(&presence, &config)?;
     }
     // A lost connection ends the run by itself.
     Ok(run_servers(globals, &config, ids, &events, || {
-        drop(controller.send(&Report::Started))
+        drop(controller.send(&DaemonMessage::Started))
     })?)
 }
 
 /// Passes the orders on. The end of the connection kills the job, and stops the node daemon like a
 /// signal.
-fn receive_orders(mut incoming: Incoming, orders: &Sender<Order>, stop: &Sender<ProcessEvent>) {
+fn receive_requests(
+    mut incoming: Incoming,
+    requests: &Sender<ControllerMessage>,
+    stop: &Sender<ProcessEvent>,
+) {
     let mut job = None;
-    while let Ok(order) = incoming.receive() {
-        match order {
-            Order::Watch { pid } => {
+    while let Ok(request) = incoming.receive() {
+        match request {
+            ControllerMessage::Watch { pid } => {
                 job = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
             }
-            order => drop(orders.send(order)),
+            request => drop(requests.send(request)),
         }
     }
     if let Some(job) = job {
@@ -198,10 +207,13 @@ fn receive_orders(mut incoming: Incoming, orders: &Sender<Order>, stop: &Sender<
 }
 
 /// Returns `None` after a signal or the end of the connection.
-fn next_order(orders: &Receiver<Order>, events: &Events) -> Option<Order> {
+fn next_request(
+    requests: &Receiver<ControllerMessage>,
+    events: &Events,
+) -> Option<ControllerMessage> {
     while events.next_before(Instant::now()).is_none() {
-        if let Ok(order) = orders.recv_timeout(POLL_INTERVAL) {
-            return Some(order);
+        if let Ok(request) = requests.recv_timeout(POLL_INTERVAL) {
+            return Some(request);
         }
     }
     None

@@ -5,7 +5,7 @@
 //!
 //! | stream | line | when |
 //! |---|---|---|
-//! | stdout | `{"launch spec": …}` | first, if there is a `--machine`; the program passes it to the stdin of each node daemon |
+//! | stdout | `{"launch_spec": …}` | first, if there is a `--machine`; the program passes it to the stdin of each node daemon |
 //! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its node daemon has printed, or the reason for a failure |
 //! | stdout | `{"config": …}`, or an error | when the start has ended |
 //!
@@ -23,7 +23,7 @@ use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::controller::{Controller, Event};
+use super::controller::{Controller, ControllerEvent};
 use super::launcher::Output;
 use crate::exit::{CliError, Exit};
 use crate::output;
@@ -57,24 +57,30 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
         .name("stdin".into())
         .spawn(move || read_lines(&events))?;
     if let Some(launch_spec) = controller.launch_spec() {
-        output::json(&json!({"launch spec": launch_spec}))?;
+        output::json(&json!({"launch_spec": launch_spec}))?;
     }
     output::json(&json!({"config": controller.start()?}))?;
-    while !matches!(controller.next(), Event::Finished | Event::Signal(_)) {}
+    while !matches!(
+        controller.next(),
+        ControllerEvent::Finished | ControllerEvent::Signal(_)
+    ) {}
     Ok(Exit::DONE)
 }
 
-fn await_exit(process: &OwnedFd, events: &Sender<Event>) {
+fn await_exit(process: &OwnedFd, events: &Sender<ControllerEvent>) {
     while poll(&mut [PollFd::new(process, PollFlags::IN)], None) == Err(Errno::INTR) {}
-    let _ = events.send(Event::Finished);
+    let _ = events.send(ControllerEvent::Finished);
 }
 
-fn read_lines(events: &Sender<Event>) {
+fn read_lines(events: &Sender<ControllerEvent>) {
     let lines = io::stdin()
         .lines()
         .map_while(|line| serde_json::from_str(&line.ok()?).ok());
     for Launched { machine, output } in lines {
-        let _ = events.send(Event::Launched(machine, Output::new(Cursor::new(output))));
+        let _ = events.send(ControllerEvent::Launched(
+            machine,
+            Output::new(Cursor::new(output)),
+        ));
     }
-    let _ = events.send(Event::Finished);
+    let _ = events.send(ControllerEvent::Finished);
 }

@@ -20,7 +20,7 @@ pub(super) type Endpoints = [SocketAddr; 2];
 /// All settings except the addresses. The machines are those of the launcher, and then that of the
 /// controller.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct ScratchPlan {
     pub(super) folder: ScratchFolder,
     pub(super) servers: u32,
     /// Number of the first machines, which get the servers in turn.
@@ -32,10 +32,10 @@ pub(super) struct Plan {
     sections: String,
 }
 
-impl Plan {
+impl ScratchPlan {
     /// `launched` is the number of the launcher's machines. Without any, the controller's machine
     /// gets the servers.
-    pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<Plan> {
+    pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<ScratchPlan> {
         let folder = ScratchFolder::random()?;
         let servers = args.servers.unwrap_or(if launched == 0 {
             LOCAL_SERVERS
@@ -45,7 +45,7 @@ impl Plan {
         let snapshots = quoted(&args.snapshots.clone().unwrap_or_else(|| folder.snapshots()))?;
         let hosts = launched.max(1);
         let sections = args.sections.clone();
-        let plan = Plan {
+        let plan = ScratchPlan {
             folder,
             servers,
             hosts,
@@ -54,10 +54,11 @@ impl Plan {
             snapshots,
             sections,
         };
-        let any = |id: u16| {
+        let placeholder = |id: u16| {
             [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
         };
-        plan.parse(&plan.text(&(0..servers as u16).map(any).collect::<Vec<_>>(), 0))?;
+        let placeholders: Vec<Endpoints> = (0..servers as u16).map(placeholder).collect();
+        plan.parse(&plan.text(&placeholders, 0))?;
         Ok(plan)
     }
 
@@ -75,7 +76,7 @@ impl Plan {
 
     /// The text of mcomp.cfg. Its paths are absolute, so that a copy of the file works too.
     pub(super) fn text(&self, endpoints: &[Endpoints], master: u32) -> String {
-        let Plan {
+        let ScratchPlan {
             folder,
             servers,
             size_bytes,

@@ -7,8 +7,8 @@ use mcomp_client::meta::{Fence, lock_id};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
+use super::error::RequestError;
 use super::ops::{FieldType, Operation};
-use super::request::RequestError;
 
 /// Maximum number of characters of a value in an error message.
 const SHOWN_CHARS_MAX: usize = 60;

@@ -35,13 +35,8 @@ impl<R: BufRead> LineReader<R> {
     pub(crate) fn next(&mut self) -> io::Result<Option<Line<'_>>> {
         self.line.clear();
         let max = self.len_max as u64 + 1;
-        if self
-            .reader
-            .by_ref()
-            .take(max)
-            .read_until(b'\n', &mut self.line)?
-            == 0
-        {
+        let mut limited = self.reader.by_ref().take(max);
+        if limited.read_until(b'\n', &mut self.line)? == 0 {
             return Ok(None);
         }
         if self.line.last() == Some(&b'\n') {

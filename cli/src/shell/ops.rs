@@ -464,7 +464,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("deadline_ms", "number", DEADLINE),
             reply("remaining_ms", "number", "remaining time of the lease"),
         ],
-        example: r#"{"op":"renew","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11","lease_ms":60000}"#,
+        example: concat!(
+            r#"{"op":"renew","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11","#,
+            r#""lease_ms":60000}"#
+        ),
     },
     Operation {
         op: "release",

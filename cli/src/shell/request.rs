@@ -10,6 +10,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
+use super::error::RequestError;
 use super::fields::{RequestFields, shown};
 use super::line::{LINE_LEN_MAX, Line};
 use super::ops::{self, OPERATIONS};
@@ -83,23 +84,6 @@ pub(super) enum MemoryChange {
     Cas { addr: Place, old: u64, new: u64 },
     Add { addr: Place, delta: u64 },
     Swap { addr: Place, new: u64 },
-}
-
-/// Reason why a line is rejected. It had no effect.
-#[derive(Debug)]
-pub(super) struct RequestError {
-    /// The same word as in errors of the command line.
-    pub(super) kind: &'static str,
-    pub(super) text: String,
-}
-
-impl RequestError {
-    pub(super) fn usage(text: impl Into<String>) -> RequestError {
-        RequestError {
-            kind: "usage",
-            text: text.into(),
-        }
-    }
 }
 
 /// The id of a request exactly as it was written, or `null`.

@@ -153,7 +153,9 @@ impl Child {
                 .spawn(move || read_messages(stderr, role, &messages));
             let departure = read_stdout(stdout, pid, &events);
             // All messages must be handled before the exit event.
-            let _ = reader.map(thread::JoinHandle::join);
+            if let Ok(reader) = reader {
+                let _ = reader.join();
+            }
             let _ = events.send(ProcessEvent::Exited {
                 pid,
                 status: reap(pid, &process),
@@ -163,7 +165,10 @@ impl Child {
         let watcher = thread::Builder::new()
             .name(format!("watch {role}"))
             .spawn(watch);
-        watcher.inspect_err(|_| child.signal(Signal::KILL))?;
+        if let Err(error) = watcher {
+            child.signal(Signal::KILL);
+            return Err(error);
+        }
         Ok(child)
     }
 
@@ -193,14 +198,13 @@ pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
     let is_parent = getppid()
         .map(Pid::as_raw_nonzero)
         .is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
-    match is_parent {
-        true => Ok(()),
-        false => {
-            let text = format!(
-                "process {parent} of --die-with is not the parent of this process, or it has ended"
-            );
-            Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
-        }
+    if is_parent {
+        Ok(())
+    } else {
+        let text = format!(
+            "process {parent} of --die-with is not the parent of this process, or it has ended"
+        );
+        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
     }
 }
 

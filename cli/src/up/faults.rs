@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use super::child::Role;
 use super::control::{ControlError, ProcessReport, ProcessState};
+use super::restart::WaitOutcome;
 use super::supervisor::{ChildState, STOP_TIMEOUT, Supervisor, SupervisorEvent};
 
 /// Time between two checks whether all threads have stopped. The kernel sends no event for that.
@@ -77,14 +78,15 @@ impl Supervisor<'_> {
     ) -> Result<ProcessReport, ControlError> {
         let (pid, state) = self.last_of(role)?;
         if state != ChildState::Gone {
-            return match self.is_frozen(pid) {
-                true => Err(ControlError::Frozen { pid }),
-                false => Ok(ProcessReport {
+            return if self.is_frozen(pid) {
+                Err(ControlError::Frozen { pid })
+            } else {
+                Ok(ProcessReport {
                     role,
                     pid,
                     state: ProcessState::Running,
                     changed: false,
-                }),
+                })
             };
         }
         self.check_program()?;
@@ -109,7 +111,8 @@ impl Supervisor<'_> {
     fn wait_frozen(&mut self, pid: u32) -> Result<(), ControlError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         while !self.is_frozen(pid) {
-            if let Some(Some(child)) = self.step(pid, Instant::now() + POLL_INTERVAL)? {
+            let next_poll = Instant::now() + POLL_INTERVAL;
+            if let WaitOutcome::Exited(child) = self.wait_for_event(pid, next_poll)? {
                 self.pending.push_back(SupervisorEvent::Exited(child));
                 return Err(ControlError::Dead);
             }

@@ -50,7 +50,11 @@ pub(crate) fn run_servers(
         return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
     }
     let has_servers = !processes.server_ids().is_empty();
-    let control = has_servers.then(|| open_control(config, events)).flatten();
+    let control = if has_servers {
+        open_control(config, events)
+    } else {
+        None
+    };
     on_start();
     let mut run = RunLoop {
         globals,

@@ -89,7 +89,10 @@ impl<'c> LocalProcesses<'c> {
         let (servers, snapshotters): (Vec<_>, Vec<_>) =
             running.partition(|(role, _)| role.is_server());
         let list = |processes: Vec<(Role, u32)>| -> Vec<Value> {
-            let entry = |(role, pid)| json!({ "id": Role::id(role), "pid": pid, "address": self.address(role) });
+            let entry = |(role, pid): (Role, u32)| {
+                let address = self.address(role);
+                json!({ "id": role.id(), "pid": pid, "address": address })
+            };
             processes.into_iter().map(entry).collect()
         };
         json!({

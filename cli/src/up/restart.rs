@@ -15,6 +15,16 @@ use super::control::{ControlError, Restarted};
 use super::program;
 use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
 
+/// What happened while the supervisor waited for one particular child.
+pub(super) enum WaitOutcome {
+    /// That child exited.
+    Exited(ChildExit),
+    /// Another event arrived, which may have changed the child's state.
+    OtherEvent,
+    /// No event arrived before the deadline.
+    TimedOut,
+}
+
 impl Supervisor<'_> {
     /// Restarts server `id`, or starts it if it is dead. `timeout` limits the time until it is
     /// ready. Call this from the main thread.
@@ -42,18 +52,14 @@ impl Supervisor<'_> {
 
     /// Process id and state of the newest child with this role.
     pub(super) fn last_of(&self, role: Role) -> Result<(u32, ChildState), ControlError> {
-        let found = self.children.iter().find(|(child, _)| child.role() == role);
-        found
-            .map(|(child, state)| (child.pid(), *state))
-            .ok_or_else(|| {
-                let roles = self.children.iter().map(|(child, _)| child.role());
-                ControlError::NotFound {
-                    ids: roles
-                        .filter(|other| other.is_server() == role.is_server())
-                        .map(Role::id)
-                        .collect(),
-                }
-            })
+        if let Some((child, state)) = self.children.iter().find(|(child, _)| child.role() == role) {
+            return Ok((child.pid(), *state));
+        }
+        let roles = self.children.iter().map(|(child, _)| child.role());
+        let same_kind = roles.filter(|other| other.is_server() == role.is_server());
+        Err(ControlError::NotFound {
+            ids: same_kind.map(Role::id).collect(),
+        })
     }
 
     /// Fails if the executable cannot be run.
@@ -93,7 +99,9 @@ impl Supervisor<'_> {
         let mut deadline = StopDeadline::new(&self.launch);
         self.send(pid, signal);
         while self.state_of(pid) != Some(ChildState::Gone) {
-            if self.step(pid, deadline.at)?.is_none() && !deadline.extend(&self.launch) {
+            if let WaitOutcome::TimedOut = self.wait_for_event(pid, deadline.at)?
+                && !deadline.extend(&self.launch)
+            {
                 return Err(ControlError::NoReaction { pid, signal });
             }
         }
@@ -110,10 +118,12 @@ impl Supervisor<'_> {
     ) -> Result<(), ControlError> {
         let deadline = Instant::now() + timeout;
         while self.state_of(pid) == Some(ChildState::Starting) {
-            match self.step(pid, deadline)? {
-                Some(Some(child)) => return Err(ControlError::Launch(LaunchError::Exited(child))),
-                Some(None) => {}
-                None => {
+            match self.wait_for_event(pid, deadline)? {
+                WaitOutcome::Exited(child) => {
+                    return Err(ControlError::Launch(LaunchError::Exited(child)));
+                }
+                WaitOutcome::OtherEvent => {}
+                WaitOutcome::TimedOut => {
                     // If the child does not end, the time limit is reported anyway.
                     let _ = self.end(pid, Signal::KILL);
                     return Err(ControlError::Launch(LaunchError::Timeout {
@@ -148,17 +158,17 @@ impl Supervisor<'_> {
 
     /// Handles one event, if one arrives before `deadline`. Returns the exit of child `pid`, and
     /// stores other events for [`Supervisor::next`]. Fails if a signal asks this process to stop.
-    pub(super) fn step(
+    pub(super) fn wait_for_event(
         &mut self,
         pid: u32,
         deadline: Instant,
-    ) -> Result<Option<Option<ChildExit>>, ControlError> {
+    ) -> Result<WaitOutcome, ControlError> {
         let Some(event) = self.events.next_before(deadline) else {
-            return Ok(None);
+            return Ok(WaitOutcome::TimedOut);
         };
         match self.apply(event) {
             Some(SupervisorEvent::Exited(child)) if child.pid == pid => {
-                return Ok(Some(Some(child)));
+                return Ok(WaitOutcome::Exited(child));
             }
             Some(event) => {
                 let is_signal = matches!(event, SupervisorEvent::Signal { .. });
@@ -169,6 +179,6 @@ impl Supervisor<'_> {
             }
             None => {}
         }
-        Ok(Some(None))
+        Ok(WaitOutcome::OtherEvent)
     }
 }

@@ -73,8 +73,8 @@ impl RunLoop<'_> {
             Err(error) => {
                 let error = error.for_role(role, |subcommand| self.command(subcommand));
                 let report = ErrorReport::of(&error.into());
-                print_line(&format!("mcomp up: {}", report.sentence));
-                ControlReply::fail(report.exit, report.kind, report.sentence)
+                print_line(&format!("mcomp up: {}", report.message));
+                ControlReply::fail(report.exit, report.kind, report.message)
             }
         }
     }
@@ -109,8 +109,12 @@ impl RunLoop<'_> {
             })
         );
         match role {
-            Role::Server(id) if is_dead => _ = self.killed.insert(id),
-            Role::Server(id) => _ = self.killed.remove(&id),
+            Role::Server(id) if is_dead => {
+                self.killed.insert(id);
+            }
+            Role::Server(id) => {
+                self.killed.remove(&id);
+            }
             Role::Snapshotter(_) => {}
         }
     }
@@ -162,9 +166,10 @@ impl RunLoop<'_> {
             _ => format!("{} --id {}", role.subcommand(), role.id()),
         };
         let start = self.command(&start);
-        let effect = match role.is_server() {
-            true => "its memory stays, but is unavailable until it runs again",
-            false => "snapshots fail until it runs again",
+        let effect = if role.is_server() {
+            "its memory stays, but is unavailable until it runs again"
+        } else {
+            "snapshots fail until it runs again"
         };
         format!("mcomp up: {child}; {effect}; start it with {start}")
     }

@@ -167,14 +167,21 @@ impl<'e> Supervisor<'e> {
     pub(crate) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
         let (servers, snapshotters): (Vec<Role>, Vec<Role>) =
             roles.iter().partition(|role| role.is_server());
-        let started = [servers, snapshotters].iter().try_for_each(|roles| {
-            roles
-                .iter()
-                .try_for_each(|role| self.spawn(*role).map(drop))?;
-            self.wait_ready(timeout)
-        });
-        // `stop` ends servers normally, so that they mark their memory as clean.
-        started.inspect_err(|_| self.stop())
+        for group in [servers, snapshotters] {
+            if let Err(error) = self.start_group(&group, timeout) {
+                // `stop` ends servers normally, so that they mark their memory as clean.
+                self.stop();
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn start_group(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
+        for role in roles {
+            self.spawn(*role)?;
+        }
+        self.wait_ready(timeout)
     }
 
     /// Roles and process ids of the running children.
@@ -335,24 +342,21 @@ impl<'e> Supervisor<'e> {
     }
 
     fn signal(&self, is_server: bool, signal: Signal) {
-        let children = self
-            .children
-            .iter()
-            .filter(|(child, _)| child.role().is_server() == is_server);
-        children.for_each(|(child, _)| child.signal(signal));
+        for (child, _) in &self.children {
+            if child.role().is_server() == is_server {
+                child.signal(signal);
+            }
+        }
     }
 
     /// Resumes children that this process has frozen, so that they can stop. Children that another
     /// program has frozen are killed after the time limit.
     fn thaw_all(&self, is_server: bool) {
-        let frozen = self
-            .children
-            .iter()
-            .filter(|(_, state)| *state == ChildState::Frozen)
-            .map(|(child, _)| child);
-        frozen
-            .filter(|child| child.role().is_server() == is_server)
-            .for_each(|child| child.signal(Signal::CONT));
+        for (child, state) in &self.children {
+            if *state == ChildState::Frozen && child.role().is_server() == is_server {
+                child.signal(Signal::CONT);
+            }
+        }
     }
 
     fn is_left(&self, is_server: bool) -> bool {

@@ -20,7 +20,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// State of a cluster after its start.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum ClusterReadiness {
     /// All servers of mcomp.cfg work.
     Ready,
@@ -28,11 +28,27 @@ pub(super) enum ClusterReadiness {
     /// must be added.
     Smaller { n: u32, was_removed: bool },
     /// The cluster does not work for this reason.
-    NotReady(String),
+    NotReady(NotReady),
+}
+
+/// Why a cluster is not ready.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotReady {
+    /// A request to a server failed.
+    #[error(transparent)]
+    Request(#[from] Error),
+    /// A server replied, but reported a problem.
+    #[error("server {id}, {}: {text}: {remedy}", .kind.word())]
+    Problem {
+        id: u32,
+        kind: ProblemKind,
+        text: String,
+        remedy: String,
+    },
 }
 
 impl ClusterReadiness {
-    fn into_result(self) -> Result<(), String> {
+    fn into_result(self) -> Result<(), NotReady> {
         match self {
             ClusterReadiness::Ready | ClusterReadiness::Smaller { .. } => Ok(()),
             ClusterReadiness::NotReady(problem) => Err(problem),
@@ -59,7 +75,11 @@ impl Supervisor<'_> {
             match result.try_recv() {
                 Ok(readiness) => return Ok(readiness),
                 Err(TryRecvError::Disconnected) => return Ok(ClusterReadiness::Ready),
-                Err(TryRecvError::Empty) => self.handle_event().inspect_err(|_| self.stop())?,
+                Err(TryRecvError::Empty) => {}
+            }
+            if let Err(error) = self.handle_event() {
+                self.stop();
+                return Err(error);
             }
         }
     }
@@ -81,12 +101,12 @@ impl Supervisor<'_> {
 }
 
 /// Waits until a server is ready. Returns the problem that remains if there is no progress.
-pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), String> {
+pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), NotReady> {
     wait_for(config, &[id]).into_result()
 }
 
 /// Like [`wait_for_server`], for the servers of all machines.
-pub(crate) fn wait_for_servers(config: &Config) -> Result<(), String> {
+pub(crate) fn wait_for_servers(config: &Config) -> Result<(), NotReady> {
     wait_for(config, &Vec::from_iter(0..config.n())).into_result()
 }
 
@@ -106,7 +126,7 @@ pub(super) fn readiness(config: &Config, servers: &[u32]) -> ClusterReadiness {
 
 /// Waits until these servers are ready.
 pub(super) fn wait_without_limit(config: &Config, servers: &[u32]) {
-    while readiness(config, servers) != ClusterReadiness::Ready {
+    while !matches!(readiness(config, servers), ClusterReadiness::Ready) {
         thread::sleep(TIMEOUT / 20);
     }
 }
@@ -116,26 +136,29 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
     let mut last = String::new();
     let mut since = Instant::now();
     loop {
-        match check(config, servers) {
+        let problem = match check(config, servers) {
             Ok(readiness) => return readiness,
-            Err(problem) if problem != last => (last, since) = (problem, Instant::now()),
-            Err(problem) if since.elapsed() >= TIMEOUT => {
-                return ClusterReadiness::NotReady(problem);
-            }
-            Err(_) => {}
+            Err(problem) => problem,
+        };
+        let message = problem.to_string();
+        if message != last {
+            last = message;
+            since = Instant::now();
+        } else if since.elapsed() >= TIMEOUT {
+            return ClusterReadiness::NotReady(problem);
         }
         thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Returns the final state, or a problem that may end soon.
-fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
-    let cluster = client(config).map_err(|error| error.to_string())?;
+fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady> {
+    let cluster = client(config)?;
     for &id in servers {
-        let status = cluster.status(id).map_err(|error| error.to_string())?;
+        let status = cluster.status(id)?;
         if status.cluster_size.servers() < config.n() {
             let n = status.cluster_size.servers();
-            let report = cluster.members().map_err(|error| error.to_string())?;
+            let report = cluster.members()?;
             let was_removed = report.removed.iter().any(|removed| removed.server == n);
             return Ok(ClusterReadiness::Smaller { n, was_removed });
         }
@@ -145,17 +168,18 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
             .find(|problem| problem.kind.prevents_ready())
         {
             let remedy = Installation::new(config, &[]).adapt(&problem.remedy, id);
-            let text = format!(
-                "server {id}, {}: {}: {remedy}",
-                problem.kind.word(),
-                problem.text
-            );
+            let reason = NotReady::Problem {
+                id,
+                kind: problem.kind,
+                text: problem.text.clone(),
+                remedy,
+            };
             return match problem.kind {
                 // These end only with another command.
                 ProblemKind::Restoring | ProblemKind::MemoryLost | ProblemKind::LogFailed => {
-                    Ok(ClusterReadiness::NotReady(text))
+                    Ok(ClusterReadiness::NotReady(reason))
                 }
-                _ => Err(text),
+                _ => Err(reason),
             };
         }
     }

@@ -78,8 +78,8 @@ class _Creator:
                 return message["config"]
             if "error" in message:
                 raise make("usage" if message["kind"] == "usage" else "unavailable", message["error"])
-            if "invitation" in message:
-                launcher.launch(message["invitation"], self._report)
+            if "launch_spec" in message:
+                launcher.launch(message["launch_spec"], self._report)
             said = "" if message else f"{said} {line.strip()}"
         raise make("unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}")
 

@@ -360,7 +360,7 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     );
     let poison = places.map(|addr| json!({ "addr": addr, "len": BLOCK }));
     assert_eq!(
-        run_json(cluster, &["snapshot", "show", file])["marks"],
+        run_json(cluster, &["snapshot", "show", file])["poisoned_ranges"],
         json!(poison)
     );
     assert!(said(cluster, 0, &["snapshot", "ls"]).contains("2 poisoned blocks"));

@@ -1,6 +1,8 @@
 //! Target for lines of `mcomp shell`. `mcomp` is a program without a library, so its parser is
 //! compiled here from the same sources.
 
+#[path = "../../../cli/src/shell/error.rs"]
+mod error;
 #[path = "../../../cli/src/shell/fields.rs"]
 mod fields;
 #[path = "../../../cli/src/shell/line.rs"]
@@ -16,8 +18,9 @@ use mcomp_client::Place;
 use serde_json::{Value, json};
 
 use crate::Seed;
+use error::RequestError;
 use line::{LINE_LEN_MAX, Line, LineReader};
-use request::{MemoryChange, RequestError, ShellRequest};
+use request::{MemoryChange, ShellRequest};
 
 /// Input of the shell. The id of each line is valid JSON without line breaks. A valid request has
 /// the same meaning when it is written again, and an invalid one has an error with a text.

@@ -112,17 +112,15 @@ impl Dashboard for ClusterDashboard {
             columns
                 .name
                 .push(allocation.name.as_deref().unwrap_or_default());
-            columns.owner.push(
-                *owners
-                    .entry(catalog.owner(allocation.owner))
-                    .or_insert_with_key(|owner| {
-                        columns.owners.push((*owner).to_owned());
-                        columns.owners.len() - 1
-                    }),
-            );
-            columns
-                .leased
-                .extend(allocation.lease.is_some().then_some(index));
+            let owner = catalog.owner(allocation.owner);
+            let owner_index = *owners.entry(owner).or_insert(columns.owners.len());
+            if owner_index == columns.owners.len() {
+                columns.owners.push(owner.to_owned());
+            }
+            columns.owner.push(owner_index);
+            if allocation.lease.is_some() {
+                columns.leased.push(index);
+            }
         }
         for allocation in catalog
             .allocations
@@ -173,13 +171,13 @@ impl Dashboard for ClusterDashboard {
             let ErrorReport {
                 kind,
                 unknown,
-                sentence,
+                message,
                 ..
             } = ErrorReport::of(&error);
             ActionError {
                 kind,
                 is_unknown: unknown,
-                text: sentence,
+                text: message,
             }
         })
     }

@@ -68,7 +68,8 @@ impl Contents {
         let has_new_entry =
             installed.server(process.id()).ok() != self.config.server(process.id()).ok();
         let has_new_master = installed.snapshot().master != self.config.snapshot().master;
-        has_new_entry || has_new_master && matches!(process, ClusterProcess::Snapshotter(_))
+        let is_snapshotter = matches!(process, ClusterProcess::Snapshotter(_));
+        has_new_entry || (is_snapshotter && has_new_master)
     }
 
     /// The addresses of these processes.
@@ -89,10 +90,9 @@ impl Contents {
         let keyring = Keyring::parse(&bundle.secret)
             .map_err(|error| bad(format!("its secret is wrong: {error}")))?;
         let mut draft = Config::parse(&bundle.config, name, &Overrides::default())?.draft();
-        CREDENTIAL_KEYS
-            .into_iter()
-            .zip(CREDENTIAL_FILES)
-            .for_each(|(key, file)| draft.set_text(key, file));
+        for (key, file) in CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES) {
+            draft.set_text(key, file);
+        }
         destination.adapt(&mut draft);
         let config_text = draft.to_string();
         let config = Config::parse(
@@ -123,12 +123,12 @@ impl Contents {
             Some(_) => Role::ALL,
             None => &[Role::Client],
         };
-        let missing = roles
-            .iter()
-            .find(|role| self.keyring.of(**role).next().is_none());
-        missing.map_or(Ok(()), |role| {
-            Err(bad(format!("its secret has no key for the role {role}")))
-        })
+        for &role in roles {
+            if self.keyring.of(role).next().is_none() {
+                return Err(bad(format!("its secret has no key for the role {role}")));
+            }
+        }
+        Ok(())
     }
 
     fn check_certificate(&self, name: &Path) -> anyhow::Result<()> {
@@ -138,16 +138,16 @@ impl Contents {
             .addresses()
             .map(|address| Some(address.as_str()))
             .chain([None]);
-        let Some(doubt) = uses.find_map(|address| tls.doubt(address, SystemTime::now())) else {
+        let Some(problem) = uses.find_map(|address| tls.doubt(address, SystemTime::now())) else {
             return Ok(());
         };
-        let clock = if matches!(doubt, CertificateProblem::Time(_)) {
+        let clock = if matches!(problem, CertificateProblem::Time(_)) {
             "check the clock, or "
         } else {
             ""
         };
         Err(bad(format!(
-            "its certificate {doubt}: {clock}make a new one with `mcomp bundle`"
+            "its certificate {problem}: {clock}make a new one with `mcomp bundle`"
         ))
         .into())
     }

@@ -51,9 +51,11 @@ impl Destination {
                 .ok_or_else(|| CliError::usage("$HOME is not set: name a folder with --dir"))?,
         };
         let path = file.parent().expect("the file is in a folder").to_owned();
-        let passwd = (file == Path::new(SYSTEM_FILE))
-            .then(|| fs::read_to_string("/etc/passwd").ok())
-            .flatten();
+        let passwd = if file == Path::new(SYSTEM_FILE) {
+            fs::read_to_string("/etc/passwd").ok()
+        } else {
+            None
+        };
         Ok(Destination {
             path,
             service: passwd.and_then(|passwd| ids_of(SERVICE_USER, &passwd)),

@@ -51,9 +51,8 @@ pub(super) fn check_files(
         .map(|file| parse(&file.text))
         .transpose();
     let installed = installed.map_err(|_| occupied("has an invalid mcomp.cfg"))?;
-    if let Some(reason) = installed
-        .as_ref()
-        .and_then(|installed| other_cluster(installed, &contents.config))
+    if let Some(installed) = &installed
+        && let Some(reason) = other_cluster(installed, &contents.config)
     {
         return Err(occupied(&reason));
     }
@@ -65,7 +64,9 @@ pub(super) fn check_files(
         if has_same_authority && !keyring.shares_key_with(&contents.keyring, Role::Client) {
             return Err(missed_rotation(folder));
         }
-        other_keys(&keyring, &contents.keyring).map_or(Ok(()), |reason| Err(occupied(reason)))?;
+        if let Some(reason) = other_keys(&keyring, &contents.keyring) {
+            return Err(occupied(reason));
+        }
     }
     Ok(installed)
 }
@@ -103,13 +104,14 @@ fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
             .next()
             .is_none_or(|key| new.of(*role).any(|new| new == key))
     };
-    match () {
-        () if Role::ALL.iter().all(is_kept) => None,
-        () if is_kept(&Role::Client) => Some("has the keys of a server, which the bundle lacks"),
-        () if installed.shares_key_with(new, Role::Client) => {
-            Some("has newer keys than the bundle")
-        }
-        () => Some("has the keys of another cluster"),
+    if Role::ALL.iter().all(is_kept) {
+        None
+    } else if is_kept(&Role::Client) {
+        Some("has the keys of a server, which the bundle lacks")
+    } else if installed.shares_key_with(new, Role::Client) {
+        Some("has newer keys than the bundle")
+    } else {
+        Some("has the keys of another cluster")
     }
 }
 

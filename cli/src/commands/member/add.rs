@@ -39,17 +39,20 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     let done = in_time && members_of(&cluster)?.shape.n > id;
     let space = u64::from(id + 1) * config.k();
     let size = format_size(space);
-    match globals.json {
-        true => output::json(&json!({
-            "outcome": "ok", "server": id, "address": address.as_str(), "n": id + 1, "space": space, "done": done,
-        }))?,
-        false if done => output::line(format_args!(
+    if globals.json {
+        output::json(&json!({
+            "outcome": "ok", "server": id, "address": address.as_str(), "n": id + 1,
+            "space": space, "done": done,
+        }))?;
+    } else if done {
+        output::line(format_args!(
             "server {id} is at {address}: {} servers, {size}",
             id + 1
-        ))?,
-        false => output::line(format_args!(
+        ))?;
+    } else {
+        output::line(format_args!(
             "server {id} is being added at {address}: see `mcomp member ls`"
-        ))?,
+        ))?;
     }
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
@@ -63,11 +66,10 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
         .map(|id| id as u32);
     if let Some(id) = at {
         // The server was added before, but the change may not be complete.
-        return match id >= report.first_servers {
-            true => Ok((id, false)),
-            false => {
-                Err(CliError::usage(format!("{address} is the address of server {id}")).into())
-            }
+        return if id >= report.first_servers {
+            Ok((id, false))
+        } else {
+            Err(CliError::usage(format!("{address} is the address of server {id}")).into())
         };
     }
     let has_connected = report.members.contains_key(&report.shape.n);

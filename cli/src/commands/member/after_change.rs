@@ -36,9 +36,9 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
         std::thread::sleep(POLL_INTERVAL / 4);
         report = cluster.members()?;
     }
-    zone_warning(&future_topology(&config, &report))
-        .into_iter()
-        .for_each(|warning| globals.note(warning));
+    if let Some(warning) = zone_warning(&future_topology(&config, &report)) {
+        globals.note(warning);
+    }
     #[cfg(feature = "tls")]
     if report.servers.iter().all(is_described) {
         cluster.renew_servers()?;
@@ -55,17 +55,14 @@ fn is_described(record: &ServerRecord) -> bool {
 /// The zones after the move in progress. The leader has yet to choose the voters for them.
 fn future_topology(config: &Config, report: &MembersReport) -> Topology {
     let zone = |(id, record): (u32, &ServerRecord)| {
-        let record = report
-            .moving
-            .as_ref()
-            .filter(|moving| moving.server == id)
-            .map_or(record, |moving| &moving.target);
-        let address = record
-            .location
-            .address
-            .parse::<HostPort>()
-            .ok()
-            .filter(|_| !is_described(record));
+        let record = match &report.moving {
+            Some(moving) if moving.server == id => &moving.target,
+            _ => record,
+        };
+        if is_described(record) {
+            return record.location.zone.clone();
+        }
+        let address = record.location.address.parse::<HostPort>().ok();
         let listed = config
             .servers()
             .iter()

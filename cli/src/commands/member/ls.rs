@@ -32,10 +32,11 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
         .as_ref()
         .is_some_and(|consensus| consensus.leader.is_some());
     // The leader may have died just now.
-    let report = has_leader
-        .then(|| cluster.members().ok())
-        .flatten()
-        .map_or_else(|| cluster.renew_servers(), Ok)?;
+    let report = if has_leader && let Ok(report) = cluster.members() {
+        report
+    } else {
+        cluster.renew_servers()?
+    };
     let row = |server: u32| Row {
         server,
         report: &report,
@@ -74,12 +75,9 @@ fn request_consensus(
     cluster: &Cluster,
     statuses: &[Result<ServerStatus, Error>],
 ) -> Option<ConsensusReport> {
-    let ask = |server: u32| {
-        statuses
-            .get(server as usize)?
-            .as_ref()
-            .ok()
-            .and_then(|_| cluster.consensus(server).ok())
+    let ask = |server: u32| match statuses.get(server as usize)? {
+        Ok(_) => cluster.consensus(server).ok(),
+        Err(_) => None,
     };
     let first = (0..statuses.len() as u32)
         .filter_map(ask)

@@ -54,12 +54,12 @@ pub(super) fn prepare_addition(
         return Ok(());
     }
     let command = write_bundle(globals, &maker, &config, &present, id, new)?;
-    let deadline = Instant::now()
-        + if no_wait {
-            Duration::ZERO
-        } else {
-            globals.timeout.unwrap_or(JOIN_TIMEOUT)
-        };
+    let timeout = if no_wait {
+        Duration::ZERO
+    } else {
+        globals.timeout.unwrap_or(JOIN_TIMEOUT)
+    };
+    let deadline = Instant::now() + timeout;
     while runs().is_err() {
         if Instant::now() >= deadline {
             let text = format!(
@@ -168,9 +168,9 @@ fn write_bundle(
     let host = new.address.host();
     let command = bundle::join_command(&host, &maker.write(&draft, &host, CERTIFICATE_DAYS)?);
     // The operator can still choose another host.
-    zone_warning(&Topology::listed(&future))
-        .into_iter()
-        .for_each(|warning| globals.note(warning));
+    if let Some(warning) = zone_warning(&Topology::listed(&future)) {
+        globals.note(warning);
+    }
     globals.note(format_args!(
         "install mcomp on the host of server {id}, and run: {command}"
     ));

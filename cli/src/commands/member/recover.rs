@@ -47,8 +47,8 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         .map(|process| process.report.clone())
         .collect();
     let is_server = |report: &LogReport| {
-        let chosen = process_of(report.server, &newest, &looks).filter(|_| report.server < servers);
-        chosen.is_some_and(|chosen| chosen.location == report.location)
+        let chosen = process_of(report.server, &newest, &looks);
+        report.server < servers && chosen.is_some_and(|chosen| chosen.location == report.location)
     };
     // A process that only waits for its move or its addition continues to wait.
     let has_part =
@@ -80,20 +80,20 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         .map(|process| process.report.clone())
         .collect();
     let rank = |at: &usize| (reports[*at].end, is_server(&reports[*at]));
-    let founder = (0..reports.len())
+    let best = (0..reports.len())
         .rev()
         .max_by_key(rank)
         .expect("a server has replied");
-    let server = reports[founder].server;
-    let last = reports[founder].end.index;
+    let server = reports[best].server;
+    let last = reports[best].end.index;
     let follow = RecoverStep::Follow {
         server,
-        address: reports[founder].location.address.clone(),
+        address: reports[best].location.address.clone(),
     };
-    processes
-        .iter_mut()
-        .try_for_each(|process| process.step(&follow))?;
-    processes[founder].step(&RecoverStep::Found(reports.clone()))?;
+    for process in &mut processes {
+        process.step(&follow)?;
+    }
+    processes[best].step(&RecoverStep::Found(reports.clone()))?;
     await_processes(globals, &config, &reports, is_server)?;
     if !gone.is_empty() {
         globals.note(
@@ -182,31 +182,25 @@ fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
         if !asked.insert((server, address.clone())) {
             continue;
         }
-        match Process::open(config, server, &address) {
-            Ok(process)
-                if processes
-                    .iter()
-                    .any(|known| known.report.disk == process.report.disk) => {}
-            Ok(process) => {
-                open.extend(
-                    process
-                        .list
-                        .processes()
-                        .map(|(id, _, record)| (id, record.location.address.clone())),
-                );
-                processes.push(process);
+        let process = match Process::open(config, server, &address) {
+            Ok(process) => process,
+            Err(error) => {
+                failures.push((server, format!("{error:#}")));
+                continue;
             }
-            Err(error) => failures.push((server, format!("{error:#}"))),
+        };
+        let disk = process.report.disk;
+        if processes.iter().any(|known| known.report.disk == disk) {
+            continue;
         }
+        for (id, _, record) in process.list.processes() {
+            open.push((id, record.location.address.clone()));
+        }
+        processes.push(process);
     }
     let cluster_id = |process: &Process| process.connection.handshake().welcome.cluster_id();
-    if processes
-        .iter()
-        .filter_map(cluster_id)
-        .collect::<BTreeSet<_>>()
-        .len()
-        > 1
-    {
+    let cluster_ids: BTreeSet<_> = processes.iter().filter_map(cluster_id).collect();
+    if cluster_ids.len() > 1 {
         let text =
             "the servers belong to different clusters with the same name: compare their mcomp.cfg";
         return Err(CliError::new(Exit::CONFIG, "config", text));
@@ -283,9 +277,8 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
         .map(|report| report.min_log_number)
         .max()
         .unwrap_or(0);
-    if awaited <= present
-        && reports().any(|report| report.has_leader && report.end.log_number == present)
-    {
+    let has_leader = reports().any(|report| report.has_leader && report.end.log_number == present);
+    if has_leader && awaited <= present {
         return Err(CliError::usage(
             "the metadata has a leader, so there is nothing to recover: see `mcomp health`",
         ));
@@ -309,26 +302,22 @@ fn await_processes(
     let (servers, others): (Vec<&LogReport>, Vec<_>) =
         left.iter().partition(|report| is_server(report));
     let deadline = Instant::now() + STEP_TIMEOUT;
-    if let Some(late) = servers
-        .iter()
-        .find(|report| !follows_by(config, report, true, deadline))
-    {
-        return Err(unavailable(format!(
-            "server {} does not follow the new log yet: see `mcomp health`",
-            late.server
-        )));
+    for report in servers {
+        if !follows_by(config, report, true, deadline) {
+            return Err(unavailable(format!(
+                "server {} does not follow the new log yet: see `mcomp health`",
+                report.server
+            )));
+        }
     }
     let deadline = Instant::now() + FORMER_TIMEOUT;
-    for LogReport {
-        server, location, ..
-    } in others
-        .iter()
-        .filter(|report| !follows_by(config, report, false, deadline))
-    {
-        globals.note(format_args!(
-            "the process at {} is no longer server {server}: stop it",
-            location.address
-        ));
+    for report in others {
+        if !follows_by(config, report, false, deadline) {
+            globals.note(format_args!(
+                "the process at {} is no longer server {}: stop it",
+                report.location.address, report.server
+            ));
+        }
     }
     Ok(())
 }
@@ -339,7 +328,9 @@ fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Inst
     let follows = |now: &LogReport| {
         let has_applied = !matches!(now.memory.contents, Contents::Open(_))
             || now.memory.restore_epoch > left.memory.restore_epoch;
-        now.end.log_number >= left.min_log_number && (!is_server || now.has_leader && has_applied)
+        let has_new_log = now.end.log_number >= left.min_log_number;
+        let is_caught_up = now.has_leader && has_applied;
+        has_new_log && (is_caught_up || !is_server)
     };
     loop {
         let process = Process::open(config, left.server, &left.location.address);
@@ -361,7 +352,8 @@ fn print(
 ) -> anyhow::Result<()> {
     if globals.json {
         return Ok(output::json(&json!({
-            "outcome": "ok", "log_number": log_number, "from_server": source, "last_entry": last, "lost_entries": lost,
+            "outcome": "ok", "log_number": log_number, "from_server": source,
+            "last_entry": last, "lost_entries": lost,
         }))?);
     }
     match source {

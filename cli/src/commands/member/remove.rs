@@ -47,22 +47,30 @@ pub(super) fn remove(
     let awaited: Vec<u32> = (0..id.min(report.shape.servers()))
         .filter(is_awaited)
         .collect();
-    in_time = in_time && (no_wait || await_end(globals, &cluster, id, &awaited)?);
+    if in_time && !no_wait {
+        in_time = await_end(globals, &cluster, id, &awaited)?;
+    }
     let report = members_of(&cluster)?;
-    let done = in_time && (!no_wait || blocker(&cluster, &report, id, &awaited).is_none());
+    let done = if no_wait {
+        in_time && blocker(&cluster, &report, id, &awaited).is_none()
+    } else {
+        in_time
+    };
     let n = report.shape.n.min(id);
     let space = u64::from(n) * config.k();
-    match globals.json {
-        true => output::json(
+    if globals.json {
+        output::json(
             &json!({ "outcome": "ok", "server": id, "n": n, "space": space, "done": done }),
-        )?,
-        false if done => output::line(format_args!(
+        )?;
+    } else if done {
+        output::line(format_args!(
             "server {id} is removed: {n} servers, {}",
             format_size(space)
-        ))?,
-        false => output::line(format_args!(
+        ))?;
+    } else {
+        output::line(format_args!(
             "server {id} is being removed: `mcomp member remove {id}` waits for that"
-        ))?,
+        ))?;
     }
     if done && is_leaving(&report, id) {
         globals.note(format_args!(
@@ -122,9 +130,12 @@ fn check_servers(
     if replicas > 1 {
         return check_serving(cluster, report, 0..last, "blocks move between them");
     }
-    let Some(problem) = problem_of(report, Some(&cluster.status(last))).filter(|_| !discard) else {
+    let Some(problem) = problem_of(report, Some(&cluster.status(last))) else {
         return Ok(());
     };
+    if discard {
+        return Ok(());
+    }
     let text = format!(
         "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up \
          with --discard"
@@ -149,8 +160,10 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
         }
         std::thread::sleep(POLL_INTERVAL / 4);
     };
+    if is_removed(&report, id) {
+        return Ok(true);
+    }
     let (exit, text) = match report.removal.as_ref().and_then(|check| check.written) {
-        _ if is_removed(&report, id) => return Ok(true),
         Some(addr) => (
             Exit::NEGATIVE,
             format!(
@@ -205,7 +218,8 @@ fn blocker(
     let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
     let busy = busy.map(|(server, status)| (server, state(status)));
     // The removed process leaves only when all servers have stored the voters.
-    busy.or_else(|| {
-        (are_all && is_leaving(report, id)).then(|| (id, "leaving the metadata".to_owned()))
-    })
+    if busy.is_none() && are_all && is_leaving(report, id) {
+        return Some((id, "leaving the metadata".to_owned()));
+    }
+    busy
 }

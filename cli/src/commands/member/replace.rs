@@ -82,7 +82,7 @@ struct Watch<'a> {
 }
 
 /// A line of the progress bar, and the finished fraction.
-type State = (String, f64);
+type MoveState = (String, f64);
 
 impl<'a> Watch<'a> {
     fn new(
@@ -198,13 +198,12 @@ impl<'a> Watch<'a> {
 
     /// Cancels the move of the server in this list, if there is one. The switch may come first.
     fn cancel(&self, report: &MembersReport) -> Result<(), Error> {
-        let moving = report
-            .moving
-            .as_ref()
-            .filter(|moving| moving.server == self.args.id);
-        moving.map_or(Ok(()), |moving| {
-            self.cluster.cancel_move(moving.server, moving.attempt)
-        })
+        if let Some(moving) = &report.moving
+            && moving.server == self.args.id
+        {
+            self.cluster.cancel_move(moving.server, moving.attempt)?;
+        }
+        Ok(())
     }
 
     /// Waits until the server has moved and has its memory. Returns false if nothing changes for
@@ -252,28 +251,26 @@ impl<'a> Watch<'a> {
     }
 
     /// The state of the move, or `None` at its end.
-    fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<State>> {
+    fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<MoveState>> {
         let id = self.args.id;
         let address = self.args.address.as_str();
         let present = report.address(id).unwrap_or_default();
         if present == address {
             return Ok(self.after_switch(report));
         }
-        let Some(moving) = report
-            .moving
-            .as_ref()
-            .filter(|_| report.target_address(id) == Some(address))
-        else {
-            let text = match self.is_announced {
-                true => format!(
-                    "the move to {address} was cancelled by another command, or because the \
+        let moving = match &report.moving {
+            Some(moving) if report.target_address(id) == Some(address) => moving,
+            _ => {
+                let text = if self.is_announced {
+                    format!(
+                        "the move to {address} was cancelled by another command, or because the \
                      target did not take over in time: server {id} stays at {present}"
-                ),
-                false => {
+                    )
+                } else {
                     format!("the move cannot be cancelled any more: server {id} is at {present}")
-                }
-            };
-            return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
+                };
+                return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
+            }
         };
         if moving.target.disk.is_none() {
             self.note_rejected_target();
@@ -300,13 +297,13 @@ impl<'a> Watch<'a> {
                 .err()
                 .map(|error| error.to_string()),
         };
-        reason
-            .into_iter()
-            .for_each(|reason| self.note(format!("the move waits: {reason}")));
+        if let Some(reason) = reason {
+            self.note(format!("the move waits: {reason}"));
+        }
     }
 
     /// The state of the copy, if it has begun.
-    fn look_at_copy(&mut self, attempt: u64) -> Result<Option<State>, CliError> {
+    fn look_at_copy(&mut self, attempt: u64) -> Result<Option<MoveState>, CliError> {
         let id = self.args.id;
         let progress_at = |cluster: &Cluster| {
             cluster
@@ -315,8 +312,8 @@ impl<'a> Watch<'a> {
                 .moving
                 .filter(|moving| moving.attempt == attempt)
         };
-        let [source, target] =
-            [&self.cluster, &self.target].map(|cluster| progress_at(cluster).unwrap_or_default());
+        let source = progress_at(&self.cluster).unwrap_or_default();
+        let target = progress_at(&self.target).unwrap_or_default();
         self.check_in_place(&source)?;
         for blocker in [&source.blocker, &target.blocker]
             .into_iter()
@@ -338,11 +335,12 @@ impl<'a> Watch<'a> {
 
     fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
         let is_mapped = !source.in_place.is_empty() && !source.blocker.is_empty();
-        self.mapped_since = is_mapped.then(|| self.mapped_since.unwrap_or_else(Instant::now));
-        if self
-            .mapped_since
-            .is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT)
-        {
+        if !is_mapped {
+            self.mapped_since = None;
+            return Ok(());
+        }
+        let since = self.mapped_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < IN_PLACE_TIMEOUT {
             return Ok(());
         }
         let id = self.args.id;
@@ -356,7 +354,7 @@ impl<'a> Watch<'a> {
     }
 
     /// The state of a server that has its new address, or `None` at the end.
-    fn after_switch(&mut self, report: &MembersReport) -> Option<State> {
+    fn after_switch(&mut self, report: &MembersReport) -> Option<MoveState> {
         let id = self.args.id;
         let state = state(self.cluster.status(id).ok());
         if state == ServerStatus::MEMORY_LOST && !self.has_replicas {
@@ -371,21 +369,18 @@ impl<'a> Watch<'a> {
             return Some((state, fraction));
         }
         let has_left = report.leaving.iter().all(|(server, _)| *server != id);
+        if has_left && !self.is_announced {
+            return None;
+        }
         if has_left
-            && (!self.is_announced
-                || self
-                    .cluster
-                    .consensus(id)
-                    .is_ok_and(|consensus| consensus.is_ready))
+            && let Ok(consensus) = self.cluster.consensus(id)
+            && consensus.is_ready
         {
             return None;
         }
-        if let Some(down) = self
-            .cluster
-            .statuses()
-            .iter()
-            .position(Result::is_err)
-            .filter(|down| *down != id as usize)
+        let first_down = self.cluster.statuses().iter().position(Result::is_err);
+        if let Some(down) = first_down
+            && down != id as usize
         {
             self.note(format!(
                 "server {down} is unreachable: keep the old process running until it ends by \
@@ -419,8 +414,9 @@ impl<'a> Watch<'a> {
         let copied_bytes = moving.map(|moving| moving.copied_bytes);
         match (self.globals.json, pause_ms) {
             (true, _) => output::json(&json!({
-                "outcome": "ok", "server": id, "address": address, "epoch": epoch, "incarnation": incarnation,
-                "done": done, "pause_ms": pause_ms, "copied_bytes": copied_bytes,
+                "outcome": "ok", "server": id, "address": address, "epoch": epoch,
+                "incarnation": incarnation, "done": done, "pause_ms": pause_ms,
+                "copied_bytes": copied_bytes,
             }))?,
             (false, Some(ms)) => output::line(format_args!(
                 "server {id} is at {address}, after a pause of {ms:.0} ms"

@@ -19,16 +19,14 @@ pub(super) fn upgrade(globals: &Globals) -> anyhow::Result<Exit> {
         version += 1;
         cluster.session()?.upgrade(version)?;
     }
-    match globals.json {
-        true => {
-            output::json(&json!({ "outcome": "ok", "version": version, "previous": previous }))?
-        }
-        false if version == previous => {
-            output::line(format_args!("the cluster version is already at {version}"))?
-        }
-        false => output::line(format_args!(
+    if globals.json {
+        output::json(&json!({ "outcome": "ok", "version": version, "previous": previous }))?;
+    } else if version == previous {
+        output::line(format_args!("the cluster version is already at {version}"))?;
+    } else {
+        output::line(format_args!(
             "the cluster version is now {version}: earlier releases no longer start"
-        ))?,
+        ))?;
     }
     Ok(Exit::DONE)
 }

@@ -40,7 +40,8 @@ type Purged = (Vec<MetadataFile>, Vec<(MetadataFile, ErrorReport)>);
 
 /// Deletes the files of the chosen servers.
 pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<Purged, CliError> {
-    let (mut removed, mut rejected): Purged = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut rejected: Vec<(MetadataFile, ErrorReport)> = Vec::new();
     for file in list(config)?.into_iter().filter(|file| is_chosen(file.id)) {
         // A server that keeps its memory also keeps its metadata.
         if rejected.iter().any(|(left, _)| left.id == file.id) {
@@ -163,9 +164,9 @@ mod tests {
             "demo2.0.redb",
             "demo.0.redb.old",
         ];
-        names
-            .iter()
-            .for_each(|name| std::fs::write(dir.join(name), "bytes").unwrap());
+        for name in &names {
+            std::fs::write(dir.join(name), "bytes").unwrap();
+        }
         std::os::unix::fs::symlink(dir.join("demo2.0.redb"), dir.join("demo.7.redb")).unwrap();
         std::fs::write(dir.join("demo.0.journal"), "new").unwrap();
         std::fs::write(dir.join("demo.3.journal"), "old").unwrap();

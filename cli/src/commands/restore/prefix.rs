@@ -21,9 +21,10 @@ pub(super) fn run(
     prefix: &str,
 ) -> anyhow::Result<Exit> {
     let restore = PrefixRestore::prepare(dataset, prefix, args.to.as_deref().unwrap_or(prefix))?;
-    match args.dry_run {
-        true => restore.verify(&mut progress::bar("Checking", globals))?,
-        false => run_guarded(globals, &restore)?,
+    if args.dry_run {
+        restore.verify(&mut progress::bar("Checking", globals))?;
+    } else {
+        run_guarded(globals, &restore)?;
     }
     let names: Vec<&str> = restore.names().collect();
     if globals.json {
@@ -36,9 +37,9 @@ pub(super) fn run(
         }))?;
         return Ok(Exit::DONE);
     }
-    names
-        .iter()
-        .try_for_each(|name| output::line(printable::line(name)))?;
+    for name in &names {
+        output::line(printable::line(name))?;
+    }
     let verb = if args.dry_run {
         "would restore"
     } else {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use mcomp_client::Options;
 use mcomp_keeper::{Keeper, KeeperOptions};
 
-use super::refused;
+use super::setup_error;
 use crate::commands::process::raise_open_files;
 use crate::exit::{CliError, Exit};
 use crate::flags::RunArgs;
@@ -65,7 +65,9 @@ pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
     let _ = io::stdout()
         .write_all(&[0, exit.code()])
         .and_then(|()| io::stdout().flush());
-    keeper.inspect(|keeper| keeper.wait_for_end());
+    if let Some(keeper) = keeper {
+        keeper.wait_for_end();
+    }
     exit
 }
 
@@ -77,7 +79,7 @@ fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<K
     let mut client = Options::from_config(&config);
     if client.replicas > 1 {
         let replicas = client.replicas;
-        return Err(refused(format!(
+        return Err(setup_error(format!(
             "memory with {replicas} replicas cannot be mapped: use a cluster without them"
         ))
         .into());

@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::refused;
+use super::setup_error;
 use crate::arguments;
 use crate::exit::CliError;
 use crate::output::shell_quoted;
@@ -15,7 +15,7 @@ const VARIABLE: &str = "MCOMP_PRELOAD";
 pub(super) fn find() -> Result<PathBuf, CliError> {
     let found = match std::env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
         Some(path) => Path::new(&path).canonicalize().map_err(|error| {
-            refused(format!(
+            setup_error(format!(
                 "cannot find {} ({error}): set {VARIABLE} to the path of {FILE}",
                 path.display()
             ))
@@ -36,9 +36,10 @@ pub(super) fn find() -> Result<PathBuf, CliError> {
              and set {VARIABLE}",
             found.display()
         );
-        return Err(refused(message));
+        return Err(setup_error(message));
     }
-    super::program::check_library(&found).map(|()| found)
+    super::program::check_library(&found)?;
+    Ok(found)
 }
 
 fn beside(command: &Path) -> Result<PathBuf, CliError> {
@@ -58,14 +59,11 @@ fn beside(command: &Path) -> Result<PathBuf, CliError> {
         .parent()
         .expect("the workspace");
     let target = source.join("target");
-    let [manifest, built, target, installed] = [
-        source.join("Cargo.toml"),
-        target.join("release").join(FILE),
-        target,
-        installed,
-    ]
-    .map(|path| shell_quoted(&path));
-    Err(refused(format!(
+    let manifest = shell_quoted(&source.join("Cargo.toml"));
+    let built = shell_quoted(&target.join("release").join(FILE));
+    let target = shell_quoted(&target);
+    let installed = shell_quoted(&installed);
+    Err(setup_error(format!(
         "{FILE} is not installed: run `cargo build --release --locked -p mcomp-preload \
          --manifest-path {manifest} --target-dir {target} && install -D {built} {installed}`"
     )))

@@ -11,7 +11,7 @@ use mcomp_keeper::{Blocker, is_native};
 use rustix::fs::{Access, access};
 use rustix::path::Arg;
 
-use super::refused;
+use super::setup_error;
 use crate::exit::CliError;
 
 /// Most interpreters in a chain of scripts, and the bytes in which a script names its own.
@@ -25,7 +25,7 @@ pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
         return Ok(());
     };
     match path.as_cow_c_str().ok().and_then(|path| Blocker::of(&path)) {
-        Some(Blocker { kind, remedy }) => Err(refused(format!(
+        Some(Blocker { kind, remedy }) => Err(setup_error(format!(
             "{} is {kind}, so mcomp cannot catch its calls: {remedy}",
             path.display()
         ))),
@@ -34,12 +34,13 @@ pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
 }
 
 pub(super) fn check_library(path: &Path) -> Result<(), CliError> {
-    match path.as_cow_c_str().is_ok_and(|path| is_native(&path)) {
-        true => Ok(()),
-        false => Err(refused(format!(
+    if path.as_cow_c_str().is_ok_and(|path| is_native(&path)) {
+        Ok(())
+    } else {
+        Err(setup_error(format!(
             "{} is no readable library for this machine: install it again",
             path.display()
-        ))),
+        )))
     }
 }
 
@@ -54,13 +55,11 @@ fn search(program: &OsStr) -> Option<PathBuf> {
 }
 
 fn interpreter_of(script: &Path) -> Option<PathBuf> {
+    if !script.is_file() {
+        return None;
+    }
     let mut head = [0; HEAD_BYTES];
-    let len = script
-        .is_file()
-        .then(|| File::open(script))?
-        .ok()?
-        .read_at(&mut head, 0)
-        .ok()?;
+    let len = File::open(script).ok()?.read_at(&mut head, 0).ok()?;
     let line = head[..len].strip_prefix(b"#!")?.trim_ascii_start();
     Some(OsStr::from_bytes(line.split(u8::is_ascii_whitespace).next()?).into())
 }

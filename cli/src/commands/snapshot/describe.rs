@@ -100,16 +100,18 @@ pub(super) fn show_text(
         ),
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
-    facts.extend(
-        missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)),
-    );
-    facts.extend(poisoned_text(snapshot.poison().blocks()).map(|text| ("marks", text)));
-    facts.extend(meta.parent.map(|parent| {
-        (
+    if let Some(missing) = missing_text(snapshot.missing(), snapshot.missing().len()) {
+        facts.push(("missing", missing));
+    }
+    if let Some(poisoned) = poisoned_text(snapshot.poison().blocks()) {
+        facts.push(("poisoned", poisoned));
+    }
+    if let Some(parent) = meta.parent {
+        facts.push((
             "builds on",
             format!("cut {} of epoch {}", parent.cut, parent.epoch),
-        )
-    }));
+        ));
+    }
     let mut lines: Vec<String> = facts
         .into_iter()
         .map(|(name, value)| printable::line(&format!("{name:<12}{value}")))
@@ -154,7 +156,7 @@ pub(super) fn show_json(
         "names": snapshot.allocations().map(|_| names.keys().collect::<Vec<_>>()),
         "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "poisoned_blocks": snapshot.poison().blocks(),
-        "marks": poisoned_json(snapshot),
+        "poisoned_ranges": poisoned_json(snapshot),
         "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
         "stored_bytes": snapshot.stored_bytes(),
@@ -174,7 +176,7 @@ fn poisoned_json(snapshot: &SnapshotFile) -> Vec<Value> {
         .poison()
         .runs()
         .iter()
-        .map(|run| json!({ "addr": run.start, "len": run.end - run.start }))
+        .map(|range| json!({ "addr": range.start, "len": range.end - range.start }))
         .collect()
 }
 

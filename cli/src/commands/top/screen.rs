@@ -187,19 +187,22 @@ impl<'a> Screen<'a> {
         let sign = |cell: u64| {
             let heat = &server.heat
                 [(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
-            let [from, to] = [cell, cell + 1].map(|cell| id * k + k.min(cell * k.div_ceil(width)));
-            match self.catalog.overlapping(from..to) {
-                _ if !server.is_usable => '╳',
-                _ if heat.iter().any(|heat| *heat >= MIN_HEAT) => '█',
-                _ if server
-                    .mapped
-                    .iter()
-                    .any(|range| range.addr < to && from < range.end) =>
-                {
-                    '▒'
-                }
-                [] => '·',
-                _ => '░',
+            let from = id * k + k.min(cell * k.div_ceil(width));
+            let to = id * k + k.min((cell + 1) * k.div_ceil(width));
+            let is_mapped = server
+                .mapped
+                .iter()
+                .any(|range| range.addr < to && from < range.end);
+            if !server.is_usable {
+                '╳'
+            } else if heat.iter().any(|heat| *heat >= MIN_HEAT) {
+                '█'
+            } else if is_mapped {
+                '▒'
+            } else if self.catalog.overlapping(from..to).is_empty() {
+                '·'
+            } else {
+                '░'
             }
         };
         (0..width).map(sign).collect()

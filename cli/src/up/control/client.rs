@@ -170,8 +170,9 @@ fn known_kind(kind: &str) -> &'static str {
 }
 
 fn print(globals: &Globals, result: &ControlResult) -> io::Result<()> {
-    match globals.json {
-        true => output::ok(result),
-        false => output::line(result),
+    if globals.json {
+        output::ok(result)
+    } else {
+        output::line(result)
     }
 }

@@ -77,12 +77,13 @@ fn not_found(role: Role, ids: &[u32]) -> String {
     } else {
         ("snapshot process", "snapshot processes")
     };
-    match ids.is_empty() {
-        true => format!("{role} does not run here: this `mcomp up` has no {plural}"),
-        false => format!(
+    if ids.is_empty() {
+        format!("{role} does not run here: this `mcomp up` has no {plural}")
+    } else {
+        format!(
             "{role} does not run here: this `mcomp up` has {}",
             id_list(ids, singular, plural)
-        ),
+        )
     }
 }
 

@@ -80,12 +80,12 @@ fn print_removed(globals: &Globals, removed: &RemovedLeftovers) {
     let RemovedLeftovers { segments, folders } = removed;
     if *segments > 0 {
         globals.note_on_terminal(format_args!(
-            "removed {segments} memory segments of a killed demo"
+            "removed {segments} memory segments left by a killed demo"
         ));
     }
     for folder in folders {
         globals.note_on_terminal(format_args!(
-            "removed {}, a folder of a killed demo",
+            "removed {}, a folder left by a killed demo",
             folder.display()
         ));
     }

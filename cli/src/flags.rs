@@ -67,14 +67,13 @@ Examples:
 
 `mcomp COMMAND --help` explains a command and has examples.
 
-Addresses are decimal or 0x hexadecimal. Sizes take K, M, G, KiB, MiB, GiB, all powers of two. \
-                        Durations take ms, s, min, h; without a unit they are seconds.
+Addresses are decimal, or hexadecimal with 0x. Sizes accept K, M, G, KiB, MiB and GiB, all powers \
+of two. Durations accept ms, s, min and h, and default to seconds.
 
 Exit codes: 0 done, 1 negative answer, 2 outcome unknown, 64 usage, 65 bad data, 69 unavailable, \
-                        70 a bug in mcomp, 73 memory full, 74 local I/O, 75 try again, 76 \
-                        protocol, 77 not permitted, 78 configuration, 124 timed out. `mcomp lock` \
-                        and `mcomp scratch` also exit with 126 if their command cannot be run, \
-                        and with 127 if there is no such command.";
+70 a bug in mcomp, 73 memory full, 74 local I/O, 75 try again, 76 protocol, 77 not permitted, 78 \
+configuration, 124 timed out. `mcomp lock` and `mcomp scratch` also exit with 126 if their \
+command cannot be run, and with 127 if it does not exist.";
 
 /// Shared memory for processes on many machines
 #[derive(Debug, Parser)]
@@ -103,12 +102,11 @@ pub(crate) struct GlobalFlags {
     /// /etc/mcomp]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Ask this server for the cluster, in place of a file; repeat it, or use commas [default:
-    /// $MCOMP_SEEDS]
+    /// Discover the cluster from this server instead of a file; repeat the flag or use commas
+    /// [default: $MCOMP_SEEDS]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) seed: Vec<HostPort>,
-    /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the
-    /// file]
+    /// Base folder for the snapshots, metadata and logs [default: the configuration file's folder]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) base_dir: Option<PathBuf>,
     /// Print the result as JSON
@@ -117,11 +115,11 @@ pub(crate) struct GlobalFlags {
     /// Give up on a request after this time without progress, such as 500ms
     #[arg(long, global = true, value_name = "DURATION", value_parser = value::timeout)]
     pub(crate) timeout: Option<Duration>,
-    /// Use TCP for all servers, also for those on this machine
+    /// Use TCP even for servers on this machine
     #[arg(long, global = true)]
     pub(crate) remote: bool,
-    /// Write only while this lease or lock is held, as ID:NUMBER; `mcomp lock` sets it for its
-    /// command
+    /// Write only while the lease or lock with this fencing token (ID:NUMBER) is held; `mcomp lock`
+    /// sets it for its command
     #[arg(long, global = true, value_name = "FENCE")]
     #[arg(env = "MCOMP_FENCE", hide_env_values = true, value_parser = allocations::fence)]
     pub(crate) fence: Option<Fence>,
@@ -167,17 +165,17 @@ pub(crate) enum LogFormat {
 /// Subcommands. `command_groups.rs` has their order in the help text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run the servers of mcomp.cfg that belong to this machine
+    /// Run this machine's servers from mcomp.cfg
     Up(UpArgs),
     /// Run a demonstration on a temporary cluster
     Demo(DemoArgs),
-    /// Run a command with a temporary cluster on its machines
+    /// Run a command with a temporary cluster
     Scratch(ScratchArgs),
     /// Run one memory server
     Server(ServerArgs),
     /// Run one snapshot process
     Snapshotter(SnapshotterArgs),
-    /// Serve the memory over HTTP, and a web page of the cluster
+    /// Serve the memory and a dashboard over HTTP
     Gateway(GatewayArgs),
     /// Read bytes
     Read(ReadArgs),
@@ -195,7 +193,7 @@ pub(crate) enum Command {
     Add(AddArgs),
     /// Replace an 8-byte number
     Swap(SwapArgs),
-    /// Print the 8-byte numbers of a range when they change
+    /// Print the 8-byte numbers in a range as they change
     Watch(WatchArgs),
     /// Allocate memory and print its address
     Alloc(AllocArgs),
@@ -208,19 +206,19 @@ pub(crate) enum Command {
     Ls,
     /// Show one allocation, or the memory usage
     Stat(StatArgs),
-    /// Free allocations of programs that died
+    /// Free allocations left by programs that died
     Gc(GcArgs),
     /// Allocate memory that is freed after a time limit
     Lease(LeaseArgs),
     /// Run a command while holding a lock
     Lock(LockArgs),
-    /// Run an unmodified program with memory of the cluster
+    /// Run an unmodified program on the cluster's memory
     Run(RunArgs),
-    /// List and end sessions of programs
+    /// List and end client sessions
     Session(SessionArgs),
-    /// List mappings of programs, and find false sharing
+    /// List memory mappings and find false sharing
     Map(MapArgs),
-    /// Serve the programs of this machine that map remote memory
+    /// Run a pager for local programs that map remote memory
     Pager(PagerArgs),
     /// Create, list, check and export snapshots
     Snapshot(SnapshotArgs),
@@ -229,17 +227,17 @@ pub(crate) enum Command {
     /// Show the state of all servers and snapshot processes
     #[command(after_help = STATUS_EXAMPLES)]
     Status,
-    /// Tell whether the cluster works, and print the reasons and remedies
+    /// Check whether the cluster works, and print problems and remedies
     #[command(after_help = HEALTH_EXAMPLES)]
     Health,
     /// Watch the memory, servers, locks and snapshots live
     #[command(after_help = TOP_EXAMPLES)]
     Top,
-    /// Tell whether servers or a zone may be stopped now
+    /// Check whether servers or a zone can safely be stopped now
     OkToStop(OkToStopArgs),
     /// List, move and add servers
     Member(MemberArgs),
-    /// Kill a process of the running `mcomp up`
+    /// Kill a process run by `mcomp up`
     #[command(after_help = process::KILL_EXAMPLES)]
     Kill(ProcessArgs),
     /// Pause a process (SIGSTOP)
@@ -259,26 +257,26 @@ pub(crate) enum Command {
     Secret(SecretArgs),
     /// Issue or renew the TLS certificates of a cluster
     Cert(CertArgs),
-    /// Write the files of a new cluster on several machines
+    /// Write the files for a new cluster on several machines
     Init(InitArgs),
     /// Install a bundle on this machine, and start its servers
     Join(JoinArgs),
-    /// Write the bundles again, with new settings and certificates
+    /// Regenerate the bundles with current settings and new certificates
     Bundle(BundleArgs),
-    /// Find problems on this machine and print the fixes
+    /// Find problems on this machine and suggest fixes
     #[command(after_help = DOCTOR_EXAMPLES)]
     Doctor,
     /// Run commands interactively, with history and completion
     #[command(after_help = process::REPL_EXAMPLES)]
     Repl,
-    /// Execute JSON requests of a program, one on each line
+    /// Execute JSON requests from a program, one per line
     #[command(after_help = SHELL_EXAMPLES)]
     Shell,
-    /// Print the completion script of a shell
+    /// Print a shell completion script
     Completion(CompletionArgs),
-    /// Write the man pages of all commands
+    /// Write man pages for all commands
     Man(ManArgs),
-    /// Delete the memory and metadata of this cluster on this machine
+    /// Delete the cluster's memory and metadata on this machine
     #[command(after_help = PURGE_EXAMPLES)]
     Purge(PurgeArgs),
 }
@@ -289,29 +287,27 @@ Examples:
   mcomp ls --json | jq '.allocations[] | select(.lease)'";
 
 const STATUS_EXAMPLES: &str = "\
-Exits with 69 if a server does not reply, if memory is lost, or if `mcomp health` says DOWN more \
-                               than 5 seconds after the start of the servers. Exits with 77 if \
-                               all servers reject this user. The other processes are shown in any \
-                               case.
+Exits with 69 if a server does not reply, if memory has been lost, or if `mcomp health` still \
+reports DOWN 5 seconds after the servers started. Exits with 77 if all servers reject this user. \
+Processes that do reply are always shown.
 
 Examples:
   mcomp status
   mcomp status --json | jq '.servers[].counters.ops'";
 
 const TOP_EXAMPLES: &str = "\
-Shows the picture of the web page of `mcomp gateway` in a terminal. Up and down scroll the \
-                            servers, and q ends it. Without a terminal, or with --json, it \
-                            measures for a second and prints one picture.
+Shows the dashboard of `mcomp gateway` in a terminal. The arrow keys scroll through the servers, \
+and q quits. Without a terminal, or with --json, it measures for one second and prints the result \
+once.
 
 Examples:
   mcomp top
   mcomp top --json | jq .rates";
 
 const HEALTH_EXAMPLES: &str = "\
-Exits with 0 if the cluster has no problem (OK), with 1 if it works with a problem (DEGRADED), and \
-                               with 69 if some memory or the metadata cannot be used (DOWN). \
-                               Exits with 77 and without a verdict if the servers reject this \
-                               user.
+Exits with 0 if the cluster is healthy (OK), with 1 if it works despite a problem (DEGRADED), and \
+with 69 if some memory or the metadata is unavailable (DOWN). If the servers reject this user, it \
+gives no verdict and exits with 77.
 
 Examples:
   mcomp health
@@ -320,38 +316,42 @@ Examples:
 /// `mcomp ok-to-stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if all memory and the metadata keep a majority of their copies without these servers, \
-                        and with 75 if not. The copies of the metadata are the voters. Without \
-                        replicas, the memory of a server has no other copy.
+Exits with 0 if every block and the metadata would keep a quorum without these servers, and with \
+75 otherwise. The metadata needs a majority of the voters. In a cluster without replicas, each \
+server holds the only copy of its memory.
 
 Examples:
   mcomp ok-to-stop 1 && mcomp up --restart 1
   mcomp ok-to-stop 1 4
   until mcomp ok-to-stop --zone 10.0.0.2; do sleep 1; done")]
 pub(crate) struct OkToStopArgs {
-    /// Ids of the servers that stop together
+    /// IDs of the servers to be stopped together
     #[arg(
         value_name = "ID",
         value_delimiter = ',',
         required_unless_present = "zones"
     )]
     pub(crate) ids: Vec<u32>,
-    /// Stop all servers of this zone, which by default is a host; may be repeated
+    /// Include all servers in this zone (by default, each host is a zone); may be repeated
     #[arg(long = "zone", value_name = "ZONE")]
     pub(crate) zones: Vec<String>,
 }
 
 const DOCTOR_EXAMPLES: &str = "\
-Checks shared memory, segments, limits, addresses, other machines, clocks and the snapshot folder, \
-     and changes nothing. It tries the backup with a small file, which it removes again. Each \
-     line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its \
-     subject and the result. The fix is below the line. -q hides lines without a fix, -v adds the \
-     segments of other clusters. Run this command as the user that runs the servers. For other \
-     users, and with the key of a client, it checks only the cluster.
+Checks shared memory, segments, resource limits, addresses, other machines, clocks and the \
+snapshot folder. It changes nothing, except that it tests the backup by writing and removing a \
+small file.
+
+Each line shows a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, \
+its subject and the result. The fix follows on the next line. -q hides lines that need no fix, \
+and -v adds the segments of other clusters.
+
+Run this command as the user that runs the servers. Any other user, or one with only a client \
+key, gets only the cluster-wide checks.
 
 Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is \
-     wrong. A cluster that is DOWN is a failure, except before the servers of this machine are \
-     started.
+invalid. A cluster that is DOWN counts as a failure, unless this machine's servers have yet to be \
+started.
 
 Examples:
   mcomp doctor
@@ -359,11 +359,10 @@ Examples:
   mcomp doctor --json | jq '.findings[] | select(.level == \"fail\")'";
 
 const SHELL_EXAMPLES: &str = "\
-A request is a JSON object on one line: \"op\" names the operation, and other fields are its \
-                              arguments. The reply is one line too. It repeats the \"id\" of the \
-                              request, if any, and has an \"outcome\": ok, fail (no effect) or \
-                              unknown (may have had an effect). After a failure it has \"kind\" \
-                              and \"error\".
+Each request is a JSON object on one line, in which \"op\" names the operation and the other \
+fields are its arguments. Each reply is also one line. It echoes the request's \"id\", if any, \
+and contains an \"outcome\": ok, fail (no effect) or unknown (may have taken effect). A reply \
+other than ok also contains \"kind\" and \"error\".
 
 Examples:
   echo '{\"id\":1,\"op\":\"write\",\"addr\":0,\"text\":\"hello\"}' | mcomp shell
@@ -372,16 +371,15 @@ Examples:
   echo '{\"id\":4,\"op\":\"read\",\"addr\":\"results\"}' | mcomp shell";
 
 const PURGE_EXAMPLES: &str = "\
-Deletes the memory segments and the metadata files of the cluster on this machine. Only a snapshot \
-                              can bring the memory back. The other servers send a purged server \
-                              the metadata, as long as a majority of them has it.
+Deletes the cluster's memory segments and metadata files on this machine. Only a snapshot can \
+bring the memory back. A purged server gets the metadata back from the other servers, as long as \
+a majority of them still has it.
 
-Deletes none of these while a server of the cluster runs on this machine. Add the ids of stopped \
-                              servers to delete only their files. Asks first if stdin is a \
-                              terminal.
+Refuses to delete them while any of the cluster's servers runs on this machine. Pass the IDs of \
+stopped servers to delete only their files. Asks for confirmation if stdin is a terminal.
 
-Unused copies of the objects of Python's mcomp.get are deleted in any case, because the cluster \
-                              has their bytes.
+Unused object copies cached by Python's mcomp.get are always deleted, because the cluster holds \
+the originals.
 
 Examples:
   mcomp purge
@@ -394,7 +392,7 @@ pub(crate) struct PurgeArgs {
     /// Servers to purge [default: all that have files on this machine]
     #[arg(value_name = "ID")]
     pub(crate) ids: Vec<u32>,
-    /// Delete without the question on a terminal
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -415,24 +413,24 @@ pub(crate) struct ConfigArgs {
 /// Subcommands of `mcomp config`.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Create a configuration for three local servers, with all keys explained, and its secret
+    /// Create a commented configuration for three local servers, and its secret
     #[command(after_help = "\
-Creates ./mcomp.cfg, or the file of --config, and mcomp.secret beside it. Exits with 1 if the \
-                            configuration exists. An existing secret is kept.
+Creates ./mcomp.cfg, or the file given by --config, and mcomp.secret next to it. Exits with 1 if \
+the configuration already exists. An existing secret is kept.
 
 Examples:
   mcomp config init && mcomp up")]
     Init,
     /// Check the configuration and list all errors
     #[command(after_help = "\
-Also tries the secret and the certificates on the processes that run, so use it before a reload. \
-                            Exits with 78 if the configuration is wrong or would cut a process \
-                            off, and with 74 if a file that it names cannot be read.
+Also tests the secret and the certificates against the running processes, so use it before a \
+reload. Exits with 78 if the configuration is invalid or would cut a process off from the \
+cluster, and with 74 if it refers to a file that cannot be read.
 
 Examples:
   mcomp config check --config new.cfg")]
     Check,
-    /// Print all values and their origins
+    /// Print all settings and where they come from
     #[command(
         after_help = "Examples:\n  mcomp config show\n  MCOMP_CLIENT_TIMEOUT=1s mcomp config show \
                       --json"
@@ -448,7 +446,7 @@ Examples:
   mcomp completion zsh > ~/.zfunc/_mcomp
   mcomp completion fish > ~/.config/fish/completions/mcomp.fish")]
 pub(crate) struct CompletionArgs {
-    /// Shell of the script
+    /// Shell to generate the script for
     #[arg(value_enum)]
     pub(crate) shell: CompletionShell,
 }

@@ -262,7 +262,8 @@ impl WholeAllocation {
             }
             Place::Named { ref name, .. } => {
                 return Err(Error::Usage(format!(
-                    "this changes whole allocations only: write {name} without a part"
+                    "this command works only on whole allocations: write {name} without an offset \
+                     or range"
                 )));
             }
         };

@@ -57,7 +57,7 @@ pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<
     };
     if let Err(error) = session.close() {
         globals.note(format_args!(
-            "cannot close the session, so it ends when it expires: {error}"
+            "cannot close the session, so it will expire instead: {error}"
         ));
     }
     result
@@ -85,7 +85,7 @@ impl Repl<'_> {
         let n = session.cluster().space().n();
         let size = format_size(session.cluster().size());
         self.globals.note_on_terminal(format_args!(
-            "{size} on {n} servers; h lists the commands, Ctrl-D ends"
+            "{size} on {n} servers; h lists the commands, Ctrl-D quits"
         ));
         while let EditorInput::Line(line) = editor.line()? {
             let command = interrupts.command();

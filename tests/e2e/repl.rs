@@ -162,7 +162,7 @@ fn files(repl: &mut Terminal, cluster: &Cluster) {
         ("w results 64", "./64"),
         ("w results in.bin 3001", "only 3000 bytes"),
         ("w results missing.bin", "open missing.bin"),
-        ("r 131000 out.bin", "add the SIZE"),
+        ("r 131000 out.bin", "give a SIZE"),
     ] {
         let output = repl.run(line);
         assert!(output.contains(part), "{line}: {output}");

@@ -327,7 +327,7 @@ fn up_does_not_advise_to_undo_a_removal() {
     let (up, _) = Up::start(&cluster);
     cluster.ok(&["member", "remove", "1"]);
     wait_until("the snapshot process follows its server", || {
-        up.log().contains("has ended with its server")
+        up.log().contains("has exited along with its server")
     });
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));

@@ -117,7 +117,7 @@ pub(super) fn check_local(
     paths: &[Path],
 ) -> anyhow::Result<()> {
     if !options.segment {
-        let text = "--local reads segments, which --remote or client.segment of the configuration \
+        let text = "--local reads segments, which --remote or client.segment in the configuration \
                     turns off";
         return Err(CliError::usage(text).into());
     }

@@ -94,9 +94,8 @@ fn run_threads(
                 .spawn_scoped(scope, body);
             if let Err(error) = spawned {
                 stop.store(true, Ordering::Relaxed);
-                let text = format!(
-                    "this machine allows no more threads: {error}; choose fewer --connections"
-                );
+                let text =
+                    format!("cannot start another thread: {error}; choose fewer --connections");
                 return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
             }
         }

@@ -102,8 +102,8 @@ impl BenchPlan {
         Places::new(addr, len, shape.size_bytes).ok_or_else(|| {
             let size = format_size(shape.size_bytes);
             CliError::usage(format!(
-                "the {len} bytes from address {addr} do not contain a multiple of {size} with \
-                 {size} after it: choose a smaller --size, at least 1, or a larger --len"
+                "the {len} bytes from address {addr} contain no aligned range of {size}: choose a \
+                 smaller --size, at least 1, or a larger --len"
             ))
         })
     }

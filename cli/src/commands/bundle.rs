@@ -298,7 +298,7 @@ pub(super) fn shifted(address: &HostPort, offset: u16) -> Result<HostPort, CliEr
         .and_then(|port| address.with_port(port));
     shifted.ok_or_else(|| {
         CliError::usage(format!(
-            "{address} leaves no ports for further processes: use a lower one"
+            "{address} leaves no ports for further processes: use a lower port"
         ))
     })
 }

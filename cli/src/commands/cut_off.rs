@@ -28,8 +28,8 @@ use crate::exit::{CliError, Exit};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Advice after each rejection.
-const ADVICE: &str = "put the files from before back, and change them in the steps of \
-                      docs/operations.md; or restart all processes with the new ones";
+const ADVICE: &str = "restore the previous files, and change them step by step as \
+                      docs/operations.md describes; or restart all processes with the new ones";
 
 /// mcomp.cfg, and the contents of the files that it names.
 pub(super) struct Settings {
@@ -250,7 +250,7 @@ impl Settings {
                 for &role in roles {
                     if old.of(role).next().is_some() && !old.shares_key_with(new, role) {
                         return Some(format!(
-                            "the new secret has no key of the role {role} from before"
+                            "the new secret keeps none of the previous keys for the role {role}"
                         ));
                     }
                 }
@@ -265,7 +265,7 @@ impl Settings {
                 if trust_each_other || !old.trusts_issuer_of(old) {
                     return None;
                 }
-                "the new certificates have another authority than those from before"
+                "the new certificates come from a different authority than the previous ones"
             }
         };
         Some(reason.to_owned())

@@ -221,7 +221,7 @@ impl Daemon {
     fn reject(&mut self, error: &anyhow::Error) {
         self.is_rejected = true;
         tracing::error!(
-            "reload rejected, the settings from before stay: {}",
+            "reload rejected, keeping the previous settings: {}",
             ErrorReport::of(error).message
         );
     }

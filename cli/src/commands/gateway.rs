@@ -58,7 +58,7 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         let wakeup = daemon.wait(&gateway);
         let kept = (wakeup == Wakeup::Reload).then(|| gateway.keep_listeners());
         if !gateway.stop() {
-            tracing::warn!("a connection did not end in time");
+            tracing::warn!("a connection did not close in time");
         }
         let Some(kept) = kept else {
             return Ok(Exit::DONE);

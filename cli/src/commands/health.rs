@@ -97,7 +97,7 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
     let mut reasons = unavailable(&status.topology, &status.servers, &ids);
     reasons.extend(args.zones.iter().flat_map(|zone| changes_in(zone, &status)));
     if reasons.is_empty() && status.topology.voters.is_none() {
-        reasons.push("the voters are unknown, because no server has named them".to_owned());
+        reasons.push("the voters are unknown, because no server has reported them".to_owned());
     }
     if reasons.is_empty() && status.topology.is_changing {
         reasons.push(
@@ -150,7 +150,7 @@ fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Resul
             let known: BTreeSet<&str> = status.topology.zones.iter().map(String::as_str).collect();
             let text = format!(
                 "no server is in zone {zone}: name one of {}. If its servers have moved away, \
-                 wait until their processes end",
+                 wait until their processes exit",
                 Vec::from_iter(known).join(", ")
             );
             return Err(CliError::usage(text).into());
@@ -209,8 +209,8 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
             Ok(reason) => {
                 if last.is_none() {
                     tracing::warn!(
-                        "the stop waits for up to {MAX_LINGER:?}, because without this server \
-                         {reason}"
+                        "delaying the shutdown for up to {MAX_LINGER:?}, because without this \
+                         server {reason}"
                     );
                 }
                 last = Some(reason);

@@ -89,7 +89,7 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
     let n = args.servers.map_or(hosts.len(), usize::from);
     if n < hosts.len() {
         let text = format!(
-            "--servers {n} leaves hosts without a server: it counts those of all {} hosts",
+            "--servers {n} leaves hosts without a server: it is the total for all {} hosts",
             hosts.len()
         );
         return Err(CliError::usage(text));
@@ -158,7 +158,7 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     let has_other_hosts = loopback.len() < config.servers().len();
     if has_other_hosts && let Some(server) = loopback.first() {
         let text = format!(
-            "the other hosts cannot reach {}: name it as they do",
+            "the other hosts cannot reach {}: use the name by which they know it",
             server.address.host()
         );
         return Err(CliError::usage(text).into());

@@ -102,7 +102,7 @@ fn place(
         {
             let kept = folder.write(OLD_CONFIG_FILE, &old.text, Access::PUBLIC)?;
             globals.note(format_args!(
-                "the configuration from before is kept as {}",
+                "the previous configuration is kept as {}",
                 kept.display()
             ));
         }

@@ -18,10 +18,11 @@ use crate::position::offset_in;
 use crate::report;
 
 const FALSE_SHARING_REMEDY: &str = "false sharing: the machines use different bytes of one block. \
-                                    Give each machine blocks of 4 KiB of its own, or map the \
-                                    memory in release mode.";
+                                    Give each machine its own 4 KiB blocks, or map the memory in \
+                                    release mode.";
 const TRUE_SHARING_REMEDY: &str = "true sharing: the machines use the same word. Update it less \
-                                   often, or call the atomics of the client, which do not move it.";
+                                   often, or use the client's atomic operations, which do not move \
+                                   the block.";
 
 pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
     let show = match args.command {

@@ -57,7 +57,7 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
     let cluster = options.cluster.clone();
     let Some(pager) = unless_taken(Cluster::with_options(options)?.pager())? else {
         let text = format!(
-            "this user has a pager for cluster {cluster} already: use that one, or stop it first"
+            "this user already has a pager for cluster {cluster}: use that one, or stop it first"
         );
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
     };
@@ -144,8 +144,8 @@ fn handle_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerA
     }
     if next_wakeup(signals, Some(Instant::now() + NOTICE_DELAY)).is_none() {
         tracing::warn!(
-            "the pager serves until its last program has ended: a second signal ends their \
-             mappings"
+            "the pager serves until its last program has exited: a second signal revokes the \
+             remaining mappings"
         );
         next_wakeup(signals, None);
     }

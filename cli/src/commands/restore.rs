@@ -267,10 +267,13 @@ fn created(plan: &RestorePlan) -> String {
 
 fn allocations(plan: &RestorePlan) -> String {
     match plan.allocations {
-        None => "unknown: there are no allocations after the restore, and all leases and locks end"
-            .to_owned(),
+        None => {
+            "unknown: there are no allocations after the restore, and all leases and locks are \
+             dropped"
+                .to_owned()
+        }
         Some(number) => format!(
-            "{}; all leases and locks end",
+            "{}; all leases and locks are dropped",
             output::count(number as usize, "allocation")
         ),
     }

@@ -36,7 +36,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     let (program, arguments) = args.command.split_first().expect("a program is required");
     if std::env::var_os(Settings::VARIABLE).is_some_and(|settings| !settings.is_empty()) {
         let message =
-            "this process runs under `mcomp run` already: give all flags to the outer command";
+            "this process already runs under `mcomp run`: pass all flags to the outer command";
         return Err(CliError::usage(message).into());
     }
     let library = library::find()?;
@@ -69,8 +69,8 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         Ok(report) if settings.is_verbose => print(globals, args, &report),
         Ok(report) if report.shared.is_empty() && !args.share.is_empty() => {
             globals.note_on_terminal(
-                "mcomp run: the program has opened no object that matches --share: -v lists its \
-                 names",
+                "mcomp run: the program opened no object that matches --share: -v lists the names \
+                 that it used",
             );
         }
         Ok(_) => {}
@@ -95,7 +95,7 @@ fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
     match available_userfault().map_err(|error| setup_error(error.to_string()))? {
         UserfaultLevel::Full => Ok(()),
         _ if args.heap.is_some() => Err(setup_error(format!(
-            "--heap needs userfaultfd also for system calls: {USERFAULT_REMEDY}"
+            "--heap needs userfaultfd to cover system calls too: {USERFAULT_REMEDY}"
         ))),
         _ => {
             globals.note_on_terminal(format_args!(

@@ -94,7 +94,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             server.take_listeners()
         };
         if !server.stop() {
-            tracing::warn!("a connection did not end in time: the next start checks the segment");
+            tracing::warn!("a connection did not close in time: the next start checks the segment");
             // The process keeps the memory until the connection ends.
             while (!ends || server.lost_name().is_some())
                 && !server.wait_for_requests(POLL_INTERVAL)
@@ -113,8 +113,8 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             }
         });
         kept.context(
-            "the memory is lost, because its file was removed, and neither /dev/shm nor the disk \
-             can take it",
+            "the memory is lost, because its file was removed, and it cannot be saved to /dev/shm \
+             or to disk",
         )?;
         if moved_to.get().is_some() {
             server.free_moved_memory()?;

@@ -345,7 +345,8 @@ pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
 fn cluster_id(config: &Config) -> anyhow::Result<u64> {
     let cluster = Cluster::connect(config)?;
     let unknown = || {
-        let text = "no server tells which backups belong to this cluster: start it, and try again";
+        let text = "cannot tell which backups belong to this cluster, because no server reports \
+                    its ID: start the cluster, and try again";
         CliError::new(Exit::UNAVAILABLE, "unavailable", text)
     };
     Ok(known_cluster_id(&cluster).ok_or_else(unknown)?)
@@ -402,7 +403,7 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
     }
     for name in &unfinished {
         globals.note(format_args!(
-            "deleted {name}, an unfinished file of a killed process"
+            "deleted {name}, an unfinished file left by a killed process"
         ));
     }
     Ok(Exit::DONE)

@@ -55,7 +55,7 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {
-            tracing::warn!("a thread of the snapshot process did not end in time");
+            tracing::warn!("a thread of the snapshot process did not exit in time");
         }
         let Some(kept) = kept else {
             return Ok(Exit::DONE);

@@ -24,7 +24,7 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     let offset = place.offset;
     let len = place.len;
     if !(1..=MAX_LEN).contains(&len) {
-        let text = format!("cannot watch {len} bytes: give a LEN of 1 to {MAX_LEN}");
+        let text = format!("cannot watch {len} bytes: LEN must be from 1 to {MAX_LEN}");
         return Err(CliError::usage(text).into());
     }
     // Rejects an unaligned address before the first message.

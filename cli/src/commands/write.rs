@@ -166,11 +166,11 @@ fn copy_guarded(
 
 fn interrupted(first: &Position, written: u64) -> String {
     if written == 0 {
-        return "the write was interrupted: the memory may contain a part of the bytes".to_owned();
+        return "the write was interrupted: the memory may contain part of the bytes".to_owned();
     }
     format!(
         "the write was interrupted: the first {written} bytes are at {}, and the memory after \
-         them may contain a part of the rest",
+         them may contain part of the rest",
         first.phrase()
     )
 }

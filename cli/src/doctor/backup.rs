@@ -34,7 +34,12 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
             "mount its disk; or begin a new backup: {}",
             create_command(backup)
         );
-        Finding::fail(BACKUP, backup.display(), "it had copies, and is gone", fix)
+        Finding::fail(
+            BACKUP,
+            backup.display(),
+            "it held backups, but no longer exists",
+            fix,
+        )
     } else {
         missing(backup)
     };
@@ -66,7 +71,8 @@ fn existing(environment: &Environment, backup: &Path) -> Finding {
         ),
         Ok(Err(error)) => {
             let what = format!(
-                "copies can be made, but old ones and the file of this check stay: {error}"
+                "copies can be made, but old ones and this check's test file cannot be deleted: \
+                 {error}"
             );
             Finding::warn(
                 BACKUP,
@@ -103,8 +109,8 @@ fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> 
     }
     let what = format!("this command has no credentials: {error}");
     let fix = format!(
-        "set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as for the snapshot process, and check \
-         {keys}"
+        "set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as they are set for the snapshot \
+         process, and check {keys}"
     );
     // A service has its credentials from a file that the shell of an operator does not read.
     if environment.status.health.has_working_backup() {

@@ -166,8 +166,8 @@ fn mixed_loopback(config: &Config) -> Option<Finding> {
     let (key, ip) = loopback.first()?;
     let (other_key, other) = others.first()?;
     let what = format!(
-        "{ip} can be reached on this machine only, but {other_key} is {other}, so the cluster has \
-         several machines"
+        "{ip} can be reached on this machine only, but {other_key} is {other}, so the cluster \
+         spans several machines"
     );
     Some(Finding::warn(
         SERVERS,

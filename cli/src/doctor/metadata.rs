@@ -191,9 +191,8 @@ fn permissions(path: &Path) -> Option<Finding> {
     }
     let mode = facts.mode() & 0o7777;
     (mode & OTHERS_READ != 0).then(|| {
-        let what = format!(
-            "its mode is {mode:04o}: other users can read the ids of leases, and write with them"
-        );
+        let what =
+            format!("its mode is {mode:04o}: other users can read lease IDs, and write with them");
         Finding::warn(
             METADATA,
             path.display(),

@@ -230,7 +230,7 @@ fn removal(subject: &str, root: &Path, user: u32) -> Finding {
     } else if !removes(root) {
         "RemoveIPC=no: it keeps all segments".to_owned()
     } else if lingers(root, user) {
-        format!("it keeps the segments of user {user}, because that user lingers")
+        format!("it keeps the segments of user {user}, because lingering is enabled for that user")
     } else {
         let what = format!(
             "RemoveIPC=yes: it deletes the segments of user {user} when that user logs out"

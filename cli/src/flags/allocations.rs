@@ -12,15 +12,16 @@ use super::{SourceFlags, value};
 /// `mcomp alloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the address. The memory is zeroed, and remains allocated until any program frees it or its \
-                        lease expires. All commands accept NAME, NAME+64 and NAME[0:64] in place \
-                        of an address. A name that begins with a digit, or has other characters \
-                        than letters, digits and _ - . /, needs double quotes there: '\"2024\"'. \
-                        Exits with 73 if there is no space.
+Prints the address. The memory is zeroed, and stays allocated until a program frees it or its \
+lease expires. Exits with 73 if there is not enough space.
 
---split divides the memory equally among servers, in blocks of 4 KiB. A split allocation has a \
-                        fixed size and no address. So its name is printed, or without a name \
-                        ADDR:SIZE of each extent.
+All commands accept NAME, NAME+64 and NAME[0:64] in place of an address. There, a name needs \
+double quotes if it starts with a digit or contains characters other than letters, digits and _ - \
+. /, as in '\"2024\"'.
+
+--split divides the memory evenly among servers, in 4 KiB blocks. A split allocation cannot be \
+resized and has no single address, so the command prints its name instead, or ADDR:SIZE for each \
+extent if it has no name.
 
 Examples:
   mcomp alloc 1MiB
@@ -38,16 +39,16 @@ pub(crate) struct AllocArgs {
     /// Free the allocation after this time unless the lease is renewed; at most 30 days
     #[arg(long, value_name = "DURATION", value_parser = value::lease)]
     pub(crate) lease: Option<Duration>,
-    /// Allow writes without the lease id
+    /// Allow writes without the lease ID
     #[arg(long, requires = "lease")]
     pub(crate) shared: bool,
-    /// Attach KEY=VALUE; may be repeated
+    /// Attach a label; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
     /// Place the memory on this server, or fail
     #[arg(long, value_name = "ID")]
     pub(crate) server: Option<u32>,
-    /// Divide the memory among all servers, or among those of a list such as 0,2
+    /// Split the memory across all servers, or across the listed ones, such as --split=0,2
     #[arg(long, value_name = "LIST", num_args = 0..=1, require_equals = true)]
     #[arg(value_delimiter = ',', conflicts_with_all = ["server", "lease"])]
     pub(crate) split: Option<Vec<u32>>,
@@ -56,16 +57,17 @@ pub(crate) struct AllocArgs {
 /// `mcomp free`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Frees allocations of any program, except leased ones. Exits with 1 if nothing is allocated there.
+Can free any program's allocation, unless it is leased. Exits with 1 if nothing is allocated \
+there.
 
 Examples:
   mcomp free 0x10000
   mcomp free results")]
 pub(crate) struct FreeArgs {
-    /// First address, or name
+    /// Start address or name of the allocation
     #[arg(value_name = "ADDR|NAME", value_parser = value::place)]
     pub(crate) place: value::AddressArg,
-    /// Free only this generation, as shown by alloc and ls
+    /// Free the allocation only if it has this generation, as shown by alloc and ls
     #[arg(long, value_name = "NUMBER", value_parser = value::number)]
     pub(crate) generation: Option<u64>,
 }
@@ -73,17 +75,17 @@ pub(crate) struct FreeArgs {
 /// `mcomp realloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the address. It changes if there is no space after the allocation; bytes, name and lease \
-                        then move along. The size of a split allocation is fixed.
+Prints the address. If there is no room to grow in place, the allocation moves to a new address \
+and keeps its contents, name and lease. Split allocations cannot be resized.
 
 Examples:
   mcomp realloc results 1MiB
   mcomp realloc 0x10000 100")]
 pub(crate) struct ReallocArgs {
-    /// First address, or name
+    /// Start address or name of the allocation
     #[arg(value_name = "ADDR|NAME", value_parser = value::place)]
     pub(crate) place: value::AddressArg,
-    /// New number of bytes
+    /// New size in bytes
     #[arg(value_name = "SIZE", value_parser = value::size)]
     pub(crate) size: u64,
 }
@@ -91,16 +93,15 @@ pub(crate) struct ReallocArgs {
 /// `mcomp stat`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Without an argument, shows the memory usage: requested and allocated bytes, and the largest free \
-                        range on each server. Exits with 1 if nothing is allocated at the \
-                        address.
+Without an argument, shows overall memory usage: requested and allocated bytes, and the largest \
+free range on each server. Exits with 1 if nothing is allocated at the given address.
 
 Examples:
   mcomp stat
   mcomp stat results
   mcomp stat 0x10010")]
 pub(crate) struct StatArgs {
-    /// Any address of the allocation, or its name
+    /// Any address inside the allocation, or its name
     #[arg(value_name = "ADDR|NAME", value_parser = value::place)]
     pub(crate) place: Option<value::AddressArg>,
 }
@@ -108,15 +109,15 @@ pub(crate) struct StatArgs {
 /// `mcomp gc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Frees orphans: allocations whose program died, and those that were leased when the memory was \
-                        restored. Allocations of programs that ended normally remain.
+Frees orphans: allocations whose program died, and allocations that were leased when the memory \
+was restored. Allocations made by programs that exited normally are kept.
 
 Examples:
   mcomp gc --dry-run
   mcomp gc --yes")]
 #[group(required = true, multiple = false)]
 pub(crate) struct GcArgs {
-    /// List the orphans, and free nothing
+    /// List the orphans without freeing them
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Free the orphans
@@ -127,7 +128,8 @@ pub(crate) struct GcArgs {
 /// `mcomp lease`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the id of the lease. With the id, any program can read, write, renew and release the memory.
+Prints the lease ID. Any program that knows the ID can read and write the memory, and renew or \
+release the lease.
 
 Examples:
   mcomp lease 4096 5s                 prints the id
@@ -151,25 +153,26 @@ pub(crate) struct LeaseArgs {
 /// Subcommands of `mcomp lease`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
-    /// Print the bytes
+    /// Print the contents of the leased memory
     #[command(
         after_help = "Exits with 75 if the lease has expired.\n\nExamples:\n  mcomp lease get ID \
                       | hexdump -C"
     )]
     Get {
-        /// Id of the lease
+        /// Lease ID
         id: Uuid,
     },
-    /// Write bytes to the start of the memory
+    /// Write bytes to the start of the leased memory
     #[command(override_usage = "mcomp lease set [OPTIONS] <ID> <DATA|--hex <HEX>|--file <PATH>>")]
     #[command(after_help = "\
-Writes nothing and exits with 64 if the bytes do not fit, and with 75 if the lease has expired.
+Exits with 64 if the bytes do not fit, and with 75 if the lease has expired. Nothing is written \
+in either case.
 
 Examples:
   mcomp lease set ID hello
   date | mcomp lease set ID -")]
     Set {
-        /// Id of the lease
+        /// Lease ID
         id: Uuid,
         #[command(flatten)]
         source: SourceFlags,
@@ -177,7 +180,7 @@ Examples:
     /// Extend the lease
     #[command(after_help = "Examples:\n  mcomp lease renew ID 10s")]
     Renew {
-        /// Id of the lease
+        /// Lease ID
         id: Uuid,
         /// Time from now until the memory is freed
         #[arg(value_name = "DURATION", value_parser = value::lease)]
@@ -186,7 +189,7 @@ Examples:
     /// Free the memory now
     #[command(after_help = "Examples:\n  mcomp lease release ID")]
     Release {
-        /// Id of the lease
+        /// Lease ID
         id: Uuid,
     },
     /// List all leases
@@ -197,14 +200,14 @@ Examples:
 /// `mcomp lock`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Waits for the lock, runs COMMAND, and exits with its exit code. --timeout limits the wait; the \
-                        default is no limit. Exits with 1 if the lock was not free in time, with \
-                        126 if COMMAND cannot be run, and with 127 if it does not exist.
+Waits for the lock, runs COMMAND, and exits with its exit code. Waits indefinitely unless \
+--timeout is given. Exits with 1 if the wait times out, with 126 if COMMAND cannot be run, and \
+with 127 if it does not exist.
 
-COMMAND gets the fencing token of the lock in $MCOMP_FENCE. The mcomp commands that write use it: \
-                        if the lock is lost, they exit with 75. `mcomp lock` then exits with 75 \
-                        as well, unless COMMAND failed. After a lock is lost, its old holder can \
-                        still write to a block until the next holder has used that block.
+COMMAND receives the lock's fencing token in $MCOMP_FENCE. mcomp commands that write send this \
+token, and exit with 75 if the lock has been lost. `mcomp lock` then exits with 75 too, unless \
+COMMAND failed. Fencing works per block: a former holder can still write to a block until the \
+next holder has used that block.
 
 Examples:
   mcomp lock nightly -- ./nightly.sh
@@ -214,7 +217,7 @@ pub(crate) struct LockArgs {
     /// Name of the lock
     #[arg(value_name = "NAME", value_parser = value::name)]
     pub(crate) name: String,
-    /// Number of holders at the same time
+    /// Maximum number of simultaneous holders
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) permits: u32,
     /// Command to run, with its arguments

@@ -11,17 +11,16 @@ const WARM_UP: value::DurationRange = Duration::ZERO..=Duration::from_secs(3600)
 /// `mcomp bench`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Runs every combination of --size, --depth and --connections, one after the other, and prints \
-                        throughput and latencies. Requests go to random addresses that are \
-                        multiples of the size. The latency of a batch counts for each of its \
-                        requests. Latencies include one reading of the clock, whose duration is \
-                        printed as well.
+Runs every combination of --size, --depth and --connections in turn, and prints throughput and \
+latencies. Requests go to random addresses that are multiples of the size. Every request in a \
+batch is recorded with the latency of the whole batch. Latencies include the cost of reading the \
+clock once, which is printed too.
 
-Reads by default, which changes nothing. With --reads below 100, random bytes overwrite the range \
-                        of --at and --len.
+By default the benchmark only reads. With --reads below 100, it overwrites the range given by \
+--at and --len with random bytes.
 
-With a depth of 1, reads of servers on this machine go directly to their memory. Writes and \
-                        batches go through the servers.
+At depth 1, reads from servers on this machine access their memory directly. Writes and batches \
+always go through the servers.
 
 Ctrl-C stops early and prints the results so far.
 
@@ -32,11 +31,11 @@ Examples:
   mcomp bench --local --size 8,4KiB,1MiB
   mcomp bench --count 100000 --random-seed 7 --json")]
 pub(crate) struct BenchArgs {
-    /// Bytes of each request; a comma-separated list
+    /// Bytes per request; a comma-separated list
     #[arg(long, value_name = "SIZES", value_delimiter = ',', value_parser = value::size)]
     #[arg(default_value = "8,4KiB")]
     pub(crate) size: Vec<u64>,
-    /// Requests in one batch; a comma-separated list [default: 1,64, or 1 with --local]
+    /// Requests per batch; a comma-separated list [default: 1,64, or 1 with --local]
     #[arg(long, value_name = "DEPTHS", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) depth: Vec<u32>,
@@ -45,29 +44,29 @@ pub(crate) struct BenchArgs {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     #[arg(default_value = "1,8")]
     pub(crate) connections: Vec<u32>,
-    /// Percentage of reads; the other requests write, and need --at and --len
+    /// Percentage of reads; the rest are writes, which require --at and --len
     #[arg(long, value_name = "PERCENT", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) reads: u8,
-    /// First address of the range [default: 0]
+    /// Start address of the range [default: 0]
     #[arg(long, value_name = "ADDR", value_parser = value::address)]
     pub(crate) at: Option<u64>,
     /// Length of the range [default: up to the end of the memory]
     #[arg(long, value_name = "LEN", value_parser = value::size)]
     pub(crate) len: Option<u64>,
-    /// Read the segments on this machine directly, or fail
+    /// Read directly from this machine's segments, and fail if that is impossible
     #[arg(long)]
     pub(crate) local: bool,
     /// Duration of each run [default: 3s]
     #[arg(long, value_name = "DURATION", conflicts_with = "count", value_parser = value::timeout)]
     pub(crate) time: Option<Duration>,
-    /// Number of requests in each run, in place of --time
+    /// Number of requests per run, instead of --time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
-    /// Duration of requests before each run that are not measured
+    /// Length of the unmeasured warm-up before each run
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = warm_up)]
     pub(crate) warm_up: Duration,
-    /// Seed of the random addresses, to repeat a run [default: a random one]
+    /// Seed for the random addresses, to reproduce a run [default: random]
     #[arg(long, value_name = "N", value_parser = value::number)]
     pub(crate) random_seed: Option<u64>,
 }

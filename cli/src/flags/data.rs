@@ -11,7 +11,7 @@ use super::value;
 /// `mcomp read`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Without --format, a file or pipe gets the raw bytes, and a terminal gets a hexdump.
+Without --format, writes raw bytes to a file or pipe, and a hexdump to a terminal.
 
 Examples:
   mcomp read 0 64
@@ -20,13 +20,13 @@ Examples:
   mcomp read results[0:64]
   mcomp read 0 1GiB | sha256sum")]
 pub(crate) struct ReadArgs {
-    /// First address
+    /// Start address
     #[arg(value_name = "ADDR", value_parser = value::place)]
     pub(crate) addr: value::AddressArg,
-    /// Number of bytes; optional after a name, which then gives all its bytes
+    /// Number of bytes; optional after a name, where it defaults to the whole allocation
     #[arg(value_name = "LEN", value_parser = value::size)]
     pub(crate) len: Option<u64>,
-    /// Write to this file, or to stdout with -; an existing file is replaced once all bytes are
+    /// Write to this file, or to stdout with -; an existing file is replaced only after a complete
     /// read
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
@@ -38,24 +38,24 @@ pub(crate) struct ReadArgs {
 /// `mcomp watch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints `ADDRESS: BEFORE -> NOW` for each change, until Ctrl-C. Several changes between two reads \
-                        appear as one.
+Prints `ADDRESS: BEFORE -> NOW` for each change until you press Ctrl-C. Several changes between \
+two reads appear as one.
 
 Examples:
   mcomp watch 4096
   mcomp watch results[0:64] --json
   mcomp watch done --count 1 && echo changed")]
 pub(crate) struct WatchArgs {
-    /// First address, a multiple of 8
+    /// Start address, a multiple of 8
     #[arg(value_name = "ADDR", value_parser = value::place)]
     pub(crate) addr: value::AddressArg,
-    /// Number of bytes [default: 8, or all bytes of a name]
+    /// Number of bytes [default: 8, or the whole allocation after a name]
     #[arg(value_name = "LEN", value_parser = value::size)]
     pub(crate) len: Option<u64>,
-    /// Read the range this often, and when a program notifies a change of its first number
+    /// Polling interval; a program's notification on the first number also triggers a read
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = value::timeout)]
     pub(crate) interval: Duration,
-    /// End after this number of changes
+    /// Exit after this many changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct WatchArgs {
 /// Output format of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Unchanged bytes.
+    /// The bytes as they are.
     Raw,
     /// Hexdump with memory addresses.
     Hex,
@@ -76,7 +76,7 @@ pub(crate) enum Format {
 #[derive(Args, Debug)]
 #[command(override_usage = "mcomp write [OPTIONS] <ADDR> <DATA|--hex <HEX>|--file <FILE>>")]
 #[command(after_help = "\
-Writes nothing if the length is known and the bytes do not fit.
+If the length is known in advance and the bytes do not fit, nothing is written.
 
 Examples:
   mcomp write 0x1000 hello
@@ -85,7 +85,7 @@ Examples:
   tar c folder | mcomp write 0 -
   mcomp write 0 -- --dashes-first")]
 pub(crate) struct WriteArgs {
-    /// First address
+    /// Start address
     #[arg(value_name = "ADDR", value_parser = value::place)]
     pub(crate) addr: value::AddressArg,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub(crate) struct SourceFlags {
     /// Bytes to write, as pairs of hexadecimal digits with optional spaces or colons between them
     #[arg(long, value_name = "HEX", value_parser = value::hex)]
     hex: Option<value::HexBytes>,
-    /// File to write
+    /// File whose contents to write
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -139,7 +139,7 @@ Examples:
   mcomp fill 0 1MiB 0
   mcomp fill 0x1000 4096 0xff")]
 pub(crate) struct FillArgs {
-    /// First address
+    /// Start address
     #[arg(value_name = "ADDR", value_parser = value::place)]
     pub(crate) addr: value::AddressArg,
     /// Number of bytes
@@ -158,10 +158,10 @@ The two ranges may overlap.
 Examples:
   mcomp copy 0 64MiB 1MiB")]
 pub(crate) struct CopyArgs {
-    /// First address of the source
+    /// Start address of the source
     #[arg(value_name = "FROM", value_parser = value::place)]
     pub(crate) from: value::AddressArg,
-    /// First address of the destination
+    /// Start address of the destination
     #[arg(value_name = "TO", value_parser = value::place)]
     pub(crate) to: value::AddressArg,
     /// Number of bytes
@@ -172,13 +172,13 @@ pub(crate) struct CopyArgs {
 /// `mcomp compare`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference, and \
-                        exits with 1. In a split allocation, it prints NAME+OFFSET.
+Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference \
+(NAME+OFFSET in a split allocation) and exits with 1.
 
 Examples:
   mcomp compare 64MiB image.bin")]
 pub(crate) struct CompareArgs {
-    /// First address
+    /// Start address
     #[arg(value_name = "ADDR", value_parser = value::place)]
     pub(crate) addr: value::AddressArg,
     /// File with the expected bytes; - is stdin
@@ -189,9 +189,8 @@ pub(crate) struct CompareArgs {
 /// `mcomp cas`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Replaces OLD with NEW and exits with 0, or changes nothing and exits with 1 if the value is not \
-                        OLD. Prints the previous value in both cases. Values are little-endian \
-                        and unsigned.
+If the value is OLD, replaces it with NEW and exits with 0. Otherwise changes nothing and exits \
+with 1. Prints the previous value in both cases. Values are unsigned and little-endian.
 
 Examples:
   mcomp cas 64 0 1")]

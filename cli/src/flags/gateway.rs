@@ -10,16 +10,18 @@ use super::{ParentFlag, value};
 /// `mcomp gateway`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
-Serves HTTP/1.1 until SIGTERM or Ctrl-C, and prints one line on stdout when it is ready. A gateway is stateless: start \
-any number of them. GET /openapi.json returns a description of all routes. GET / is a web page with a live map of \
-the cluster.
+Serves HTTP/1.1 until SIGTERM or Ctrl-C, and prints one line on stdout when it is ready. Gateways \
+are stateless, so you can start any number of them. GET /openapi.json describes all routes, and \
+GET / is a web page with a live map of the cluster.
 
-Register N is text in the block of 4096 bytes at address N x 4096: write it with POST /write, and read it with GET \
-/read/N. /v1/memory/PLACE is memory at an address, a name, or NAME+64: read it with GET and a Range, and write it with \
-PUT, or with PATCH and a Content-Range. All of them support If-Match.
+Register N is a text stored in the 4096-byte block at address N x 4096. Write it with POST \
+/write, and read it with GET /read/N. /v1/memory/PLACE is the memory at an address, a name, or \
+NAME+64. Read it with GET and a Range, and write it with PUT, or with PATCH and a Content-Range. \
+All of these support If-Match.
 
-Every HTTP client acts with the gateway's key, so the gateway listens on a loopback address. Any other address requires \
-a secret in mcomp.cfg and a token. Every request must then send the token: Authorization: Bearer TOKEN.
+Every HTTP client acts with the gateway's key, so by default the gateway listens on a loopback \
+address. Any other address requires a secret in mcomp.cfg and a token, which every request must \
+then send as Authorization: Bearer TOKEN.
 
 Examples:
   mcomp gateway
@@ -34,24 +36,24 @@ pub(crate) struct GatewayArgs {
     /// Listen on this address; port 0 selects a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8080", value_parser = listen)]
     pub(crate) listen: String,
-    /// Limit the body of a request or response
+    /// Maximum size of a request or response body
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = body)]
     pub(crate) max_body: u64,
-    /// Limit the number of connections; further ones get status 503
+    /// Maximum number of connections; further ones get status 503
     #[arg(long, value_name = "N", default_value_t = 256)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) max_connections: u32,
-    /// Close a connection after this time without a request
+    /// Close connections that are idle for this long
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = value::timeout)]
     pub(crate) idle_timeout: Duration,
     /// File with the token that every request must send
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Add buttons to the web page; they need the token in the printed address, or that of
+    /// Add buttons to the web page; using them requires the token from the printed URL or from
     /// --token-file
     #[arg(long, value_name = "BUTTONS", value_delimiter = ',')]
     pub(crate) allow: Vec<Buttons>,
-    /// Leave out the web page, and the polling of servers for it
+    /// Disable the web page and the server polling that feeds it
     #[arg(long, conflicts_with = "allow")]
     pub(crate) no_page: bool,
     #[command(flatten)]
@@ -64,7 +66,7 @@ pub(crate) struct GatewayArgs {
 pub(crate) enum Buttons {
     /// Create snapshots
     Snapshots,
-    /// Kill, freeze, thaw and start the servers of `mcomp up` on this machine
+    /// Kill, freeze, thaw and start the servers run by `mcomp up` on this machine
     Faults,
 }
 
@@ -77,7 +79,7 @@ fn listen(text: &str) -> Result<String, String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && is_port(port) => Ok(text.to_owned()),
         _ => Err(format!(
-            "{text:?} is not host:port: write for instance 127.0.0.1:8080"
+            "{text:?} is not host:port: write an address such as 127.0.0.1:8080"
         )),
     }
 }

@@ -15,43 +15,42 @@ const FIRST_PORT: u16 = 7401;
 /// `mcomp init`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Writes mcomp.cfg, the secret, the authority in certs, a private HOST.bundle for each host, and \
-                        client.bundle. Then prints the commands for the hosts. Exits with 1, and \
-                        changes nothing, if one of these files exists.
+Writes mcomp.cfg, the secret, a certificate authority in certs, a private HOST.bundle for each \
+host, and client.bundle. Then prints the command to run for each host. If any of these files \
+already exists, it changes nothing and exits with 1.
 
-The servers of a host listen on the ports from 7401 on, and their snapshot processes on those from \
-                        7501 on. The order of the servers keeps the copies of each block in \
-                        different zones. For other settings, edit mcomp.cfg and run `mcomp \
-                        bundle`.
+On each host, servers listen on ports from 7401 up, and their snapshot processes on ports from \
+7501 up. The servers are ordered so that the replicas of each block are in different zones. To \
+change other settings, edit mcomp.cfg and run `mcomp bundle`.
 
-Keep the folder private and safe. Commands that run in it use the cluster, and `mcomp member add` \
-                        needs its authority.
+Keep the folder private and safe. Commands run inside it have access to the cluster, and `mcomp \
+member add` needs its certificate authority.
 
 Examples:
   mcomp init --hosts 10.0.0.1,10.0.0.2,10.0.0.3
   mcomp init --hosts a,b,c --servers 6 --replicas 3 -k 16GiB --dir grid
   mcomp init --hosts a,b,c,d,e,f --zones r1,r1,r2,r2,r3,r3 --replicas 3")]
 pub(crate) struct InitArgs {
-    /// Names or IP addresses of the machines, each with an optional first port
+    /// Host names or IP addresses, each optionally with the port of its first server
     #[arg(long, required = true, value_name = "HOST,...")]
     #[arg(value_delimiter = ',', value_parser = host_arg)]
     pub(crate) hosts: Vec<HostPort>,
-    /// Number of servers of all hosts together [default: one on each]
+    /// Total number of servers [default: one per host]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) servers: Option<u16>,
-    /// Memory of each server
+    /// Memory per server
     #[arg(short, long, value_name = "SIZE", default_value = "64MiB", value_parser = value::size)]
     pub(crate) k: u64,
-    /// Copies of each block: 1, 3 or 5; it cannot change later, and mappings need 1
+    /// Copies of each block: 1, 3 or 5; cannot be changed later, and memory mapping requires 1
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) replicas: u32,
     /// Zone of each host, such as its rack [default: the host]
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',', value_parser = parse_zone)]
     pub(crate) zones: Vec<String>,
-    /// Name of the cluster [default: that of the folder, and random letters]
+    /// Name of the cluster [default: the folder's name plus random letters]
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// Write the files to this folder [default: that of --config, or the current one]
+    /// Write the files to this folder [default: the folder of --config, or the current folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
@@ -61,28 +60,27 @@ pub(crate) struct InitArgs {
 /// `mcomp join`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Checks a bundle of `mcomp init`, `mcomp bundle` or `mcomp member`, and writes its files to \
-                        /etc/mcomp. Then enables and starts the units of this host. Without \
-                        systemd, it prints the commands that start the servers. For other users \
-                        than root, the folder is ~/.config/mcomp. Commands and programs find \
-                        both folders. The bundle of clients starts nothing.
+Checks a bundle written by `mcomp init`, `mcomp bundle` or `mcomp member`, and installs its files \
+in /etc/mcomp, or in ~/.config/mcomp for users other than root. Commands and programs search both \
+folders. It then enables and starts this host's systemd units; without systemd, it prints the \
+commands that start the servers. The client bundle starts nothing.
 
-The command may be repeated. A later bundle of the same cluster replaces the files and reloads the \
-                        units. It restarts those whose [[server]] or snapshot master has \
-                        changed. Exits with 65 for a damaged bundle, with 78 for one of another \
-                        host or cluster, and with 75 if another process has its ports.
+It is safe to run the command again. A newer bundle of the same cluster replaces the files and \
+reloads the units, or restarts them if their [[server]] or the snapshot master has changed. Exits \
+with 65 if the bundle is damaged, with 78 if it is for another host or cluster, and with 75 if \
+another process is using its ports.
 
 Examples:
   sudo mcomp join 10.0.0.1.bundle
   ssh 10.0.0.1 sudo mcomp join < 10.0.0.1.bundle
   mcomp join client.bundle")]
 pub(crate) struct JoinArgs {
-    /// File of the bundle, or - for stdin [default: stdin]
+    /// Bundle file, or - for stdin [default: stdin]
     pub(crate) bundle: Option<PathBuf>,
-    /// Write the files to this folder, and leave the units alone
+    /// Install the files in this folder, and leave the systemd units alone
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Write the files only
+    /// Install the files without starting anything
     #[arg(long)]
     pub(crate) no_start: bool,
 }
@@ -90,16 +88,16 @@ pub(crate) struct JoinArgs {
 /// `mcomp bundle`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Run this command in the folder of `mcomp init`: after a change of mcomp.cfg or of the secret, and \
-                        before the certificates expire. It prints the files. Install each with \
-                        `mcomp join`, on one machine after the other.
+Run this command in the folder created by `mcomp init`, after changing mcomp.cfg or the secret, \
+and before the certificates expire. It prints the paths of the bundles. Install them with `mcomp \
+join`, one machine at a time.
 
 Examples:
   mcomp bundle
   mcomp bundle client --days 30
   mcomp secret rotate && mcomp bundle")]
 pub(crate) struct BundleArgs {
-    /// Hosts of servers, or `client` [default: all]
+    /// Hosts to write bundles for, or `client` [default: all]
     #[arg(value_name = "HOST", value_parser = host)]
     pub(crate) names: Vec<String>,
     #[command(flatten)]
@@ -109,7 +107,7 @@ pub(crate) struct BundleArgs {
 /// Lifetime of new certificates.
 #[derive(Args, Debug)]
 pub(crate) struct ValidityFlag {
-    /// Let the certificates expire after this number of days
+    /// Number of days until the certificates expire
     #[arg(long, value_name = "N", default_value_t = CERTIFICATE_DAYS)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub(crate) days: u32,
@@ -118,24 +116,23 @@ pub(crate) struct ValidityFlag {
 /// `mcomp cert`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy each \
-                        folder to its machine, and name the files as tls_ca, tls_cert and \
-                        tls_key in [security] of mcomp.cfg. A machine that runs only clients may \
-                        have any name.
+Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy \
+each folder to its machine, and set tls_ca, tls_cert and tls_key in [security] of mcomp.cfg to \
+the files. For a machine that runs only clients, any name will do.
 
-The first run also creates the authority of the cluster: DIR/ca.pem and DIR/ca.key. Keep ca.key \
-                        off the servers. Later runs use this authority and the existing keys, so \
-                        a renewal changes only cert.pem. SIGHUP makes a process read it.
+The first run also creates the cluster's certificate authority: DIR/ca.pem and DIR/ca.key. Keep \
+ca.key off the servers. Later runs reuse this authority and the existing keys, so a renewal \
+changes only cert.pem. Send SIGHUP to make a process load it.
 
 Examples:
   mcomp cert
   mcomp cert laptop --days 30
   mcomp cert 10.0.0.4 --dir /root/mcomp-certs")]
 pub(crate) struct CertArgs {
-    /// Names or IP addresses of the machines [default: those of the configuration]
+    /// Host names or IP addresses [default: the hosts in the configuration]
     #[arg(value_name = "HOST", value_parser = host)]
     pub(crate) hosts: Vec<String>,
-    /// Keep the authority and the certificates in this folder
+    /// Folder for the certificate authority and the certificates
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub(crate) dir: PathBuf,
     #[command(flatten)]

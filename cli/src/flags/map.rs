@@ -18,13 +18,12 @@ pub(crate) struct MapArgs {
 pub(crate) enum MapCommand {
     /// List mappings and pagers
     #[command(after_help = "\
-A mapping has one line for each server of its memory. Equal mappings through one pager share a \
-                            line, with the process id of one of their programs.
+Each mapping gets one line per server that holds part of its memory. Identical mappings through \
+the same pager share a line, which shows the PID of one of their programs.
 
-A pager has one line for each server that it uses. It is silent after mapping.lease without a \
-                            message. Its poisoned blocks then cannot be used until it returns or \
-                            is given up. OLDEST STORE is the age of its oldest store that the \
-                            server lacks.
+Each pager gets one line per server that it uses. A pager expires when the server has not heard \
+from it for mapping.lease. Its poisoned blocks are then unusable until it rejoins or is expelled. \
+OLDEST STORE is the age of the oldest store that the pager has not yet written back.
 
 Examples:
   mcomp map ls
@@ -32,22 +31,21 @@ Examples:
     Ls,
     /// List blocks that move often between machines
     #[command(after_help = "\
-A block of 4 KiB moves as a whole. Machines that use different bytes of one block slow each other \
-                            down, which is called false sharing. The list has the blocks that \
-                            moved in the last 10 seconds.
+Memory moves between machines in whole 4 KiB blocks, so machines that use different bytes of the \
+same block slow each other down (false sharing). The list covers the last 10 seconds.
 
 Examples:
   mcomp map top
   watch mcomp map top")]
     Top,
-    /// Serve the older bytes of lost blocks, and of blocks that wait for a silent machine
+    /// Serve the last written-back contents of lost blocks and of blocks held by expired pagers
     #[command(after_help = "\
-A block is lost if a pager is given up while it may store to it. After this command the block has \
-                            all stores up to its last write-back, and may lack later ones.
+A block is lost when a pager with write access to it is expelled. After this command, the block \
+contains all stores up to its last write-back, but later ones may be missing.
 
-The command also gives up all expired pagers that have writable blocks, although they might still \
-                            return. Their last stores are gone, and their programs end with \
-                            SIGBUS. `mcomp map ls` shows these pagers with their poisoned blocks.
+The command also expels all expired pagers that hold writable blocks, even though they might \
+still rejoin. Their latest stores are lost, and their programs get SIGBUS. `mcomp map ls` shows \
+these pagers and their poisoned blocks.
 
 Examples:
   mcomp map accept-loss")]
@@ -57,17 +55,16 @@ Examples:
 /// `mcomp pager`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The library starts a pager for each job, with its log in $TMPDIR/mcomp-pager.UID.log. This command \
-                        serves all jobs of the user instead, and saves the stores of a job that \
-                        is killed. After SIGTERM or SIGINT it sends all stores to the servers, \
-                        and serves until its last program has ended. A second signal ends the \
-                        remaining mappings.
+Normally the library starts one pager per job, which logs to $TMPDIR/mcomp-pager.UID.log. This \
+command instead runs one pager for all of the user's jobs, so the stores of a killed job are not \
+lost. On SIGTERM or SIGINT, it writes all dirty blocks back to the servers and keeps serving \
+until its last program exits. A second signal revokes the remaining mappings.
 
 Examples:
   mcomp pager
   MCOMP_PAGER=second mcomp pager")]
 pub(crate) struct PagerArgs {
-    /// Read the options from the library, and end when no program needs the pager
+    /// Read the options from the client library on stdin, and exit when no program needs the pager
     #[arg(long, hide = true)]
     pub(crate) on_demand: bool,
 }

@@ -23,7 +23,7 @@ pub(crate) struct MemberArgs {
 /// Zone of a new server.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ZoneFlag {
-    /// Write this zone into the bundle [default: that of the host]
+    /// Zone to write into the bundle [default: the host's zone]
     #[arg(long, value_parser = parse_zone)]
     pub(crate) zone: Option<String>,
 }
@@ -33,10 +33,9 @@ pub(crate) struct ZoneFlag {
 pub(crate) enum MemberCommand {
     /// List servers with address, state, zone, role and disk
     #[command(after_help = "\
-Any server can tell the list, also without a leader. A voter takes part in the decisions of the \
-                            metadata, and a learner only receives them. A server that lost its \
-                            memory returns with a higher incarnation. The other servers then \
-                            rebuild its blocks.
+Any server can provide the list, even without a leader. Voters take part in decisions about the \
+metadata, whereas learners only receive them. A server that has lost its memory comes back with a \
+higher incarnation number, and the other servers then rebuild its blocks.
 
 Examples:
   mcomp member ls
@@ -44,20 +43,19 @@ Examples:
     Ls,
     /// Move a server to another machine or address
     #[command(after_help = "\
-Start the new server with `mcomp server --id ID`, before or after this command. In its mcomp.cfg, \
-                            the server has the new ADDRESS. Without replicas, it copies the \
-                            memory while the old server serves, and takes over after a short \
-                            pause. With replicas, it takes over at once, and the other replicas \
-                            rebuild its blocks. The old process ends by itself. In the folder of \
-                            `mcomp init`, this command writes HOST.bundle for `mcomp join` on \
-                            the new host.
+Start the new server with `mcomp server --id ID`, before or after this command, using an \
+mcomp.cfg that lists the new ADDRESS. Without replicas, it copies the memory while the old server \
+keeps serving, and takes over after a short pause. With replicas, it takes over immediately, and \
+its blocks are rebuilt from the other replicas. The old process exits by itself. When run in the \
+folder created by `mcomp init`, this command also writes HOST.bundle for `mcomp join` on the new \
+host.
 
-Programs with the old mcomp.cfg find the new address. Ctrl-C cancels the move, and so does a move \
-                            of the server to its present address. The move continues if this \
-                            command ends in another way.
+Programs that use the old mcomp.cfg discover the new address. To cancel the move, press Ctrl-C, \
+or move the server to its current address. If this command exits in any other way, the move \
+continues.
 
-With --timeout, the command exits with 1 if nothing changes for that time. The committed change \
-                            remains.
+With --timeout, the command exits with 1 if there is no progress for that long. The change stays \
+committed.
 
 Examples:
   mcomp member replace 1 10.0.0.9:7001
@@ -65,16 +63,15 @@ Examples:
     Replace(ReplaceArgs),
     /// Add a server at the end of the address space
     #[command(after_help = "\
-In the folder of `mcomp init`, this command writes HOST.bundle, and waits until `mcomp join` has \
-                            started the server there. Elsewhere, first add the server to the end \
-                            of mcomp.cfg, raise `n`, and start `mcomp server` there. With \
-                            replicas, blocks move to the new server before the address space \
-                            grows. Servers restart briefly at each step. Only the new server \
-                            needs the new mcomp.cfg: running programs, snapshot processes and \
-                            this command get the list from the cluster.
+When run in the folder created by `mcomp init`, this command writes HOST.bundle and waits until \
+`mcomp join` has started the server on that host. Otherwise, first append the server to \
+mcomp.cfg, increase `n`, and start `mcomp server` on the new host. With replicas, blocks move to \
+the new server before the address space grows, and the servers restart briefly at each step. Only \
+the new server needs the new mcomp.cfg, because running programs, snapshot processes and this \
+command get the server list from the cluster.
 
-With --timeout, the command exits with 1 if nothing changes for that time. The committed change \
-                            remains.
+With --timeout, the command exits with 1 if there is no progress for that long. The change stays \
+committed.
 
 Examples:
   mcomp member add 10.0.0.9 --zone rack-2
@@ -85,79 +82,78 @@ Examples:
         address: HostPort,
         #[command(flatten)]
         zone: ZoneFlag,
-        /// Return once the change is committed, before data has moved
+        /// Return as soon as the change is committed, without waiting for data to move
         #[arg(long)]
         no_wait: bool,
     },
-    /// Continue with the best metadata log that is left, after most voters have lost theirs
+    /// Continue from the best surviving metadata log after most voters have lost theirs
     #[command(after_help = "\
-Start all servers first. Each one must reply, or be named with --gone. Entries that no server has \
-                            any more are lost. Names and the contents of the memory remain. All \
-                            sessions, leases, locks, handles and mappings end.
+Start all servers first. Each one must either reply or be named with --gone. Log entries that \
+survive on no server are lost. Names and memory contents are kept, but all sessions, leases, \
+locks, handles and mappings become invalid.
 
-The command can be repeated if it fails. It changes nothing while the metadata has a leader.
+If the command fails, it is safe to run it again. It changes nothing while the metadata has a \
+leader.
 
 Examples:
   mcomp member recover
   mcomp member recover --gone 0 --gone 1")]
     Recover {
-        /// Continue without this server, whose machine is lost
+        /// Continue without this server, whose machine is gone for good
         #[arg(long, value_name = "ID")]
         gone: Vec<u32>,
-        /// Do not ask on a terminal
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Remove the last server, and the end of the address space
+    /// Remove the last server, shrinking the address space
     #[command(after_help = "\
-Free the allocations on that server first. The command is rejected while one remains, if programs \
-                            have written there by plain addresses, or if fewer servers than \
-                            replicas would be left. The server may be dead; without replicas, \
-                            that needs --discard. To free the machine of another server, remove \
-                            the last one, and move that server to its place.
+Free the allocations on that server first. The removal is rejected if an allocation remains, if \
+programs have written there using plain addresses, or if fewer servers than replicas would be \
+left. A dead server can be removed too, but without replicas that requires --discard. To retire \
+the machine of any other server, remove the last server, and move the other one to the machine \
+that this frees.
 
-The removed process deletes its memory and its log, and ends by itself. The others restart \
-                            briefly. They finish the removal also if this command is \
-                            interrupted. Repeat it with the ID to wait again.
+The removed server deletes its memory and its log, and exits by itself. The others restart \
+briefly, and finish the removal even if this command is interrupted. To resume waiting, run it \
+again with the ID.
 
-With --timeout, the command exits with 1 if nothing changes for that time. The committed change \
-                            remains.
+With --timeout, the command exits with 1 if there is no progress for that long. The change stays \
+committed.
 
 Examples:
   mcomp member remove
   mcomp member remove 3 --discard")]
     Remove {
-        /// Id of the last server; with it, a repeated command removes no further one
+        /// ID of the last server; prevents a repeated command from removing another one
         id: Option<u32>,
-        /// Give up bytes that were written by plain addresses
+        /// Discard data that was written using plain addresses
         #[arg(long)]
         discard: bool,
-        /// Return once the change is committed, before data has moved
+        /// Return as soon as the change is committed, without waiting for data to move
         #[arg(long)]
         no_wait: bool,
     },
-    /// Raise the cluster version, after a new release runs on all servers
+    /// Raise the cluster version once all servers run a new release
     #[command(after_help = "\
-Until this command, the new release uses the formats of the previous one, and that one can be \
-                            installed again. Afterwards it cannot. The command exits with 76 \
-                            while a server still has the previous release, and with 0 if there \
-                            is nothing to raise.
+Until you run this command, a new release keeps using the previous release's formats, so you can \
+still roll back. Afterwards you cannot. Exits with 76 if a server still runs the previous \
+release, and with 0 if there is nothing to upgrade.
 
 Examples:
   mcomp member upgrade")]
     Upgrade,
-    /// Accept the empty memory of a server that has lost its contents
+    /// Accept that a server has lost its memory, and continue with zeros
     #[command(after_help = "\
-A server without replicas loses its memory when its machine restarts. Reads and writes of its \
-                            addresses then exit with 69 until `mcomp restore` has written a \
-                            snapshot. Without a snapshot, use this command: the addresses of the \
-                            server read as zeros from then on. The other servers and all \
-                            allocations stay as they are.
+A server without replicas loses its memory when its machine reboots. Reads and writes at its \
+addresses then fail with exit code 69 until `mcomp restore` has restored a snapshot. If you have \
+no snapshot, use this command, after which the server's memory reads as zeros. Other servers and \
+all allocations are unaffected.
 
 Examples:
   mcomp member accept-loss 1")]
     AcceptLoss {
-        /// Id of the server: its position in mcomp.cfg, from 0
+        /// Server ID: the position in mcomp.cfg, counting from 0
         id: u32,
     },
 }
@@ -165,17 +161,17 @@ Examples:
 /// `mcomp member replace`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ReplaceArgs {
-    /// Id of the server: its position in mcomp.cfg, from 0
+    /// Server ID: the position in mcomp.cfg, counting from 0
     pub(crate) id: u32,
     /// New address, as host:port; the default port is 7401
     #[arg(value_parser = host_arg)]
     pub(crate) address: HostPort,
     #[command(flatten)]
     pub(crate) zone: ZoneFlag,
-    /// Return once the change is committed, before data has moved
+    /// Return as soon as the change is committed, without waiting for data to move
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// Give up the memory of a server without replicas whose machine is gone
+    /// Discard the memory of an unreplicated server whose machine is gone
     #[arg(long, conflicts_with = "no_wait")]
     pub(crate) discard: bool,
 }

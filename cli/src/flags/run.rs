@@ -11,27 +11,27 @@ use super::value;
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("memory").args(["share", "heap"]).required(true).multiple(true))]
 #[command(after_help = "\
-The program needs no change. It works, or a call fails with one message on stderr. Pipes, sockets, signals and file locks \
-stay on their machine. With -v, the command ends with a list of what was shared, what stayed local, and how much moved.
+The program needs no changes. A call that mcomp cannot support fails with a one-line message on \
+stderr. Pipes, sockets, signals and file locks stay local to each machine. With -v, the command \
+finishes by listing what was shared, what stayed local, and how much data was transferred.
 
-The exit code is that of the program.
+Exits with the program's exit code.
 
 Examples:
   mcomp run --share 'sim*' -- python producer.py
   mcomp run --heap 64GiB -- python analyse.py")]
 pub(crate) struct RunArgs {
-    /// Put the objects of shm_open and sem_open with matching names into the cluster; may be
-    /// repeated
+    /// Store shm_open and sem_open objects with matching names in the cluster; may be repeated
     #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     pub(crate) share: Vec<String>,
-    /// Put blocks of 256 KiB and more into this much memory of the cluster
+    /// Serve allocations of 256 KiB or more from a cluster heap of this size
     #[arg(long, value_name = "SIZE", value_parser = heap_size)]
     pub(crate) heap: Option<u64>,
-    /// Choose what the child of a fork gets
+    /// What a forked child inherits of the heap
     #[arg(long, value_name = "MODE", requires = "heap")]
     #[arg(value_enum, default_value_t = HeapFork::None)]
     pub(crate) heap_fork: HeapFork,
-    /// Be the keeper of a run, at the socket with this name
+    /// Run as the keeper process, listening on the socket with this name
     #[arg(long, hide = true, value_name = "NAME")]
     pub(crate) keeper: Option<String>,
     /// Program to run, with its arguments
@@ -42,9 +42,9 @@ pub(crate) struct RunArgs {
 /// The heap of the child of a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HeapFork {
-    /// No heap: an access ends the child
+    /// Nothing: accessing the heap kills the child
     None,
-    /// A copy, if the parent has one thread
+    /// A copy, if the parent is single-threaded
     Copy,
 }
 
@@ -53,7 +53,8 @@ pub(crate) enum HeapFork {
 fn pattern(text: &str) -> Result<String, String> {
     match text.trim_start_matches('/') {
         name if name.is_empty() || name.contains('/') => Err(format!(
-            "{text:?} matches no name of shm_open: write a pattern without folders, such as 'sim*'"
+            "{text:?} cannot match any shm_open name: write a pattern without folders, such as \
+             'sim*'"
         )),
         name => Ok(name.to_owned()),
     }
@@ -65,5 +66,5 @@ fn heap_size(text: &str) -> Result<u64, String> {
     let size = value::size(text)?
         .checked_next_multiple_of(BLOCK_SIZE)
         .filter(|size| *size > 0);
-    size.ok_or_else(|| format!("{text:?} is no size of a heap: write one such as 64GiB"))
+    size.ok_or_else(|| format!("{text:?} is not a valid heap size: write a size such as 64GiB"))
 }

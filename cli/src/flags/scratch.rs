@@ -11,46 +11,46 @@ use super::value;
 /// `mcomp scratch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Starts a temporary cluster, runs COMMAND with its configuration in $MCOMP_CONFIG, and removes the \
-                        cluster. COMMAND gets the terminal and the signals. The exit code is \
-                        that of COMMAND, 126 if it cannot be run, and 127 if it does not exist.
+Starts a temporary cluster, runs COMMAND with $MCOMP_CONFIG pointing to its configuration, and \
+then removes the cluster. COMMAND shares the terminal and receives the signals. Exits with \
+COMMAND's exit code, with 126 if it cannot be run, and with 127 if it does not exist.
 
-The cluster needs neither root nor a configuration, and has a secret of its own. It also ends if \
-                        this process is killed, or if its machine fails. Its configuration has \
-                        the same path on all machines.
+The cluster needs neither root nor a configuration, and gets its own secret. It is removed even \
+if this process is killed or this machine fails. Its configuration file has the same path on all \
+machines.
 
---on slurm works inside sbatch or salloc. Other hosts need ssh without a prompt, and mcomp at the \
-                        same path or on their PATH.
+--on slurm works inside sbatch or salloc. Other hosts must accept ssh without a prompt, and have \
+mcomp at the same path or on their PATH.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
   mcomp scratch --on slurm --size 8GiB -- srun ./simulate
   mcomp scratch --on a,b,c --replicas 3 --snapshots saved -- ./job.sh")]
 pub(crate) struct ScratchArgs {
-    /// Machines: `slurm` for those of the job, or ssh hosts with commas between them [default: this
-    /// one]
+    /// `slurm` for the nodes of the current job, or a comma-separated list of ssh hosts [default:
+    /// this machine]
     #[arg(long, value_name = "MACHINES", value_parser = machines)]
     pub(crate) on: Option<Machines>,
-    /// Number of servers [default: one for each machine of --on, otherwise 3]
+    /// Number of servers [default: one per machine with --on, otherwise 3]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) servers: Option<u32>,
-    /// Memory of each server
+    /// Memory per server
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = value::size)]
     pub(crate) size: u64,
     /// Copies of each block: 1, 3 or 5
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) replicas: u32,
-    /// Folder for snapshots, which stays [default: a temporary one]
+    /// Keep snapshots in this folder, which outlives the cluster [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
     /// Command to run, with its arguments
     #[arg(value_name = "COMMAND", last = true)]
     #[arg(required_unless_present_any = ["owner", "node_daemon"])]
     pub(crate) command: Vec<OsString>,
-    /// Keep the cluster for this process, until it ends or closes stdin
+    /// Keep the cluster running until this parent process exits or closes our stdin
     #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
     pub(crate) owner: Option<i32>,
-    /// Let the owner start the node daemon of this machine; may be repeated
+    /// Add a machine whose node daemon is started by the --owner process; may be repeated
     #[arg(
         long,
         value_name = "NAME",
@@ -59,13 +59,13 @@ pub(crate) struct ScratchArgs {
         conflicts_with = "on"
     )]
     pub(crate) machine: Vec<String>,
-    /// Add these sections to the configuration
+    /// Append these sections to the configuration
     #[arg(long, value_name = "TOML", hide = true, default_value = "")]
     pub(crate) sections: String,
-    /// Run the node daemon of this machine
+    /// Run as this machine's node daemon
     #[arg(long, hide = true, conflicts_with_all = ["command", "owner"])]
     pub(crate) node_daemon: bool,
-    /// Address of the node daemon's machine, as its launcher knows it
+    /// The name or address under which the node daemon's launcher knows this machine
     #[arg(long, value_name = "HOST", hide = true, requires = "node_daemon")]
     pub(crate) host: Option<String>,
 }

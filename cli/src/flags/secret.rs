@@ -7,12 +7,11 @@ use clap::{Args, Subcommand, ValueEnum};
 /// `mcomp secret`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A secret is a file with keys for three roles: client (uses the memory), node (servers and snapshot \
-                        processes) and admin (takes snapshots and restores them). Set \
-                        secret_file in [security] of mcomp.cfg, and copy the file to every \
-                        machine of the cluster.
+A secret is a file with keys for three roles: client (uses the memory), node (servers and \
+snapshot processes) and admin (takes and restores snapshots). Set secret_file in [security] of \
+mcomp.cfg, and copy the file to every machine in the cluster.
 
-FILE defaults to secret_file of mcomp.cfg, or else to mcomp.secret in the folder of mcomp.cfg.
+FILE defaults to secret_file in mcomp.cfg, or else to mcomp.secret next to mcomp.cfg.
 
 Examples:
   mcomp secret create
@@ -32,19 +31,19 @@ pub(crate) enum SecretCommand {
                       /etc/mcomp/mcomp.secret"
     )]
     Create(SecretFile),
-    /// Add new keys, and still accept the old ones
+    /// Add new keys while still accepting the old ones
     #[command(after_help = "\
-Copy the file to every machine, and send SIGHUP to servers and snapshot processes. Clients with \
-                            the old file keep working until `mcomp secret retire`.
+Afterwards, copy the file to every machine, and send SIGHUP to servers and snapshot processes. \
+Clients with the old file keep working until `mcomp secret retire`.
 
 Examples:
   mcomp secret rotate
   mcomp secret rotate --json")]
     Rotate(SecretFile),
-    /// Remove the keys from before the last rotation
+    /// Remove the keys that the last rotation replaced
     #[command(after_help = "\
-Run this command when all machines have the rotated file. After the next SIGHUP or restart, \
-                            servers reject the old keys.
+Run this command once all machines have the rotated file. Servers reject the old keys after their \
+next SIGHUP or restart.
 
 Examples:
   mcomp secret retire")]
@@ -55,7 +54,7 @@ Examples:
   mcomp secret export --role client -o client.secret
   mcomp secret export --role client --role admin -o operator.secret")]
     Export(SecretExport),
-    /// Show the fingerprints of the keys of each role
+    /// Show the key fingerprints for each role
     #[command(
         after_help = "Examples:\n  mcomp secret show\n  mcomp secret show client.secret --json"
     )]
@@ -78,7 +77,7 @@ pub(crate) struct SecretExport {
     /// New file for the copy
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: PathBuf,
-    /// Replace an earlier copy, and keep its owner and mode
+    /// Overwrite an existing copy, keeping its owner and mode
     #[arg(long)]
     pub(crate) replace: bool,
     /// File with the keys

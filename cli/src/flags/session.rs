@@ -19,22 +19,22 @@ pub(crate) struct SessionArgs {
 pub(crate) enum SessionCommand {
     /// List sessions with origin, allocations and locks
     #[command(after_help = "\
-Each program that allocates memory or takes locks has a session. Its origin is a network address, \
-                            or a user of a server's machine.
+Every program that allocates memory or takes locks has a session. Its origin is a network \
+address, or a local user on a server's machine.
 
 Examples:
   mcomp session ls
   mcomp session ls --json")]
     Ls,
-    /// End sessions, and release their locks
+    /// End sessions and release their locks
     #[command(after_help = "\
-The programs of these sessions get errors. Their allocations become orphans: `mcomp gc` frees \
-                            those without a lease.
+The programs that own these sessions get errors from then on. Their allocations become orphans, \
+which `mcomp gc` frees unless they are leased.
 
 Examples:
   mcomp session end 0b4ad3f1-6b0c-4f2e-8a3c-5d1f0e9b7c21")]
     End {
-        /// Id of a session; may be repeated
+        /// Session ID; may be repeated
         #[arg(required = true, value_name = "ID")]
         ids: Vec<Uuid>,
     },

@@ -25,7 +25,7 @@ pub(crate) struct SnapshotArgs {
 /// Flag that chooses between the two folders of snapshots.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct FolderFlag {
-    /// Use snapshot.backup of the configuration as the snapshot folder
+    /// Use the backup (snapshot.backup in the configuration) as the snapshot folder
     #[arg(long, global = true)]
     pub(crate) backup: bool,
 }
@@ -35,51 +35,67 @@ pub(crate) struct FolderFlag {
 pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
-The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in \
-                            mcomp.cfg, the command also waits for a verified copy, in an outage \
-                            for 3 minutes. It exits with 69 if that fails, and the copy is made \
-                            later. Blocks that are torn or lost are saved with a mark.\n
-Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json")]
+The file is kept until you delete it or run `mcomp snapshot prune --all`. If mcomp.cfg sets \
+snapshot.backup, the command also waits for a verified backup copy, retrying for 3 minutes during \
+an outage. If that fails, it exits with 69, and the copy is made later. Torn or lost blocks are \
+saved as poisoned.
+
+Examples:
+  mcomp snapshot create
+  mcomp snapshot create --incremental --json")]
     Create(CreateArgs),
-    /// List the files of the snapshot folder
+    /// List the files in the snapshot folder
     #[command(after_help = "\
-Files that cannot be restored are listed with the reason.\n
-Examples:\n  mcomp snapshot ls\n  mcomp snapshot ls --json")]
+Files that cannot be restored are listed with the reason.
+
+Examples:
+  mcomp snapshot ls
+  mcomp snapshot ls --json")]
     Ls,
-    /// Show the description and the names of a file
+    /// Show a snapshot's details and the names that it contains
     #[command(after_help = "\
-Does not read the saved memory; use verify to check it.\n
-Examples:\n  mcomp snapshot show FILE")]
+Does not read the saved memory; use verify to check it.
+
+Examples:
+  mcomp snapshot show FILE")]
     Show(FileArgs),
     /// Check every byte of a file and of the files that it builds on
     #[command(after_help = "\
-Exits with 65 if a file is damaged or its MAC is wrong. With a secret in mcomp.cfg, exits with 77 \
-                            if a file is not signed with one of its keys.\n
-Examples:\n  mcomp snapshot verify FILE")]
+Exits with 65 if a file is damaged or its MAC is wrong. If mcomp.cfg has a secret, exits with 77 \
+if a file is not signed with one of its keys.
+
+Examples:
+  mcomp snapshot verify FILE")]
     Verify(VerifyArgs),
-    /// Delete old files of the schedule; the last restorable snapshot always stays
+    /// Delete old scheduled snapshots; the last restorable one is always kept
     #[command(after_help = "\
-Prints the names of the deleted files. First checks every byte of the files to keep; damaged files \
-                            do not count, stay, and are named. Files that a kept snapshot builds \
-                            on stay as well. So does the last snapshot of lost memory, for a \
-                            week or until a restore, and the last one without poisoned blocks. \
-                            Snapshots that a rollback has passed over stay, and so do those of \
-                            other clusters. Unfinished files of killed processes are deleted.\n
-Examples:\n  mcomp snapshot prune\n  mcomp snapshot prune --all --keep 3")]
+Prints the names of the deleted files. It first verifies every byte of the files to keep. Damaged \
+files are reported and left in place, but do not count towards --keep. Unfinished files left by \
+killed processes are deleted.
+
+These are also kept: files that a kept snapshot builds on, the last snapshot of memory that has \
+since been lost (for a week, or until a restore), the last snapshot without poisoned blocks, \
+snapshots that a rollback skipped, and snapshots of other clusters.
+
+Examples:
+  mcomp snapshot prune
+  mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
     #[command(after_help = "\
-An existing file is replaced once the image is complete. Exits with 65 if the snapshot has \
-                            poisoned blocks.\n
-Examples:\n  mcomp snapshot export FILE -o memory.img\n  mcomp snapshot export FILE -o - | \
-                            sha256sum")]
+An existing file is replaced only once the image is complete. Exits with 65 if the snapshot has \
+poisoned blocks.
+
+Examples:
+  mcomp snapshot export FILE -o memory.img
+  mcomp snapshot export FILE -o - | sha256sum")]
     Export(ExportArgs),
 }
 
 /// `mcomp snapshot create`.
 #[derive(Args, Debug)]
 pub(crate) struct CreateArgs {
-    /// Save only changes since the newest snapshot; without one, save everything
+    /// Save only the changes since the newest snapshot, or everything if there is none
     #[arg(long)]
     pub(crate) incremental: bool,
 }
@@ -105,7 +121,7 @@ pub(crate) struct VerifyArgs {
 /// Flag that accepts files of unknown origin.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct UnsignedFlag {
-    /// Accept files without a signature of this cluster; files with a wrong MAC are always rejected
+    /// Accept files not signed by this cluster; files with a wrong MAC are always rejected
     #[arg(long)]
     pub(crate) unsigned: bool,
 }
@@ -113,7 +129,7 @@ pub(crate) struct UnsignedFlag {
 /// Flag that ignores the marks of a snapshot.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct AcceptLossFlag {
-    /// Use the saved bytes of poisoned blocks, although they are stale or half written
+    /// Use the saved contents of poisoned blocks, even though they are stale or half written
     #[arg(long)]
     pub(crate) accept_loss: bool,
 }
@@ -121,13 +137,13 @@ pub(crate) struct AcceptLossFlag {
 /// `mcomp snapshot prune`.
 #[derive(Args, Debug)]
 pub(crate) struct PruneArgs {
-    /// Number of snapshots to keep [default: snapshot.keep of the configuration]
+    /// Number of snapshots to keep [default: snapshot.keep in the configuration]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) keep: Option<u32>,
-    /// Delete also snapshots that `mcomp snapshot create` made
+    /// Also delete snapshots made with `mcomp snapshot create`
     #[arg(long)]
     pub(crate) all: bool,
-    /// Delete also snapshots that a rollback has passed over, and those of other clusters with this
+    /// Also delete snapshots that a rollback skipped, and snapshots of other clusters with the same
     /// name
     #[arg(long, requires = "all")]
     pub(crate) unreplaced: bool,
@@ -154,20 +170,18 @@ pub(crate) struct ExportArgs {
 /// `mcomp restore`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Checks the whole file first. Then replaces all memory; the servers reject other requests until the \
-                        restore is complete. Needs all servers, also in a replicated cluster. \
-                        Allocations are restored, but all leases and locks end: `mcomp gc` frees \
-                        the allocations that were leased. Poisoned blocks of the snapshot become \
-                        lost blocks.
+Verifies the whole file and then replaces all memory. The servers reject other requests until the \
+restore is complete. All servers must be running, even in a replicated cluster. Allocations are \
+restored, but leases and locks are not; `mcomp gc` frees the allocations that were leased. Blocks \
+that are poisoned in the snapshot are restored as lost blocks.
 
-With --prefix, restores only the names that begin with it, and prints them. They are replaced at \
-                        one instant, and all else continues. The cluster needs room for both \
-                        versions. Names that the snapshot lacks stay. Exits with 1 if no name \
-                        has the prefix, and with 65 if one has poisoned blocks or changed during \
-                        the cut.
+With --prefix, restores and prints only the names that start with the prefix. They are replaced \
+atomically while the cluster keeps running, so it needs room for both versions. Names that are \
+not in the snapshot are left alone. Exits with 1 if no name has the prefix, and with 65 if a \
+matching name has poisoned blocks or was being changed when the snapshot was taken.
 
-`latest` is the newest complete snapshot in the folders of all snapshot processes and in the \
-                        backup. Exits with 69 while one of these places does not reply.
+`latest` is the newest complete snapshot in any snapshot process's folder or in the backup. Exits \
+with 69 if one of these locations is unreachable.
 
 Examples:
   mcomp restore latest
@@ -178,13 +192,13 @@ pub(crate) struct RestoreArgs {
     /// Path, name in the snapshot folder, or `latest`
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// Restore only the names that begin with PREFIX, while the cluster continues
+    /// Restore only the names that start with PREFIX, while the cluster keeps running
     #[arg(long, value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
-    /// Begin the restored names with this text instead of the prefix
+    /// Replace the prefix with this text in the restored names
     #[arg(long, value_name = "PREFIX", requires = "prefix")]
     pub(crate) to: Option<String>,
-    /// Restore `latest` without the places that do not reply, although they may have a newer
+    /// Ignore unreachable locations when finding `latest`, even though they may hold a newer
     /// snapshot
     #[arg(long)]
     pub(crate) skip_unavailable: bool,

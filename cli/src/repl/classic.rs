@@ -63,7 +63,7 @@ fn open_for_file(
         .and_then(|allocation| Some((offset_in(&allocation, addr)?, allocation)));
     let Some((offset, allocation)) = found else {
         return Err(CliError::usage(format!(
-            "nothing is allocated at address {addr}, so add the SIZE"
+            "nothing is allocated at address {addr}: give a SIZE"
         ))
         .into());
     };

@@ -6,8 +6,7 @@ use crate::flags::{COMMAND_GROUPS, Command};
 const SHORT_COMMANDS: &str = "\
 h [COMMAND]           show this list, or the help of a command
 t                     list all allocations
-m SIZE                allocate memory and print its address (with the flags of alloc, such as \
-                              --name)
+m SIZE                allocate memory and print its address; accepts alloc's flags, such as --name
 f ADDR                free an allocation
 w ADDR SIZE DATA      write DATA, followed by zeros up to SIZE
 w ADDR FILE [SIZE]    write a file, or its first SIZE bytes
@@ -18,11 +17,10 @@ d net                 list the servers with address, state and leader
 kill ID, revive ID    kill a server of the running `mcomp up`, start it again
 exit                  end the REPL, like Ctrl-D
 
-ADDR is a number, NAME, NAME+64 or NAME[0:64]. SIZE is a number, also with K, M, G, KiB, MiB or \
-                              GiB. For a file with such a
-name, write ./64. Quote words with spaces.
+ADDR is a number, NAME, NAME+64 or NAME[0:64]. SIZE is a number, optionally with K, M, G, KiB, MiB
+or GiB. If a file name looks like a size, write ./64. Quote words that contain spaces.
 
-Commands with the same flags as outside of the REPL:
+These commands accept the same flags as outside of the REPL:
 ";
 
 /// Commands that cannot run in the REPL.
@@ -69,18 +67,18 @@ pub(super) fn rejection(command: &Command) -> Option<&'static str> {
         Command::Shell => "`shell` reads its own lines: run `mcomp shell` outside of the REPL",
         // `up --restart` only sends a request.
         Command::Up(args) if args.restart.is_empty() => {
-            "`up` does not end: run `mcomp up` in another terminal"
+            "`up` never finishes: run `mcomp up` in another terminal"
         }
-        Command::Watch(_) => "`watch` does not end: run `mcomp watch` in another terminal",
-        Command::Server(_) => "`server` does not end: run `mcomp server` in another terminal",
+        Command::Watch(_) => "`watch` never finishes: run `mcomp watch` in another terminal",
+        Command::Server(_) => "`server` never finishes: run `mcomp server` in another terminal",
         Command::Snapshotter(_) => {
-            "`snapshotter` does not end: run `mcomp snapshotter` in another terminal"
+            "`snapshotter` never finishes: run `mcomp snapshotter` in another terminal"
         }
-        Command::Pager(_) => "`pager` does not end: run `mcomp pager` in another terminal",
-        Command::Gateway(_) => "`gateway` does not end: run `mcomp gateway` in another terminal",
-        Command::Top => "`top` takes the whole terminal: run `mcomp top` in another one",
+        Command::Pager(_) => "`pager` never finishes: run `mcomp pager` in another terminal",
+        Command::Gateway(_) => "`gateway` never finishes: run `mcomp gateway` in another terminal",
+        Command::Top => "`top` takes over the whole terminal: run `mcomp top` in another one",
         Command::Demo(_) => "`demo` uses its own cluster: run `mcomp demo` outside of the REPL",
-        Command::Run(_) => "`run` ends as its program does: run `mcomp run` outside of the REPL",
+        Command::Run(_) => "`run` exits when its program does: run `mcomp run` outside of the REPL",
         Command::Scratch(_) => {
             "`scratch` uses its own cluster: run `mcomp scratch` outside of the REPL"
         }

@@ -64,7 +64,7 @@ impl ReplCommand {
         match (*first, rest) {
             ("h" | "help" | "?", []) => Ok(ReplCommand::Help),
             ("exit" | "quit", []) => Ok(ReplCommand::Exit),
-            ("exit" | "quit", [..]) => Err(CliError::usage(format!("{first} has no arguments"))),
+            ("exit" | "quit", [..]) => Err(CliError::usage(format!("{first} takes no arguments"))),
             ("w", rest) => write(rest),
             ("r", rest) => read(rest),
             ("d", ["net"]) => Ok(ReplCommand::Net),

@@ -251,9 +251,7 @@ impl Controller {
             {
                 endpoints.push([server, snapshotter].map(|port| SocketAddr::new(ips[at], port)));
             } else {
-                return Err(
-                    failure(self.name(at), "its node daemon has sent too few ports").into(),
-                );
+                return Err(failure(self.name(at), "its node daemon sent too few ports").into());
             }
         }
         Ok(endpoints)
@@ -346,7 +344,7 @@ impl Controller {
                     let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
                     let places: Vec<String> = (0..self.plan.servers).map(place).collect();
                     let text = format!(
-                        "the cluster of the servers {} does not work: {problem}",
+                        "the cluster (servers {}) does not work: {problem}",
                         places.join(", ")
                     );
                     return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));

@@ -59,7 +59,7 @@ pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
 
 fn slurm_nodes() -> Result<Vec<String>, CliError> {
     let outside =
-        || CliError::usage("this process is in no Slurm job: start it with sbatch or salloc");
+        || CliError::usage("this process is not in a Slurm job: start it with sbatch or salloc");
     let list = env::var_os("SLURM_JOB_NODELIST").ok_or_else(outside)?;
     let output = Command::new("scontrol")
         .args(["show", "hostnames"])
@@ -191,7 +191,7 @@ impl Machine {
 /// A launcher's output ended before the node daemon announced its addresses.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoAnnouncement {
-    #[error("its node daemon has ended without a message")]
+    #[error("its node daemon exited without a message")]
     NoOutput,
     /// The last lines of the output, which usually explain the failure.
     #[error("{}", .0.join(" "))]

@@ -151,7 +151,7 @@ fn serve(
         return Ok(());
     };
     let folder = ScratchFolder::of(&cluster)
-        .ok_or_else(|| CliError::usage(format!("{cluster:?} is no valid name")))?;
+        .ok_or_else(|| CliError::usage(format!("{cluster:?} is not a valid cluster name")))?;
     let presence = folder.enter();
     let presence = presence.map_err(|error| {
         CliError::io(format_args!("create {}", folder.path().display()), &error)

@@ -82,10 +82,10 @@ impl FieldType {
             FieldType::Byte => "an integer from 0 to 255",
             FieldType::Boolean => "true or false",
             FieldType::Name | FieldType::Text => "a string",
-            FieldType::Base64 => "a string of base64 with padding",
-            FieldType::Lease => "the id of a lease",
+            FieldType::Base64 => "a padded base64 string",
+            FieldType::Lease => "a lease ID",
             FieldType::Fence => {
-                "{\"id\": id of a lease or lock, or name of a lock, \"number\": fencing token}"
+                "{\"id\": lease ID, lock ID or lock name, \"number\": fencing token}"
             }
         }
     }
@@ -135,35 +135,39 @@ const fn reply(name: &'static str, kind: &'static str, meaning: &'static str) ->
     }
 }
 
-const ADDR: Field = required("addr", FieldType::Place, "first byte");
+const ADDR: Field = required("addr", FieldType::Place, "start address or name");
 const ADDR_8: Field = required(
     "addr",
     FieldType::Place,
-    "address of 8 bytes, a multiple of 8",
+    "address of the 8-byte number, a multiple of 8",
 );
 const LEN: Field = required("len", FieldType::Number, "number of bytes");
 const LEN_OF_PLACE: Field = optional(
     "len",
     FieldType::Number,
-    "all bytes of the place",
+    "the whole named place",
     "number of bytes; required if addr is a number",
 );
 const FENCE: Field = optional(
     "fence",
     FieldType::Fence,
-    "that of --fence",
+    "the value of --fence",
     "lease or lock that must be held for the change",
 );
 const ALLOCATION: Field = required(
     "addr",
     FieldType::Place,
-    "first address or name of the allocation",
+    "start address or name of the allocation",
 );
-const LEASE: Field = required("lease", FieldType::Lease, "id from the reply to alloc");
+const LEASE: Field = required(
+    "lease",
+    FieldType::Lease,
+    "lease ID from the reply to alloc",
+);
 const LOCK: Field = required("name", FieldType::Name, "name of the lock");
 
 const OLD_VALUE: ReplyField = reply("value", "number", "value before the change");
-const DEADLINE: &str = "end of the lease, in milliseconds of the cluster's time";
+const DEADLINE: &str = "lease expiry, in milliseconds on the cluster's clock";
 const LOCK_TOKEN: ReplyField = reply("fence", "number", "fencing token of the lock");
 const EXTENTS: ReplyField = reply(
     "extents",
@@ -175,7 +179,7 @@ const ALLOCATED: &[ReplyField] = &[
     reply(
         "addr",
         "number or null",
-        "first address; null if the allocation is split",
+        "start address; null if the allocation is split",
     ),
     reply("size", "number", "number of bytes"),
     reply(
@@ -183,23 +187,19 @@ const ALLOCATED: &[ReplyField] = &[
         "number",
         "number of reserved bytes, at least size",
     ),
-    reply(
-        "generation",
-        "number",
-        "number that no other allocation has",
-    ),
+    reply("generation", "number", "unique number of this allocation"),
     reply("name", "string or null", "name of the allocation"),
     reply(
         "owner",
         "string or null",
         "session that owns the allocation, or \"orphaned\"",
     ),
-    reply("lease", "string or null", "id of the lease"),
+    reply("lease", "string or null", "lease ID"),
     reply("fence", "number or null", "fencing token of the lease"),
     reply(
         "remaining_ms",
         "number or null",
-        "remaining time of the lease",
+        "time until the lease expires",
     ),
     reply(
         "shared",
@@ -209,7 +209,7 @@ const ALLOCATED: &[ReplyField] = &[
     reply(
         "created_ms",
         "number",
-        "time of the allocation, in milliseconds of the cluster's time",
+        "creation time, in milliseconds on the cluster's clock",
     ),
     reply("labels", "object", "labels with their values"),
     reply("servers", "list", "home servers of the memory"),
@@ -227,7 +227,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "write",
-        effect: "Writes bytes, which are either data or text.",
+        effect: "Writes bytes, given as either data or text.",
         fields: &[
             ADDR,
             optional(
@@ -261,10 +261,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "copy",
-        effect: "Copies bytes inside the memory.",
+        effect: "Copies bytes from one place to another.",
         fields: &[
-            required("from", FieldType::Place, "first byte of the source"),
-            required("to", FieldType::Place, "first byte of the destination"),
+            required("from", FieldType::Place, "start of the source"),
+            required("to", FieldType::Place, "start of the destination"),
             LEN,
             FENCE,
         ],
@@ -280,7 +280,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "cas",
-        effect: "Replaces the number in 8 bytes if it equals old (compare-and-swap).",
+        effect: "Replaces an 8-byte number if it equals old (compare-and-swap).",
         fields: &[
             ADDR_8,
             required("old", FieldType::Number, "expected value"),
@@ -295,7 +295,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "add",
-        effect: "Adds to the number in 8 bytes, modulo 2^64.",
+        effect: "Adds to an 8-byte number, modulo 2^64.",
         fields: &[
             ADDR_8,
             required("delta", FieldType::Integer, "number to add"),
@@ -306,7 +306,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "swap",
-        effect: "Replaces the number in 8 bytes.",
+        effect: "Replaces an 8-byte number.",
         fields: &[
             ADDR_8,
             required("new", FieldType::Number, "new value"),
@@ -354,8 +354,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "stat",
-        effect: "Describes an allocation, or the use of the whole memory, like `mcomp stat \
-                 --json`.",
+        effect: "Describes an allocation, or overall memory usage, like `mcomp stat --json`.",
         fields: &[optional(
             "addr",
             FieldType::Place,
@@ -366,35 +365,31 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "addr",
                 "number or null",
-                "first address; null if the allocation is split",
+                "start address; null if the allocation is split",
             ),
             reply(
                 "size",
                 "number",
-                "number of bytes; without addr, that of the whole memory",
+                "number of bytes; without addr, the size of the whole memory",
             ),
             reply(
                 "capacity",
                 "number",
                 "number of reserved bytes, at least size",
             ),
-            reply(
-                "generation",
-                "number",
-                "number that no other allocation has",
-            ),
+            reply("generation", "number", "unique number of this allocation"),
             reply("name", "string or null", "name of the allocation"),
             reply(
                 "owner",
                 "string or null",
                 "session that owns the allocation, or \"orphaned\"",
             ),
-            reply("lease", "string or null", "id of the lease"),
+            reply("lease", "string or null", "lease ID"),
             reply("fence", "number or null", "fencing token of the lease"),
             reply(
                 "remaining_ms",
                 "number or null",
-                "remaining time of the lease",
+                "time until the lease expires",
             ),
             reply(
                 "shared",
@@ -404,7 +399,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "created_ms",
                 "number",
-                "time of the allocation, in milliseconds of the cluster's time",
+                "creation time, in milliseconds on the cluster's clock",
             ),
             reply("labels", "object", "labels with their values"),
             EXTENTS,
@@ -419,17 +414,17 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "largest_free",
                 "number",
-                "without addr: bytes of the largest free range",
+                "without addr: size of the largest free range",
             ),
             reply(
                 "internal_fragmentation",
                 "number",
-                "without addr: unused share of allocated, from 0 to 1",
+                "without addr: unused fraction of the allocated bytes, from 0 to 1",
             ),
             reply(
                 "external_fragmentation",
                 "number",
-                "without addr: share of free outside the largest range, from 0 to 1",
+                "without addr: fraction of the free bytes outside the largest range, from 0 to 1",
             ),
             reply(
                 "allocations",
@@ -448,7 +443,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "free",
-        effect: "Frees an allocation, and returns what it was.",
+        effect: "Frees an allocation, and returns its description.",
         fields: &[ALLOCATION],
         reply: ALLOCATED,
         example: r#"{"op":"free","addr":"results"}"#,
@@ -458,11 +453,15 @@ pub(super) const OPERATIONS: &[Operation] = &[
         effect: "Extends a lease.",
         fields: &[
             LEASE,
-            required("lease_ms", FieldType::Number, "new remaining time"),
+            required(
+                "lease_ms",
+                FieldType::Number,
+                "new time until the lease expires",
+            ),
         ],
         reply: &[
             reply("deadline_ms", "number", DEADLINE),
-            reply("remaining_ms", "number", "remaining time of the lease"),
+            reply("remaining_ms", "number", "time until the lease expires"),
         ],
         example: concat!(
             r#"{"op":"renew","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11","#,
@@ -471,7 +470,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "release",
-        effect: "Ends a lease, and frees its memory.",
+        effect: "Releases a lease and frees its memory.",
         fields: &[LEASE],
         reply: &[
             reply("deadline_ms", "number", "always 0"),
@@ -481,7 +480,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     },
     Operation {
         op: "lock",
-        effect: "Takes a lock. The shell holds it until unlock, or until the shell ends.",
+        effect: "Acquires a lock. The shell holds it until unlock, or until the shell exits.",
         fields: &[
             LOCK,
             optional(
@@ -517,14 +516,14 @@ pub(super) const OPERATIONS: &[Operation] = &[
                 "path of the file on the machine that wrote it",
             ),
             reply("name", "string", "name of the file"),
-            reply("cut", "string", "id of the snapshot"),
+            reply("cut", "string", "snapshot ID"),
             reply("full", "boolean", "whether the snapshot is full"),
             reply("bytes", "number", "bytes of memory in the file"),
             reply("file_bytes", "number", "size of the file"),
             reply(
                 "hold_us",
                 "number",
-                "longest time for which a server withheld replies, in microseconds",
+                "longest time that any server held back replies, in microseconds",
             ),
             reply(
                 "took_us",
@@ -539,7 +538,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "missing_count",
                 "number",
-                "allocations that are left out, because they changed during the cut",
+                "number of allocations left out because they changed while the snapshot was taken",
             ),
             reply(
                 "missing",
@@ -549,7 +548,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "poisoned_blocks",
                 "number",
-                "blocks that were torn or lost at the cut",
+                "number of blocks that were torn or lost when the snapshot was taken",
             ),
         ],
         example: r#"{"op":"snapshot"}"#,
@@ -560,7 +559,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
         fields: &[],
         reply: &[
             reply("cluster", "string", "name of the cluster"),
-            reply("k", "number", "bytes of each server"),
+            reply("k", "number", "bytes per server"),
             reply("n", "number", "number of servers"),
             reply("replicas", "number", "number of copies of each block"),
             reply("servers", "list", "state and counters of each server"),
@@ -574,24 +573,20 @@ pub(super) const OPERATIONS: &[Operation] = &[
                 "string",
                 "`OK`, `DEGRADED` or `DOWN`, as in `mcomp health`",
             ),
-            reply(
-                "problems",
-                "list",
-                "reasons for the health, each with its remedy",
-            ),
+            reply("problems", "list", "current problems, each with its remedy"),
             reply(
                 "pagers",
                 "object",
-                "`expired_machines`, and `oldest_store_ms`: age of the oldest store that no \
-                 server has",
+                "`expired_machines`, and `oldest_store_ms`: age of the oldest store not yet \
+                 written back",
             ),
             reply(
                 "voters",
                 "list or null",
-                "ids of the servers that vote on the metadata, if they are known",
+                "IDs of the servers that vote on the metadata, if known",
             ),
-            reply("learners", "list or null", "ids of all other servers"),
-            reply("zones", "object", "ids of the servers of each zone"),
+            reply("learners", "list or null", "IDs of all other servers"),
+            reply("zones", "object", "IDs of the servers in each zone"),
             reply(
                 "cluster_version",
                 "number or null",

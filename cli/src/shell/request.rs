@@ -270,7 +270,7 @@ fn invalid_json(line: &[u8], error: &serde_json::Error) -> RequestError {
         format!("the line is empty, but every line must be a request: {NO_OBJECT}")
     } else if line.starts_with(BYTE_ORDER_MARK) {
         "the line begins with a byte order mark (BOM), so it is not JSON: save the input as UTF-8 \
-         without a mark"
+         without a BOM"
             .to_owned()
     } else {
         format!("the line is not JSON: {error}")
@@ -539,7 +539,7 @@ mod tests {
             ),
             (
                 r#"{"op":"write","addr":0,"data":"!"}"#,
-                "write: \"data\" is \"!\", and must be a string of base64",
+                "write: \"data\" is \"!\", and must be a padded base64 string",
             ),
             (
                 r#"{"op":"write","addr":0,"text":"a","fence":{"id":1,"number":2}}"#,
@@ -552,7 +552,7 @@ mod tests {
             (r#"{"op":"lock"}"#, "lock: \"name\" is missing"),
             (
                 r#"{"op":"renew","lease":"x","lease_ms":5}"#,
-                "renew: \"lease\" is \"x\", and must be the id of a lease",
+                "renew: \"lease\" is \"x\", and must be a lease ID",
             ),
             (
                 r#"{"op":"status","verbose":true}"#,

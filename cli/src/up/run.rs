@@ -156,7 +156,7 @@ impl RunLoop<'_> {
             let event = match departure {
                 Departure::Removed => "was removed from the cluster; remove it from mcomp.cfg too",
                 Departure::Moved => "has moved to another address; correct it in mcomp.cfg",
-                Departure::Orphaned => "has ended with its server",
+                Departure::Orphaned => "has exited along with its server",
             };
             return format!("mcomp up: {role} {event}");
         }

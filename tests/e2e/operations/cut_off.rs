@@ -42,7 +42,7 @@ fn a_wrong_secret_is_rejected_and_reported() {
             .any(|problem| problem.kind == ProblemKind::ReloadRejected)
     };
     install(&cluster, &keys());
-    assert_rejected(&cluster, "no key of the role client from before");
+    assert_rejected(&cluster, "none of the previous keys for the role client");
     install(
         &cluster,
         &good.only(&[Role::Client, Role::Node]).expect("keys"),
@@ -200,7 +200,7 @@ mod certificates {
         for (folder, names, words) in [
             (&new, OWN, "does not come from an authority"),
             (&new, &["ca.pem"], "does not come from an authority"),
-            (&new, ALL, "another authority than those from before"),
+            (&new, ALL, "a different authority than the previous ones"),
             (&new, &["key.pem"], "key.pem cannot be used"),
             (&laptop, OWN, "is for laptop"),
         ] {

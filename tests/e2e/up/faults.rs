@@ -217,7 +217,7 @@ fn errors_name_unknown_processes() {
     for line in ["kill 0", "freeze 0", "thaw 0 --snapshotter", "start 0"] {
         let message = rejection(&cluster, 69, "unavailable", line);
         assert!(
-            message.contains("no `mcomp up`") && message.contains("`mcomp up --config /"),
+            message.contains("not running `mcomp up`") && message.contains("`mcomp up --config /"),
             "{line}: {message}"
         );
     }

@@ -278,7 +278,7 @@ fn control_works_while_a_stranger_has_its_name() {
     for grip in [Grip::Silent, Grip::Full] {
         let cluster = Setup::new(1, "64KiB").prepare();
         let _held = hold_name(&format!("mcomp.{}.up.0", cluster.name), grip);
-        assert!(rejection(&cluster, 69, "unavailable", "0").contains("runs no `mcomp up`"));
+        assert!(rejection(&cluster, 69, "unavailable", "0").contains("not running `mcomp up`"));
         let (up, ready) = Up::start(&cluster);
         assert_eq!(restart(&cluster, "0")["was"], pids(&ready, "servers")[0]);
         up.signal(Signal::INT);

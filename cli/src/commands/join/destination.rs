@@ -120,7 +120,7 @@ impl Destination {
                 "only root has"
             };
             return Some(format!(
-                "{users} access; other users run `mcomp join` with the bundle of clients"
+                "{users} access; other users run `mcomp join` with the client bundle"
             ));
         }
         let is_found = Search::user_file().is_some_and(|found| found == file);

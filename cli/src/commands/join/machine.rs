@@ -21,7 +21,7 @@ pub(super) fn check_host(contents: &Contents) -> anyhow::Result<()> {
         if !address.resolve()?.into_iter().any(is_local) {
             let text = format!(
                 "the bundle is for {}, which is not an address of this machine: use the bundle of \
-                 this host, or that of clients",
+                 this host, or the client bundle",
                 address.host()
             );
             return Err(CliError::new(Exit::CONFIG, "config", text).into());
@@ -92,7 +92,7 @@ fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
     }
     let fixed = |config: &Config| (config.k(), config.replicas(), config.metadata().dir.clone());
     (fixed(installed) != fixed(new))
-        .then(|| "has a cluster with another k, replicas or metadata.dir".to_owned())
+        .then(|| "has a cluster with a different k, replicas or metadata.dir".to_owned())
 }
 
 /// The reason why the keys `new` are not a successor of `installed`. A rotation keeps the key in
@@ -174,8 +174,8 @@ pub(super) fn old_metadata(contents: &Contents) -> Option<String> {
         .map(|id| contents.config.metadata_file(*id))
         .find(|file| file.exists())?;
     Some(format!(
-        "WARNING: the server continues with {}. If that is of an earlier cluster with this name, \
-         stop the server, run `mcomp purge` as its user, and repeat this command",
+        "WARNING: the server continues with {}. If that file belongs to an earlier cluster with \
+         this name, stop the server, run `mcomp purge` as its user, and repeat this command",
         file.display()
     ))
 }

@@ -120,9 +120,8 @@ pub(super) fn check_new(
             Ok(connection) if !has_old_memory(connection.welcome().segment) => {
                 return Ok(stranger.status(id)?);
             }
-            Ok(_) => {
-                "it has the memory from before its removal, which `mcomp purge` deletes".to_owned()
-            }
+            Ok(_) => "it still has the memory from before its removal, which `mcomp purge` deletes"
+                .to_owned(),
             Err(error) if was_old => error.to_string(),
             Err(error) => break error.to_string(),
         };

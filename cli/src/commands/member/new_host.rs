@@ -125,8 +125,8 @@ pub(super) fn update_list(
             .write(&name, &draft.to_string(), Access::PUBLIC)?;
     }
     globals.note(
-        "other machines find the cluster only while their files list one of its servers: run \
-         `mcomp bundle`, and `mcomp join` on each",
+        "other machines can find the cluster only while their configuration lists one of its \
+         servers: run `mcomp bundle`, and `mcomp join` on each",
     );
     Ok(())
 }

@@ -261,7 +261,7 @@ fn check_complete(
         .find(|(server, _)| *server == id)
         .map_or("its address is unknown", |(_, reason)| reason);
     Err(unavailable(format!(
-        "server {id} may have the best log, and does not reply: {reason}; start it, or give up \
+        "server {id} may have the best log, and does not reply: {reason}; start it, or abandon \
          its log with --gone {id}"
     )))
 }

@@ -74,7 +74,7 @@ pub(super) fn remove(
     }
     if done && is_leaving(&report, id) {
         globals.note(format_args!(
-            "a server is down: keep the process of server {id} running until it ends by itself"
+            "a server is down: keep the process of server {id} running until it exits by itself"
         ));
     }
     if config.replicas() == 1 && statuses.get(id as usize).is_some_and(Result::is_err) {
@@ -137,8 +137,8 @@ fn check_servers(
         return Ok(());
     }
     let text = format!(
-        "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up \
-         with --discard"
+        "server {last} is {problem}, so its blocks cannot be checked: start it, or drop them with \
+         --discard"
     );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
@@ -168,7 +168,7 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
             Exit::NEGATIVE,
             format!(
                 "server {id} has a written block at address {addr}, or a program maps it: copy \
-                 the bytes and fill them with zeros, or give them up with --discard"
+                 the bytes and fill them with zeros, or drop them with --discard"
             ),
         ),
         None => (

@@ -243,7 +243,7 @@ impl<'a> Watch<'a> {
         }
         let text = match self.cluster.members()?.address(id).unwrap_or_default() {
             present if present == address => {
-                format!("server {id} is at {address} already: see `mcomp member ls`")
+                format!("server {id} is already at {address}: see `mcomp member ls`")
             }
             present => format!("the move is cancelled: server {id} stays at {present}"),
         };
@@ -383,7 +383,7 @@ impl<'a> Watch<'a> {
             && down != id as usize
         {
             self.note(format!(
-                "server {down} is unreachable: keep the old process running until it ends by \
+                "server {down} is unreachable: keep the old process running until it exits by \
                  itself"
             ));
             return None;
@@ -434,7 +434,7 @@ impl<'a> Watch<'a> {
         let id = self.args.id;
         if !self.has_replicas && !self.args.discard {
             self.note(
-                "keep the old machine running until its server ends by itself, after \
+                "keep the old machine running until its server exits by itself, after \
                  limits.retry_window"
                     .into(),
             );

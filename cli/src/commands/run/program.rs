@@ -26,7 +26,7 @@ pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
     };
     match path.as_cow_c_str().ok().and_then(|path| Blocker::of(&path)) {
         Some(Blocker { kind, remedy }) => Err(setup_error(format!(
-            "{} is {kind}, so mcomp cannot catch its calls: {remedy}",
+            "{} is {kind}, so mcomp cannot intercept its calls: {remedy}",
             path.display()
         ))),
         None => Ok(()),
@@ -38,7 +38,7 @@ pub(super) fn check_library(path: &Path) -> Result<(), CliError> {
         Ok(())
     } else {
         Err(setup_error(format!(
-            "{} is no readable library for this machine: install it again",
+            "{} is not a readable library for this machine: install it again",
             path.display()
         )))
     }

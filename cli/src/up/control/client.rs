@@ -113,7 +113,7 @@ fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
         .map_err(|error| match error.kind() {
             io::ErrorKind::ConnectionRefused => {
                 let text = format!(
-                    "this user runs no `mcomp up` of cluster {} here: {start} starts it",
+                    "this user is not running `mcomp up` for cluster {} here: {start} starts it",
                     config.name()
                 );
                 CliError::new(Exit::UNAVAILABLE, "unavailable", text)
@@ -141,7 +141,7 @@ fn send_one(
     match lines.next(Instant::now() + timeout) {
         Ok(Some(line)) => serde_json::from_slice(&line)
             .map_err(|error| unknown(format!("the reply of `mcomp up` is not valid: {error}"))),
-        Ok(None) => Err(unknown("`mcomp up` ended before its reply".to_owned())),
+        Ok(None) => Err(unknown("`mcomp up` exited before replying".to_owned())),
         Err(_) => {
             let after = timeout.as_secs_f64();
             Err(unknown(format!(

@@ -93,13 +93,13 @@ fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> S
         Signal::TERM => {
             let kill = command(&format!("kill {}", role.argument()));
             format!(
-                "{role} (pid {pid}) did not stop within {after} s, and was not killed: check why \
-                 it waits, or run {kill} and try again; its memory stays"
+                "{role} (pid {pid}) did not stop within {after} s, and was not killed: find out \
+                 why it is stuck, or run {kill} and try again; its memory stays"
             )
         }
         _ => format!(
-            "{role} (pid {pid}) did not react to a signal within {after} s: it waits for the \
-             kernel, for example for a disk, and will react later"
+            "{role} (pid {pid}) did not react to a signal within {after} s: it is blocked in the \
+             kernel, for example on a disk, and will react later"
         ),
     }
 }

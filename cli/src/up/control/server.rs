@@ -68,7 +68,7 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
     let peer = PeerProcess::of(&stream)?;
     let mut lines = LineStream::new(stream);
     if !peer.is_own_user() {
-        let text = format!("this `mcomp up` belongs to another user than {}", peer.user);
+        let text = format!("this `mcomp up` does not belong to user {}", peer.user);
         return lines.send(&ControlReply::fail(Exit::NOT_PERMITTED, "denied", text));
     }
     loop {

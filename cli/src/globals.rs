@@ -26,7 +26,7 @@ pub(crate) struct Globals {
     /// Addresses of `--seed`.
     pub(crate) seeds: Vec<HostPort>,
     /// The cluster of the seeds, if they replace the file for this command.
-    pub(crate) of_seeds: Option<Arc<Config>>,
+    pub(crate) seed_config: Option<Arc<Config>>,
     /// Folder of `--base-dir`.
     pub(crate) base_dir: Option<PathBuf>,
     /// Whether to print JSON.
@@ -63,7 +63,7 @@ impl From<GlobalFlags> for Globals {
         Globals {
             config_path: config,
             seeds: seed,
-            of_seeds: None,
+            seed_config: None,
             base_dir,
             json,
             timeout,
@@ -84,7 +84,7 @@ impl Globals {
             self.with_seeds()
         } else {
             Ok(Globals {
-                of_seeds: None,
+                seed_config: None,
                 ..self.clone()
             })
         }
@@ -94,9 +94,9 @@ impl Globals {
     pub(crate) fn with_seeds(&self) -> anyhow::Result<Globals> {
         let search = self.search();
         let seeds = search.seeds(self.seeds.clone())?;
-        let of_seeds = if seeds.is_empty() {
+        let seed_config = if seeds.is_empty() {
             None
-        } else if let Some(known) = &self.of_seeds {
+        } else if let Some(known) = &self.seed_config {
             Some(Arc::clone(known))
         } else {
             let client_config = Config::of_client(seeds, &search)?;
@@ -106,7 +106,7 @@ impl Globals {
             )?))
         };
         Ok(Globals {
-            of_seeds,
+            seed_config,
             ..self.clone()
         })
     }
@@ -136,7 +136,7 @@ impl Globals {
 
     /// Loads the configuration. Flags override its values.
     pub(crate) fn config(&self) -> Result<Config, ConfigError> {
-        if let Some(config) = &self.of_seeds {
+        if let Some(config) = &self.seed_config {
             return Ok(Config::clone(config));
         }
         let config = Config::load(&self.search())?;
@@ -170,10 +170,10 @@ impl Globals {
             || line.base_dir.is_some()
             || line.timeout.is_some()
             || line.fence.is_some();
-        let (of_seeds, repl) = if needs_own_session {
+        let (seed_config, repl) = if needs_own_session {
             (None, None)
         } else {
-            (self.of_seeds.clone(), self.repl.clone())
+            (self.seed_config.clone(), self.repl.clone())
         };
         Globals {
             config_path: if has_cluster {
@@ -186,7 +186,7 @@ impl Globals {
             } else {
                 self.seeds.clone()
             },
-            of_seeds,
+            seed_config,
             base_dir: line.base_dir.or_else(|| self.base_dir.clone()),
             json: line.json || self.json,
             timeout: line.timeout.or(self.timeout),

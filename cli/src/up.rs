@@ -17,9 +17,9 @@
 mod child;
 mod cleanup;
 mod control;
+mod embedded;
 mod events;
 mod faults;
-mod guarded;
 mod local_processes;
 mod program;
 mod restart;
@@ -30,8 +30,8 @@ mod wait_ready;
 
 pub(crate) use child::{LaunchError, Messages, Role, end_with, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
+pub(crate) use embedded::run_servers;
 pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};
-pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
 pub(crate) use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};

@@ -26,14 +26,14 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     let timeout = globals
         .timeout
         .map(|timeout| timeout.max(REPLY_TIMEOUT_MIN));
-    let of_seeds = if timeout == globals.timeout {
-        globals.of_seeds.clone()
+    let seed_config = if timeout == globals.timeout {
+        globals.seed_config.clone()
     } else {
         None
     };
     let for_requests = Globals {
         timeout,
-        of_seeds,
+        seed_config,
         ..globals.clone()
     }
     .with_seeds()?;

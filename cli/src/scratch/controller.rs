@@ -45,7 +45,7 @@ pub(super) enum ControllerEvent {
     Reported(usize, DaemonMessage),
     /// A node daemon has ended or cannot be reached, for this reason. No event of its connection
     /// follows.
-    Left(usize, String),
+    Gone(usize, String),
     /// A launcher or its node daemon has printed a line.
     Printed(usize, String),
     /// The servers work, or have this problem.
@@ -83,7 +83,7 @@ struct NodeDaemon {
     /// The reply to the last order.
     report: Option<DaemonMessage>,
     /// The reason for its end.
-    left: Option<String>,
+    gone_reason: Option<String>,
 }
 
 /// The node daemons of a cluster. The last one is that of this machine.
@@ -107,7 +107,7 @@ impl Controller {
             process: None,
             connection: None,
             report: None,
-            left: None,
+            gone_reason: None,
         };
         let node_daemons = machines
             .into_iter()
@@ -205,7 +205,7 @@ impl Controller {
                     self.follow(at, output);
                 }
                 Ok(None) => {}
-                Err(error) => self.node_daemons[at].left = Some(error.to_string()),
+                Err(error) => self.node_daemons[at].gone_reason = Some(error.to_string()),
             }
         }
         Ok(self.await_all(LAUNCH_TIMEOUT, |node_daemon| {
@@ -222,13 +222,13 @@ impl Controller {
                 Ok(incoming) => receive_reports(at, incoming, &events),
                 Err(error) => error.to_string(),
             };
-            let _ = events.send(ControllerEvent::Left(at, reason));
+            let _ = events.send(ControllerEvent::Gone(at, reason));
         };
         if let Err(error) = thread::Builder::new()
             .name("node-daemon".into())
             .spawn(follow)
         {
-            self.node_daemons[at].left = Some(error.to_string());
+            self.node_daemons[at].gone_reason = Some(error.to_string());
         }
     }
 
@@ -312,7 +312,7 @@ impl Controller {
         while self
             .node_daemons
             .iter()
-            .any(|node_daemon| !is_done(node_daemon) && node_daemon.left.is_none())
+            .any(|node_daemon| !is_done(node_daemon) && node_daemon.gone_reason.is_none())
         {
             let Some(event) = self.receive(deadline) else {
                 break;
@@ -321,7 +321,7 @@ impl Controller {
                 check_interruption(&event)?;
             }
         }
-        self.check_left()?;
+        self.check_none_gone()?;
         match self
             .node_daemons
             .iter()
@@ -351,15 +351,15 @@ impl Controller {
                 }
                 event => {
                     check_interruption(&event)?;
-                    self.check_left()?;
+                    self.check_none_gone()?;
                 }
             }
         }
     }
 
-    fn check_left(&self) -> Result<(), CliError> {
+    fn check_none_gone(&self) -> Result<(), CliError> {
         for node_daemon in &self.node_daemons {
-            if let Some(reason) = &node_daemon.left {
+            if let Some(reason) = &node_daemon.gone_reason {
                 return Err(failure(&node_daemon.machine.name, reason));
             }
         }
@@ -383,8 +383,8 @@ impl Controller {
                 self.node_daemons[at].connection = Some(connection)
             }
             ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
-            ControllerEvent::Left(at, ref reason) => {
-                self.node_daemons[at].left = Some(reason.clone());
+            ControllerEvent::Gone(at, ref reason) => {
+                self.node_daemons[at].gone_reason = Some(reason.clone());
                 return Some(event);
             }
             event => return Some(event),
@@ -399,7 +399,7 @@ impl Controller {
             let living = self
                 .node_daemons
                 .iter()
-                .filter(|node_daemon| node_daemon.left.is_none());
+                .filter(|node_daemon| node_daemon.gone_reason.is_none());
             let open: Vec<&Outgoing> = living
                 .flat_map(|node_daemon| &node_daemon.connection)
                 .collect();

@@ -67,7 +67,7 @@ fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
         match controller.next() {
             ControllerEvent::Finished => return,
             ControllerEvent::Signal(caught) => caught.pass_to(job),
-            ControllerEvent::Left(at, text) | ControllerEvent::Printed(at, text) => {
+            ControllerEvent::Gone(at, text) | ControllerEvent::Printed(at, text) => {
                 globals.note(format_args!(
                     "mcomp scratch: {}: {text}",
                     controller.name(at)

@@ -1,7 +1,9 @@
-//! Arguments of this command, and its executable.
+//! The command's arguments and the path of its executable.
 //!
-//! They are those of the process, unless a Python interpreter runs the command. Then the first
-//! argument is the script that the interpreter runs.
+//! Normally these come straight from the process. The Python package, however, runs the command
+//! inside the interpreter, where the process's executable is `python` and the first argument that
+//! we are given is the launcher script. Use this module instead of `std::env`, so that child
+//! processes are started with the right program in both cases.
 
 use std::env;
 use std::ffi::OsString;
@@ -11,12 +13,12 @@ use std::sync::OnceLock;
 
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
-/// Sets the arguments, once at the start.
+/// Records the arguments. Called once at startup; later calls are ignored.
 pub(crate) fn set(arguments: Vec<OsString>) {
     let _ = ARGUMENTS.set(arguments);
 }
 
-/// All arguments, beginning with the program.
+/// All arguments, starting with the program name.
 pub(crate) fn all() -> impl Iterator<Item = OsString> {
     ARGUMENTS
         .get()
@@ -25,12 +27,13 @@ pub(crate) fn all() -> impl Iterator<Item = OsString> {
         .into_iter()
 }
 
-/// The arguments without the program.
+/// The arguments after the program name.
 pub(crate) fn flags() -> impl Iterator<Item = OsString> {
     all().skip(1)
 }
 
-/// The file that runs this command.
+/// The file to execute in order to start another `mcomp` process: the current executable, or the
+/// launcher script if we are running inside a Python interpreter.
 pub(crate) fn executable() -> io::Result<PathBuf> {
     let is_inside_interpreter = ARGUMENTS
         .get()

@@ -1,12 +1,12 @@
-//! Exit codes, and the classification of all errors.
+//! Exit codes, and the mapping from errors to exit codes.
 //!
-//! Promises
-//! - The exit codes are stable. Only this file has their numbers.
-//! - Each error has a stable word, an outcome and a sentence, which are the same on stderr, in
-//!   `--json` and in the shell. The outcome is "unknown" whenever the memory may have changed.
-//! - A closed stdout, as after `| head`, is not an error.
+//! Scripts depend on the exit codes, so they never change. Every error is reported with a stable
+//! *kind* (a keyword such as `"busy"`), an outcome and a message, and these are the same on stderr,
+//! with `--json` and in `mcomp shell`. The outcome is `"unknown"` whenever the failed command might
+//! still have modified memory, and `"fail"` otherwise.
 //!
-//! An error that is not listed here counts as a bug.
+//! A closed stdout, as in `mcomp ls | head`, is not an error. An error type that this module does
+//! not recognize is reported as a bug.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -27,49 +27,50 @@ use mcomp_snapshot::file::FileError;
 use crate::output::ReaderGone;
 use crate::position::Position;
 
-/// Exit code of a command.
+/// A command's exit code. Most values from 64 up follow sysexits(3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Exit(u8);
 
 impl Exit {
-    /// Success; the answer to a question is yes.
+    /// The command succeeded. If it asked a question, the answer is yes.
     pub(crate) const DONE: Exit = Exit(0);
-    /// Success, but the answer is no: data differs, a swap did not happen, or nothing was found.
+    /// The command worked, but the answer is no: the data differs, a compare-and-swap did not
+    /// match, or nothing was found.
     pub(crate) const NEGATIVE: Exit = Exit(1);
-    /// The command may have had its effect, a part of it, or none.
+    /// The outcome is unknown: the command may have taken effect fully, partly, or not at all.
     pub(crate) const UNKNOWN: Exit = Exit(2);
-    /// The command line or the request is wrong.
+    /// The command line or the request is invalid.
     pub(crate) const USAGE: Exit = Exit(64);
-    /// Data is damaged.
+    /// Data is corrupt.
     pub(crate) const BAD_DATA: Exit = Exit(65);
-    /// A server or a majority of the voters is unavailable.
+    /// A server is unavailable, or the metadata's Raft group has no quorum.
     pub(crate) const UNAVAILABLE: Exit = Exit(69);
-    /// There is a bug in mcomp.
+    /// An internal error, meaning a bug in mcomp.
     pub(crate) const BUG: Exit = Exit(70);
-    /// The memory of the cluster is full.
+    /// The cluster is out of memory.
     pub(crate) const FULL: Exit = Exit(73);
     /// A local file cannot be read or written.
     pub(crate) const LOCAL_IO: Exit = Exit(74);
-    /// Something is busy or fenced; a later attempt may succeed.
+    /// A resource is busy, or a fencing token was rejected. A later attempt may succeed.
     pub(crate) const TRY_AGAIN: Exit = Exit(75);
-    /// The other side has another protocol or version.
+    /// The peer uses an incompatible protocol or version.
     pub(crate) const VERSION: Exit = Exit(76);
-    /// Permission is missing.
+    /// Permission was denied.
     pub(crate) const NOT_PERMITTED: Exit = Exit(77);
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     pub(crate) const CONFIG: Exit = Exit(78);
-    /// The command of `mcomp lock` or `mcomp scratch` exists, but cannot be run. `env` uses the
-    /// same code.
+    /// The program that the user asked us to run (with `mcomp lock`, for example) exists but cannot
+    /// be executed. env(1) uses the same code.
     pub(crate) const CANNOT_RUN: Exit = Exit(126);
-    /// That command does not exist. `env` uses the same code.
+    /// The program that the user asked us to run does not exist. env(1) uses the same code.
     pub(crate) const NO_COMMAND: Exit = Exit(127);
 
-    /// An exit code chosen by a library or a child process.
+    /// Wraps an exit code that a library or a child process chose.
     pub(crate) fn from_code(code: u8) -> Exit {
         Exit(code)
     }
 
-    /// The exit code of a command that has ended, as a shell reports it.
+    /// The exit code that a shell would report for a child process with this status.
     pub(crate) fn of_command(status: ExitStatus) -> Exit {
         if let Some(signal) = status.signal() {
             return Exit::of_signal(signal);
@@ -78,18 +79,17 @@ impl Exit {
         Exit(u8::try_from(code).unwrap_or(u8::MAX))
     }
 
-    /// The exit code of a command that a signal has ended.
+    /// The exit code that a shell would report for a process killed by `signal`.
     pub(crate) fn of_signal(signal: i32) -> Exit {
         Exit(u8::try_from(128 + signal).unwrap_or(u8::MAX))
     }
 
-    /// The number of the exit code.
     pub(crate) fn code(self) -> u8 {
         self.0
     }
 }
 
-/// An error found by the command line itself.
+/// An error detected by the CLI itself, as opposed to one returned by a library.
 #[derive(Debug)]
 pub(crate) struct CliError {
     exit: Exit,
@@ -98,8 +98,11 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    /// `text` names the value and the solution; `kind` is the stable word. [`Exit::UNKNOWN`] means
-    /// that the outcome is unknown. With any other code, the command had no effect.
+    /// Creates an error. `kind` is the stable keyword that scripts match on, and `text` should
+    /// state the problem and how to fix it.
+    ///
+    /// Pass [`Exit::UNKNOWN`] if the command might have taken effect. Any other exit code promises
+    /// that it did not.
     pub(crate) fn new(exit: Exit, kind: &'static str, text: impl Into<String>) -> CliError {
         CliError {
             exit,
@@ -108,12 +111,13 @@ impl CliError {
         }
     }
 
-    /// An error in the arguments or the request.
+    /// An error for invalid arguments or an invalid request.
     pub(crate) fn usage(text: impl Into<String>) -> CliError {
         CliError::new(Exit::USAGE, "usage", text)
     }
 
-    /// `name` has more bytes than the place.
+    /// An error for input that does not fit into the memory range `place`. `name` describes the
+    /// input, such as a file name or "stdin".
     pub(crate) fn too_long(name: &str, place: &OpenPlace) -> CliError {
         let first = Position::of(place);
         let room = place.len;
@@ -125,7 +129,7 @@ impl CliError {
         CliError::new(Exit::USAGE, "out_of_range", text)
     }
 
-    /// The failed start of the user's command.
+    /// An error for a failure to start the program that the user asked us to run.
     pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> CliError {
         let exit = if error.kind() == io::ErrorKind::NotFound {
             Exit::NO_COMMAND
@@ -139,7 +143,8 @@ impl CliError {
         )
     }
 
-    /// A failed operation of the system. `what` continues "cannot", as in "open image.bin".
+    /// An error for a failed system call. The message reads "cannot `what`: `error`", so `what`
+    /// should be a phrase like "open image.bin".
     pub(crate) fn io(what: impl fmt::Display, error: &io::Error) -> CliError {
         CliError::new(Exit::LOCAL_IO, "io", format!("cannot {what}: {error}"))
     }
@@ -153,21 +158,24 @@ impl fmt::Display for CliError {
 
 impl std::error::Error for CliError {}
 
-/// Everything to report about an error.
+/// An error classified for reporting: its exit code, kind, outcome and message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ErrorReport {
     pub(crate) exit: Exit,
-    /// Stable word.
+    /// The stable keyword that scripts match on, such as `"busy"`.
     pub(crate) kind: &'static str,
-    /// Whether the memory may have changed.
+    /// Whether the failed command might still have modified memory.
     pub(crate) unknown: bool,
-    /// Operation and error.
+    /// The human-readable message, including any context about the failed operation.
     pub(crate) message: String,
 }
 
 impl ErrorReport {
-    /// Classifies the outermost known error. The sentence starts with the context around it. Causes
-    /// of a known error are left out, because its own text contains them.
+    /// Classifies `error` by the outermost error in its chain whose type we recognize.
+    ///
+    /// The message consists of the context layers around that error, followed by the error itself.
+    /// We leave out its underlying causes, because our error types already include them in their
+    /// own text.
     pub(crate) fn of(error: &anyhow::Error) -> ErrorReport {
         let mut message: Vec<String> = Vec::new();
         for cause in error.chain() {
@@ -190,13 +198,13 @@ impl ErrorReport {
         }
     }
 
-    /// "fail" or "unknown".
+    /// The value of the `outcome` field in JSON output.
     pub(crate) fn outcome(&self) -> &'static str {
         if self.unknown { "unknown" } else { "fail" }
     }
 }
 
-/// Returns whether an error was caused by a closed stdout.
+/// Returns whether the error was caused by the reader closing our stdout.
 pub(crate) fn is_reader_gone(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let by_client = match cause.downcast_ref::<mcomp_client::Error>() {
@@ -210,7 +218,8 @@ pub(crate) fn is_reader_gone(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Exit code and stable word of an error.
+/// Returns the exit code and the stable error kind, or `None` if we don't recognize the error's
+/// type.
 fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static str)> {
     if let Some(error) = error.downcast_ref::<CliError>() {
         return Some((error.exit, error.kind));
@@ -290,7 +299,8 @@ fn of_tls(error: &TlsError) -> (Exit, &'static str) {
 
 fn of_start(error: &StartError) -> (Exit, &'static str) {
     match error {
-        // The limit on file sizes and k of mcomp.cfg do not fit together; the memory is not full.
+        // `FileSize` means that the segment size in mcomp.cfg exceeds the process's file size
+        // limit. That is a configuration problem, not a shortage of memory.
         StartError::NoSuchServer { .. } | StartError::FileSize { .. } => (Exit::CONFIG, "config"),
         StartError::Segment(error) => of_shm(error),
         StartError::AlreadyRunning { .. } => (Exit::TRY_AGAIN, "busy"),
@@ -348,7 +358,8 @@ fn of_shm(error: &ShmError) -> (Exit, &'static str) {
     }
 }
 
-/// An error of the client inside an `io::Error` keeps its exit code.
+/// Classifies an I/O error. If it merely wraps an error from the client library, the wrapped error
+/// determines the exit code.
 fn of_io(error: &io::Error) -> (Exit, &'static str) {
     let inner = error
         .get_ref()

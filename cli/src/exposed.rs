@@ -1,19 +1,22 @@
-//! Addresses of mcomp.cfg that other machines can reach although the cluster has no secret. Servers
-//! and snapshot processes do not start there: `mcomp config check` warns, and `mcomp doctor`
-//! reports a failure. They also do not start at an address that other machines need and cannot
-//! reach.
+//! Checks on who can reach the addresses in mcomp.cfg.
 //!
-//! Leaves out names that cannot be resolved, because no process can listen there either.
+//! An address is *exposed* if other machines can reach it although the cluster has no secret to
+//! authenticate them. Servers and snapshot processes refuse to start on such an address, so
+//! `mcomp config check` warns about it and `mcomp doctor` reports a failure. They also refuse to
+//! start in the opposite case, where other machines need an address but cannot reach it.
+//!
+//! Host names that don't resolve are ignored here, because no process could listen on them anyway.
 
 use mcomp_config::{Config, HostPort};
 use mcomp_net::is_open_to_others;
 
 use crate::exit::{CliError, Exit};
 
-/// Entry in mcomp.cfg for the file of `mcomp secret create`.
+/// The mcomp.cfg setting that we tell users to add after `mcomp secret create`.
 pub(crate) const EDIT: &str = "secret_file = \"mcomp.secret\" in [security]";
 
-/// Keys and values of the exposed addresses.
+/// Lists the addresses that other machines could reach without authentication, each formatted as
+/// `key = address`. The list is empty if the cluster has a secret.
 pub(crate) fn exposed(config: &Config) -> Vec<String> {
     if config.secret_file().is_some() {
         return Vec::new();
@@ -23,8 +26,10 @@ pub(crate) fn exposed(config: &Config) -> Vec<String> {
         .collect()
 }
 
-/// Fails if `own` is a host name with a loopback address here, and the cluster has other machines.
-/// The default /etc/hosts of Debian has such a line for the name of the machine.
+/// Fails if this process's address `own` is a host name that resolves to loopback here, while the
+/// cluster includes other machines. The process would listen where its peers cannot reach it. This
+/// happens easily, because Debian's default /etc/hosts maps the machine's own name to a loopback
+/// address.
 pub(crate) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), CliError> {
     let first_ip = |endpoint: &HostPort| Some(endpoint.resolve().ok()?.first()?.ip());
     let Some(ip) = first_ip(own).filter(|ip| own.ip().is_none() && ip.is_loopback()) else {
@@ -46,7 +51,7 @@ pub(crate) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), Cli
     Err(CliError::new(Exit::CONFIG, "config", text))
 }
 
-/// Addresses of all servers and snapshot processes, with their keys in mcomp.cfg.
+/// The addresses of all servers and snapshot processes, each with its key in mcomp.cfg.
 pub(crate) fn endpoints(config: &Config) -> impl Iterator<Item = (String, &HostPort)> {
     config
         .servers()

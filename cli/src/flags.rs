@@ -1,10 +1,12 @@
-//! Command line arguments: one struct for each subcommand.
+//! The command-line syntax, defined with clap: one struct of arguments per subcommand.
 //!
-//! Promises
-//! - A wrong argument is rejected here with exit code 64, before any file or socket is opened.
-//! - Numbers, addresses, sizes and durations have the same syntax in all arguments.
+//! Malformed arguments are rejected here, with exit code 64, before any file or socket is opened.
+//! All arguments share the parsers in [`value`], so numbers, addresses, sizes and durations are
+//! written the same way everywhere. Checks that need the configuration, such as whether an address
+//! exists, are left to the commands.
 //!
-//! Leaves out checks that need the configuration, such as whether an address exists.
+//! clap turns the doc comments on fields and enum variants into `--help` text, so those are written
+//! for users.
 
 mod allocations;
 mod bench;
@@ -88,13 +90,13 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// The command line, without `$MCOMP_FENCE` as the default of `--fence`.
+    /// Returns a parser in which `--fence` does not default to `$MCOMP_FENCE`.
     pub(crate) fn without_fence_variable() -> clap::Command {
         Cli::command().mut_arg("fence", |fence| fence.env(Resettable::Reset))
     }
 }
 
-/// Flags before or after any subcommand.
+/// Flags that every subcommand accepts, either before or after its name.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalFlags {
@@ -136,7 +138,8 @@ pub(crate) struct GlobalFlags {
 }
 
 impl Command {
-    /// Whether the command only talks to a running cluster, so that seeds can replace mcomp.cfg.
+    /// Whether the command only talks to a running cluster. Such a command does not need mcomp.cfg,
+    /// because it can fetch the configuration from a seed server (`--seed`).
     pub(crate) fn is_client(&self) -> bool {
         use Command::*;
         match self {
@@ -162,7 +165,7 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Subcommands. `command_groups.rs` has their order in the help text.
+/// All subcommands. Their grouping and order in the help text are defined in `command_groups.rs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run this machine's servers from mcomp.cfg
@@ -313,7 +316,7 @@ Examples:
   mcomp health
   mcomp health --json | jq -r '.problems[].kind'";
 
-/// `mcomp ok-to-stop`.
+/// Arguments of `mcomp ok-to-stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Exits with 0 if every block and the metadata would keep a quorum without these servers, and with \
@@ -386,7 +389,7 @@ Examples:
   mcomp purge 2
   mcomp purge --yes --json";
 
-/// `mcomp purge`.
+/// Arguments of `mcomp purge`.
 #[derive(Args, Debug)]
 pub(crate) struct PurgeArgs {
     /// Servers to purge [default: all that have files on this machine]
@@ -397,7 +400,7 @@ pub(crate) struct PurgeArgs {
     pub(crate) yes: bool,
 }
 
-/// `mcomp config`.
+/// Arguments of `mcomp config`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -438,7 +441,7 @@ Examples:
     Show,
 }
 
-/// `mcomp completion`.
+/// Arguments of `mcomp completion`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -451,7 +454,7 @@ pub(crate) struct CompletionArgs {
     pub(crate) shell: CompletionShell,
 }
 
-/// Shells with a completion script.
+/// The shells for which we can generate a completion script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CompletionShell {
     /// GNU bash.

@@ -1,5 +1,8 @@
-//! Signals for a command that this process runs. The command shares the terminal and the process
-//! group.
+//! Forwards signals to a child program that we run on the user's behalf, as `mcomp run` and
+//! `mcomp scratch` do.
+//!
+//! The child shares our terminal and process group, so it already receives Ctrl-C directly. We take
+//! care not to deliver such signals twice.
 
 use std::io;
 use std::thread;
@@ -13,7 +16,7 @@ use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
 use crate::up::is_ignored;
 
-/// Value of `si_code` for a signal of the kernel, see sigaction(2).
+/// The `si_code` of a signal sent by the kernel rather than by a process; see sigaction(2).
 const SI_KERNEL: i32 = 0x80;
 
 /// A signal that this process has caught.
@@ -23,8 +26,11 @@ pub(crate) struct Caught {
     is_from_terminal: bool,
 }
 
-/// Calls `take` in a thread for each signal that users send. An ignored signal stays ignored, so
-/// that the command inherits that.
+/// Catches the signals that users commonly send, and calls `handle` for each one on a background
+/// thread.
+///
+/// Signals that are currently ignored (by `nohup`, say) are left alone. Installing a handler would
+/// stop the child from inheriting the ignored state.
 pub(crate) fn catch(handle: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
     let caught = [
         SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU,
@@ -49,12 +55,14 @@ pub(crate) fn catch(handle: impl Fn(Caught) + Send + 'static) -> io::Result<()> 
 }
 
 impl Caught {
-    /// Sends the signal to a child that was not reaped yet, unless that has got it too.
+    /// Forwards the signal to `child`, unless the terminal has already delivered it there. The
+    /// child must not have been reaped yet, or its PID might belong to another process.
     pub(crate) fn pass_to(self, child: Pid) {
-        // The terminal reaches only its process group, which programs such as timeout(1) leave.
+        // The terminal signals our whole process group. That normally includes the child, but
+        // programs such as timeout(1) move to a group of their own.
         let child_has_it = self.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
         if !child_has_it && let Some(signal) = Signal::from_named_raw(self.signal) {
-            // This fails only for a child that has changed its user.
+            // This can only fail if the child has switched to another user.
             let _ = kill_process(child, signal);
         }
     }

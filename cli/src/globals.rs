@@ -1,5 +1,5 @@
-//! Global flags, and what follows from them: the configuration, the cluster, and the amount of
-//! output.
+//! The global flags, and everything that commands derive from them: the configuration, the cluster
+//! client, and how much to print.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -18,31 +18,31 @@ use mcomp_wire::printable;
 use crate::flags::{Command, GlobalFlags, LogFormat};
 use crate::repl_session::CommandSession;
 
-/// Global flags of a command.
+/// The global flags in effect for one command.
 #[derive(Clone, Debug)]
 pub(crate) struct Globals {
-    /// File of `--config`.
+    /// The configuration file given by `--config`.
     pub(crate) config_path: Option<PathBuf>,
-    /// Addresses of `--seed`.
+    /// The servers given by `--seed`, which can be asked for the cluster's configuration.
     pub(crate) seeds: Vec<HostPort>,
-    /// The cluster of the seeds, if they replace the file for this command.
+    /// The configuration fetched from a seed server. If set, it is used instead of mcomp.cfg.
     pub(crate) seed_config: Option<Arc<Config>>,
-    /// Folder of `--base-dir`.
+    /// The folder given by `--base-dir`.
     pub(crate) base_dir: Option<PathBuf>,
     /// Whether to print JSON.
     pub(crate) json: bool,
-    /// Time limit for a request without progress.
+    /// How long a request may go without progress before it fails.
     pub(crate) timeout: Option<Duration>,
-    /// Whether to use TCP also for servers on this machine.
+    /// Whether to use TCP even for servers on this machine.
     pub(crate) remote: bool,
-    /// Fencing token of all writes.
+    /// The fencing token to attach to all writes.
     pub(crate) fence: Option<Fence>,
     /// Whether to print only errors.
     pub(crate) quiet: bool,
     /// Number of `-v` flags.
     pub(crate) verbose: u8,
     pub(crate) log_format: LogFormat,
-    /// Session of the REPL, if the command is one of its lines.
+    /// The REPL's shared session with the cluster, if this command was entered in the REPL.
     pub(crate) repl: Option<Arc<RenewedSession>>,
 }
 
@@ -78,7 +78,8 @@ impl From<GlobalFlags> for Globals {
 }
 
 impl Globals {
-    /// The flags for one command. If it is a client and has seeds, this asks them for the cluster.
+    /// Returns the globals to run `command` with. If the command only talks to a running cluster
+    /// and seed servers were given, this fetches the configuration from them.
     pub(crate) fn for_command(&self, command: &Command) -> anyhow::Result<Globals> {
         if command.is_client() {
             self.with_seeds()
@@ -90,7 +91,8 @@ impl Globals {
         }
     }
 
-    /// The same flags with the cluster of the seeds, if there are any.
+    /// Returns a copy that uses the configuration from the seed servers, if any were given. The
+    /// seeds are contacted only if we haven't fetched that configuration yet.
     pub(crate) fn with_seeds(&self) -> anyhow::Result<Globals> {
         let search = self.search();
         let seeds = search.seeds(self.seeds.clone())?;
@@ -111,7 +113,7 @@ impl Globals {
         })
     }
 
-    /// Whether the flags or the environment have seeds.
+    /// Whether seed servers were given, either with `--seed` or in the environment.
     pub(crate) fn has_seeds(&self) -> bool {
         self.search()
             .seeds(self.seeds.clone())
@@ -134,13 +136,13 @@ impl Globals {
         search
     }
 
-    /// Loads the configuration. Flags override its values.
+    /// Loads the configuration, with any overrides from the flags applied.
     pub(crate) fn config(&self) -> Result<Config, ConfigError> {
         if let Some(config) = &self.seed_config {
             return Ok(Config::clone(config));
         }
         let config = Config::load(&self.search())?;
-        // A command may load the configuration several times.
+        // A command may load the configuration several times, but should warn only once.
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
             for file in config.distrusted() {
@@ -150,8 +152,8 @@ impl Globals {
         Ok(config)
     }
 
-    /// Loads the configuration of a server or snapshot process, and creates the folder of
-    /// `--base-dir`.
+    /// Loads the configuration for a long-running process such as a server, first creating the
+    /// `--base-dir` folder if necessary.
     pub(crate) fn config_of_process(&self) -> anyhow::Result<Config> {
         if let Some(base_dir) = &self.base_dir {
             fs::create_dir_all(base_dir)
@@ -160,8 +162,10 @@ impl Globals {
         Ok(self.config()?)
     }
 
-    /// Flags of a REPL line, with those of the REPL as defaults. A line with another cluster, or
-    /// with other connection settings, does not use the session of the REPL.
+    /// Combines the flags on one REPL line with the REPL's own flags, which act as defaults.
+    ///
+    /// A line that selects another cluster or changes the connection settings cannot share the
+    /// REPL's session, so it makes its own connections.
     pub(crate) fn with_line(&self, line: GlobalFlags) -> Globals {
         let has_cluster = line.config.is_some() || !line.seed.is_empty();
         let turns_remote_on = line.remote && !self.remote;
@@ -199,7 +203,8 @@ impl Globals {
         }
     }
 
-    /// Cluster of the configuration. The first request opens the connections.
+    /// Returns a client for the configured cluster, or the REPL's client inside the REPL.
+    /// Connections are opened lazily by the first request.
     pub(crate) fn cluster(&self) -> anyhow::Result<Cluster> {
         if let Some(repl) = &self.repl {
             return Ok(repl.cluster().clone());
@@ -207,7 +212,8 @@ impl Globals {
         self.cluster_of(&self.config()?)
     }
 
-    /// Cluster of `config`, with the fencing token of the flags.
+    /// Returns a client for the cluster in `config` that attaches the `--fence` token, if any, to
+    /// its requests.
     pub(crate) fn cluster_of(&self, config: &Config) -> anyhow::Result<Cluster> {
         let cluster = Cluster::connect(config)?;
         Ok(match self.fence {
@@ -216,7 +222,8 @@ impl Globals {
         })
     }
 
-    /// Session for one command, which closes it at the end.
+    /// Opens a session for one command, or borrows the REPL's session inside the REPL. The command
+    /// should call [`CommandSession::close`] when it is done.
     pub(crate) fn session(&self, cluster: &Cluster) -> Result<CommandSession, Error> {
         match &self.repl {
             Some(repl) => repl.current().map(CommandSession::Repl),
@@ -224,7 +231,8 @@ impl Globals {
         }
     }
 
-    /// Flags that give a child process the same configuration and logging.
+    /// The flags that make a child `mcomp` process use the same configuration and log settings as
+    /// this one.
     pub(crate) fn child_flags(&self, config: &Config) -> Vec<OsString> {
         let mut flags: Vec<OsString> = vec!["--config".into(), config.path().into()];
         if let Some(base_dir) = &self.base_dir {
@@ -240,7 +248,8 @@ impl Globals {
         flags
     }
 
-    /// Returns whether to show progress: stderr is a terminal, without `--quiet` and `--json`.
+    /// Whether to show progress, which we do only if stderr is a terminal and neither `--quiet` nor
+    /// `--json` is set.
     pub(crate) fn shows_progress(&self) -> bool {
         !self.quiet && !self.json && std::io::stderr().is_terminal()
     }
@@ -252,7 +261,8 @@ impl Globals {
         }
     }
 
-    /// Prints a note that is of no use to scripts.
+    /// Prints a note that is meant only for interactive users. Like a progress bar, it is omitted
+    /// in scripts.
     pub(crate) fn note_on_terminal(&self, text: impl Display) {
         if self.shows_progress() {
             self.note(text);

@@ -1,5 +1,5 @@
-//! Hints: a second line after some errors, with the command that solves the problem on this
-//! machine.
+//! Hints that we print on a second line after certain errors. A hint names the command that fixes
+//! the problem on this machine, such as the one that starts a missing server.
 
 use std::error::Error;
 use std::io;
@@ -11,12 +11,12 @@ use mcomp_monitor::Installation;
 use mcomp_snapshot::SnapshotError;
 use mcomp_wire::{ClusterProcess, Remedy};
 
-/// The hint for an error, if there is one.
+/// Returns a hint for `error`, if we have one.
 pub(crate) fn about(error: &anyhow::Error, config: &Config) -> Option<String> {
     error.chain().find_map(|cause| about_cause(cause, config))
 }
 
-/// The hint for a server that is unavailable because of `cause`.
+/// Returns a hint for a server that is unavailable because of `cause`.
 pub(crate) fn about_server(
     config: &Config,
     server: u32,
@@ -25,7 +25,8 @@ pub(crate) fn about_server(
 ) -> Option<String> {
     match cause {
         Cause::NoListener => about_absent(config, ClusterProcess::Server(server), address),
-        // One reply does not show whether the other replicas still have the memory.
+        // The server has lost its memory, but we can't tell from its reply whether other replicas
+        // still hold the data, so we point to `mcomp health`.
         Cause::NewMemory => {
             Some(Installation::new(config, &[]).adapt(&Remedy::Health.to_string(), server))
         }
@@ -52,7 +53,8 @@ fn about_cause(cause: &(dyn Error + 'static), config: &Config) -> Option<String>
     }
 }
 
-/// The hint for a process that is not running, if it belongs to this machine.
+/// Returns a hint on how to start a process that is not running, provided that its address belongs
+/// to this machine.
 fn about_absent(config: &Config, process: ClusterProcess, address: &str) -> Option<String> {
     address
         .to_socket_addrs()

@@ -1,11 +1,25 @@
-//! The `mcomp` command: parses arguments, and calls the library that does the work. `main.rs` and
-//! the Python package run it.
+//! The `mcomp` command. It is built as a library so that both `main.rs` and the Python package can
+//! run it.
 //!
-//! Promises
-//! - Data goes to stdout, messages go to stderr. With `--json`, an error is also one object on
-//!   stdout.
-//! - Exit codes are stable, see `exit.rs`. A panic is a bug and ends with 70.
-//! - A closed stdout ends the command without an error.
+//! This crate parses the arguments, calls the crate that does the actual work, and prints the
+//! result. `flags` defines the syntax, and `execute` below dispatches to the subcommand. Most
+//! subcommands are a module in `commands`; the larger ones have a top-level module:
+//!
+//! - `up` runs and supervises this machine's servers.
+//! - `scratch` runs a *scratch cluster*, a temporary cluster that lives only as long as the process
+//!   that started it (its *controller*).
+//! - `repl` is the interactive prompt for people, and `shell` is a JSON-lines interface for
+//!   programs.
+//! - `doctor`, `bench` and `demo` diagnose, measure and demonstrate a cluster.
+//!
+//! All subcommands follow the same conventions:
+//!
+//! - Data goes to stdout, and messages go to stderr. With `--json`, an error is also printed to
+//!   stdout as one JSON object.
+//! - Exit codes are stable; `exit.rs` lists them. A panic is reported as a bug, with exit code 70.
+//! - If the reader closes stdout, the command exits without an error.
+//! - Text that others can choose, such as an allocation's name, is escaped before it is printed, so
+//!   that it cannot inject terminal control sequences. Only explicitly raw output is exempt.
 
 mod arguments;
 mod bench;
@@ -44,19 +58,20 @@ use crate::exit::Exit;
 use crate::flags::{Cli, Command};
 use crate::globals::Globals;
 
-/// Runs a command. `arguments` begin with the program, which the processes of `mcomp up` use as
-/// well.
+/// Runs the `mcomp` command. The first element of `arguments` must be the program's path, because
+/// commands such as `mcomp up` use it to start child processes.
 pub fn run(arguments: Vec<OsString>) -> ExitCode {
     ExitCode::from(exit_code_of(arguments))
 }
 
-/// Like [`run`], and returns the number of the exit code.
+/// Like [`run`], but returns the exit code as a number.
 pub fn exit_code_of(arguments: Vec<OsString>) -> u8 {
     arguments::set(arguments);
     panic::set_hook(Box::new(report_bug));
     ignore_file_size_signal();
     let exit = panic::catch_unwind(parse_and_run).unwrap_or_else(|panic| {
-        // The panic hook has printed the message. The outcome is unknown.
+        // The panic hook has already printed the message on stderr. We can't know how far the
+        // command got, so the JSON outcome is "unknown".
         if report::has_json_flag(arguments::flags()) {
             report::json_error(
                 "unknown",
@@ -69,10 +84,11 @@ pub fn exit_code_of(arguments: Vec<OsString>) -> u8 {
     exit.code()
 }
 
-/// Handles SIGXFSZ, whose default action ends the process. A write beyond the limit on file sizes
-/// (`ulimit -f`) then returns an error.
+/// Catches SIGXFSZ, which would otherwise kill the process when a write exceeds the file size limit
+/// (`ulimit -f`). The write then fails with an error that we can report.
 fn ignore_file_size_signal() {
-    // Nothing reads the flag. Without the handler, only the error message is lost.
+    // We only need a handler to exist, so nothing reads the flag. If registration fails, the signal
+    // kills us as usual and we merely lose the error message.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
 }
 
@@ -91,8 +107,8 @@ fn parse_and_run() -> Exit {
     report::finish(&globals, execute(&globals, command))
 }
 
-/// Parses the command line. An empty `$MCOMP_FENCE` counts as unset, like the variables of
-/// mcomp.cfg.
+/// Parses the command line. An empty `$MCOMP_FENCE` is treated as unset, just like the environment
+/// variables that override mcomp.cfg.
 fn parse() -> Result<Cli, clap::Error> {
     let is_empty = env::var_os("MCOMP_FENCE").is_some_and(|fence| fence.is_empty());
     let parser = if is_empty {
@@ -172,6 +188,8 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
 }
 
 fn report_bug(info: &PanicHookInfo<'_>) {
+    // A damaged metadata file can make the database library panic. The server catches that panic
+    // and reports the damage itself, so it is not a bug.
     if mcomp_server::is_reading_damage() {
         return;
     }

@@ -1,4 +1,5 @@
-//! The `mcomp` command. Its code is in the library, because the Python package runs it too.
+//! The `mcomp` executable. All the code lives in the library, so that the Python package can run it
+//! too.
 
 fn main() -> std::process::ExitCode {
     mcomp_cli::run(std::env::args_os().collect())

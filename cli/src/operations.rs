@@ -1,9 +1,11 @@
-//! Operations that both a command and `mcomp shell` offer, with their replies.
+//! Operations that are available both as a subcommand and in `mcomp shell`, together with their
+//! JSON replies.
 //!
-//! Each has one reply type, so both print the same fields. docs/shell.md describes them.
+//! Sharing one reply type per operation guarantees that both interfaces print the same fields,
+//! which docs/shell.md documents.
 //!
-//! Leaves out reads, writes, fills and copies: the commands stream their bytes and report
-//! interruptions.
+//! Reads, writes, fills and copies are not shared, because their subcommands also stream data and
+//! report interruptions.
 
 use std::collections::BTreeMap;
 
@@ -19,28 +21,29 @@ use crate::position::addr_of;
 #[derive(Debug, Serialize)]
 pub(crate) struct ExchangeReply {
     pub(crate) swapped: bool,
-    /// Value before the operation.
+    /// The value before the operation.
     pub(crate) value: u64,
 }
 
 /// Reply to `add` and `swap`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ValueReply {
-    /// Value before the operation.
+    /// The value before the operation.
     pub(crate) value: u64,
 }
 
-/// Reply to `alloc`, `realloc`, and `stat` of one allocation.
+/// Reply to `alloc`, `realloc`, and `stat` for a single allocation.
 #[derive(Debug, Serialize)]
 pub(crate) struct AllocationReply {
-    /// Null for a split allocation.
+    /// The start address, or `None` if the allocation is split across servers and so has no single
+    /// address.
     pub(crate) addr: Option<u64>,
     size: u64,
     #[serde(flatten)]
     pub(crate) details: AllocationDetails,
 }
 
-/// Fields of an allocation besides its place.
+/// Everything that we report about an allocation apart from its address and size.
 #[derive(Debug, Serialize)]
 pub(crate) struct AllocationDetails {
     capacity: u64,
@@ -57,10 +60,10 @@ pub(crate) struct AllocationDetails {
     pub(crate) extents: Vec<ExtentReply>,
 }
 
-/// An extent of a split allocation.
+/// One contiguous piece of an allocation that is split across servers.
 #[derive(Debug, Serialize)]
 pub(crate) struct ExtentReply {
-    /// Home server of its first byte.
+    /// The server whose address range contains the extent's first byte.
     server: u64,
     pub(crate) addr: u64,
     pub(crate) size: u64,
@@ -69,10 +72,12 @@ pub(crate) struct ExtentReply {
 /// Reply to `free`.
 #[derive(Debug, Serialize)]
 pub(crate) struct FreeReply {
-    /// Null for a split allocation.
+    /// The start address, or `None` if the allocation was split across servers and so had no single
+    /// address.
     pub(crate) addr: Option<u64>,
     pub(crate) size: u64,
-    /// Missing if another program made the allocation during the operation.
+    /// `None` if we freed a different allocation than the one we looked up, for example because
+    /// another program allocated at this address in between.
     #[serde(flatten)]
     details: Option<AllocationDetails>,
 }
@@ -83,7 +88,7 @@ pub(crate) struct ListReply {
     allocations: Vec<AllocationReply>,
 }
 
-/// Reply to `stat` of the whole memory.
+/// Reply to `stat` without an argument: usage figures for the whole cluster.
 #[derive(Debug, Serialize)]
 pub(crate) struct SpaceReply {
     pub(crate) size: u64,
@@ -100,7 +105,7 @@ pub(crate) struct SpaceReply {
     pub(crate) servers: Vec<ServerSpace>,
 }
 
-/// Free memory of one server.
+/// The free memory on one server, in bytes.
 #[derive(Debug, Serialize)]
 pub(crate) struct ServerSpace {
     pub(crate) free: u64,
@@ -117,7 +122,7 @@ pub(crate) struct RenewReply {
 /// Reply to `release`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ReleaseReply {
-    /// Always 0.
+    /// Always 0, because a released lease has no expiry time.
     deadline_ms: u64,
     size: u64,
 }
@@ -139,12 +144,14 @@ pub(crate) struct SnapshotReply {
     poisoned_blocks: u64,
 }
 
-/// An allocation that is to be freed or resized.
+/// An allocation that the user has asked to free or resize.
 #[derive(Debug)]
 pub(crate) struct WholeAllocation {
     addr: u64,
-    /// Missing if no allocation began at an address. A name always has it, so a later owner of the
-    /// memory is safe.
+    /// The allocation as we looked it up, or `None` if the user gave an address at which no
+    /// allocation started. Lookups by name always fill this in. We send its generation (a unique
+    /// allocation ID) with the request, so that we cannot hit a newer allocation that has reused
+    /// the address.
     found: Option<Allocation>,
 }
 
@@ -194,7 +201,8 @@ pub(crate) fn realloc(
     ))
 }
 
-/// Frees the allocation. With a `generation`, frees only that one.
+/// Frees the allocation. If `generation` is given, the servers free it only if its generation (a
+/// unique allocation ID) matches.
 pub(crate) fn free(
     session: &Session,
     target: WholeAllocation,
@@ -229,8 +237,9 @@ pub(crate) fn release(session: &Session, lease: Uuid) -> Result<ReleaseReply, Er
     })
 }
 
-/// Fails if the lock or lease of `fence` is lost, because servers then reject a read of `addr`.
-/// `cluster` carries `fence`.
+/// Fails if the lock or lease behind the fencing token `fence` has been lost. We test this by
+/// reading one byte at `addr`, which the servers reject if the token is stale. `cluster` must
+/// already be set up to send the token.
 pub(crate) fn check_fence(cluster: &Cluster, fence: Option<Fence>, addr: u64) -> Result<(), Error> {
     if fence.is_some() {
         cluster.read_at(addr, &mut [0])
@@ -240,8 +249,8 @@ pub(crate) fn check_fence(cluster: &Cluster, fence: Option<Fence>, addr: u64) ->
 }
 
 impl WholeAllocation {
-    /// Looks the place up, and then checks `fence`. So the allocation existed while its lock or
-    /// lease was held.
+    /// Looks up the allocation at `place`, and then checks the fencing token. Doing it in this
+    /// order proves that we saw the allocation while the caller still held its lock or lease.
     pub(crate) fn find(
         cluster: &Cluster,
         place: &Place,
@@ -277,7 +286,8 @@ impl WholeAllocation {
 }
 
 impl AllocationReply {
-    /// `k` is the number of bytes on each server.
+    /// Describes `allocation`. `k` is the number of bytes per server, which we need to map
+    /// addresses to servers.
     pub(crate) fn of(allocation: &Allocation, k: u64) -> AllocationReply {
         AllocationReply {
             addr: addr_of(allocation),
@@ -360,7 +370,7 @@ impl SpaceReply {
     }
 }
 
-/// A part as a fraction of the whole, from 0 to 1.
+/// Returns `part / whole`, or 0 if `whole` is 0.
 fn share(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         0.0

@@ -1,8 +1,9 @@
-//! The position of a byte, as commands print it.
+//! How commands print the position of a byte in cluster memory.
 //!
-//! Scripts pass a printed address to other commands, and add lengths to it. The bytes after an
-//! extent belong to other allocations. So a byte of a split allocation has no address in the
-//! output, and is shown by name and offset.
+//! Usually this is simply its address. Scripts pass printed addresses to other commands and add
+//! offsets to them, though, which is unsafe for a *split* allocation. Such an allocation consists
+//! of separate extents on several servers, and the bytes following an extent belong to other
+//! allocations. We therefore show a position in a split allocation as a name and an offset instead.
 
 use std::fmt;
 
@@ -10,18 +11,19 @@ use mcomp_client::OpenPlace;
 use mcomp_client::meta::{Allocation, is_plain_name};
 use serde::{Serialize, Serializer};
 
-/// Position of a byte. In JSON an address is a number, and an offset is a string such as
-/// `"grid+64"`.
+/// The position of a byte in cluster memory. In JSON, an address is a number, and an offset is a
+/// string such as `"grid+64"`.
 #[derive(Clone, Debug)]
 pub(crate) enum Position {
-    /// Address in the cluster.
+    /// An address in the cluster's address space.
     Address(u64),
-    /// Offset in a split allocation, with its name if commands accept `NAME+OFFSET` for it.
+    /// An offset into an allocation that is split across servers. The allocation's name is included
+    /// if it can be written as `NAME+OFFSET` without quoting.
     Offset(Option<String>, u64),
 }
 
 impl Position {
-    /// The first byte of a place.
+    /// The position of the first byte of `place`.
     pub(crate) fn of(place: &OpenPlace) -> Position {
         match place.memory.allocation() {
             Some(split) if split.is_split() => Position::Offset(
@@ -33,7 +35,7 @@ impl Position {
         }
     }
 
-    /// The byte that is `bytes` further on.
+    /// The position `bytes` bytes after this one.
     pub(crate) fn after(&self, bytes: u64) -> Position {
         match self {
             Position::Address(addr) => Position::Address(addr + bytes),
@@ -48,13 +50,13 @@ impl Position {
         }
     }
 
-    /// The address or the offset.
+    /// The address or offset as a bare number.
     pub(crate) fn number(&self) -> u64 {
         let (Position::Address(number) | Position::Offset(_, number)) = *self;
         number
     }
 
-    /// The position inside a sentence: `address 4096` or `grid+64`.
+    /// Formats the position for use in a message, as `address 4096` or `grid+64`.
     pub(crate) fn phrase(&self) -> String {
         self.addr()
             .map_or_else(|| self.to_string(), |addr| format!("address {addr}"))
@@ -80,13 +82,15 @@ impl Serialize for Position {
     }
 }
 
-/// The address at which all bytes of an allocation follow each other. A split allocation has none.
+/// The allocation's start address, or `None` if it is split across servers and therefore not
+/// contiguous.
 pub(crate) fn addr_of(allocation: &Allocation) -> Option<u64> {
     (!allocation.is_split()).then_some(allocation.addr)
 }
 
-/// The offset of an address in an allocation that reserves it. An address in the padding is at or
-/// after its size.
+/// Converts `addr` to an offset into `allocation`, or returns `None` if the address lies outside
+/// the memory reserved for it. The reserved memory includes padding, so the offset can be at or
+/// beyond the allocation's size.
 pub(crate) fn offset_in(allocation: &Allocation, addr: u64) -> Option<u64> {
     let mut before = 0;
     for (start, len) in allocation.reserved_ranges() {

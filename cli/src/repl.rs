@@ -1,14 +1,14 @@
-//! `mcomp repl`: executes commands line by line, on a terminal or from a script.
+//! `mcomp repl`: executes commands line by line, interactively or from a script.
 //!
-//! Promises
-//! - Each line is an `mcomp` command that ends by itself, or a short command that `h` lists. After
-//!   a failed line, the next one is executed.
-//! - All lines share one session with the servers, see [`crate::repl_session`].
-//! - On a terminal, the exit code is 0. Otherwise there is no prompt, and the exit code is that of
-//!   the first failed line.
-//! - A closed stdout ends the REPL without an error.
+//! A line is either an `mcomp` subcommand that finishes by itself, or one of the short commands
+//! that `h` lists. A failed line does not stop the REPL. All lines share one session with the
+//! servers; see [`crate::repl_session`].
 //!
-//! Leaves out variables, pipes and conditions: use a shell that runs `mcomp`.
+//! On a terminal, the REPL exits with 0. Otherwise it prints no prompt and exits with the code of
+//! the first line that failed. If the reader closes stdout, the REPL exits quietly.
+//!
+//! There are no variables, pipes or conditionals. Users who need them can call `mcomp` from a real
+//! shell.
 
 mod assistant;
 mod classic;
@@ -37,7 +37,8 @@ use editor::{Editor, EditorInput};
 use interrupt::Interrupts;
 use request::ReplCommand;
 
-/// The function that runs an `mcomp` command.
+/// The function that runs an `mcomp` subcommand. The crate root passes it in, so that this module
+/// does not have to import its parent.
 type RunCommand = fn(&Globals, Command) -> anyhow::Result<Exit>;
 
 pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<Exit> {
@@ -68,13 +69,13 @@ struct Repl<'a> {
     run_command: RunCommand,
 }
 
-/// Result of a line.
+/// The result of executing one line.
 enum LineOutcome {
-    /// The line was executed.
+    /// The line finished with this exit code, and the REPL continues.
     Exit(Exit),
-    /// The line ends the REPL.
+    /// The user asked to quit.
     End,
-    /// The reader of stdout has closed it.
+    /// The command could not write its output, because stdout was closed.
     StdoutClosed,
 }
 
@@ -96,7 +97,8 @@ impl Repl<'_> {
             }
             match outcome {
                 LineOutcome::End => break,
-                // Ctrl-C suppresses output by closing stdout for the command.
+                // Ctrl-C suppresses a command's output by pretending that stdout is closed. Quit
+                // only if it really is.
                 LineOutcome::StdoutClosed if !was_suppressed => break,
                 LineOutcome::Exit(_) | LineOutcome::StdoutClosed => {}
             }
@@ -107,8 +109,8 @@ impl Repl<'_> {
     fn run_script(&self) -> anyhow::Result<Exit> {
         let mut first_failure = Exit::DONE;
         loop {
-            // stdin is not locked while a line is executed: a command that reads stdin gets the
-            // next lines, as in a shell.
+            // Lock stdin only while reading the line. A command that reads stdin can then consume
+            // the following lines, as it would in a shell script.
             let mut lines = LineReader::new(io::stdin().lock());
             let next = lines
                 .next()
@@ -129,7 +131,7 @@ impl Repl<'_> {
         }
     }
 
-    /// Executes a line, and reports its error.
+    /// Executes one line, and prints the error if it fails.
     fn execute(&self, line: &str) -> LineOutcome {
         let result = match ReplCommand::parse(line) {
             Ok(ReplCommand::Exit) => return LineOutcome::End,
@@ -144,9 +146,10 @@ impl Repl<'_> {
         self.finish(self.globals, result)
     }
 
-    /// Parses and runs an `mcomp` command.
+    /// Parses and runs a line that holds a regular `mcomp` subcommand.
     fn execute_command(&self, words: &[String]) -> LineOutcome {
-        // `$MCOMP_FENCE` is part of the globals of the REPL.
+        // The REPL's own flags already include `$MCOMP_FENCE`. Reading it again would look like a
+        // per-line `--fence`, which would stop the line from sharing the REPL's session.
         let parser = Cli::without_fence_variable();
         let matches = parser
             .try_get_matches_from(std::iter::once("mcomp").chain(words.iter().map(String::as_str)));
@@ -169,7 +172,9 @@ impl Repl<'_> {
         let is_restore = matches!(command, Command::Restore(_));
         let exit = (self.run_command)(globals, command)?;
         if is_restore && let Some(repl) = &globals.repl {
-            // The user knows that the memory has changed, so the next line may use it.
+            // After a restore, a client fails all requests until it reconnects, so that programs
+            // notice that the memory was replaced. This user ran the restore and knows, so we
+            // reconnect right away.
             repl.cluster().reconnect();
         }
         Ok(exit)
@@ -180,7 +185,8 @@ impl Repl<'_> {
             if is_reader_gone(error) {
                 return LineOutcome::StdoutClosed;
             }
-            // The error says that the memory was restored, so the next line may use it.
+            // A stale epoch means that the memory was restored from a snapshot. The error tells the
+            // user so, and we reconnect so that the next line can use the restored memory.
             let is_stale = |cause: &(dyn std::error::Error + 'static)| {
                 matches!(
                     cause.downcast_ref(),

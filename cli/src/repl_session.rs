@@ -1,7 +1,9 @@
-//! Sessions of commands. A command has one of its own, unless it is a line of the REPL.
+//! The session that a command uses for allocations, leases and locks.
 //!
-//! The servers see the REPL as one program. The allocations of all its lines have one owner, and
-//! become orphans only if the REPL dies.
+//! A session registers a program with the cluster, and expires if the program stops sending
+//! heartbeats. A standalone command opens its own. In the REPL, all lines share one session, so the
+//! servers see a single program. Their allocations then have the same owner, and are orphaned only
+//! if the REPL itself dies.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,15 +12,15 @@ use std::time::Duration;
 
 use mcomp_client::{Error, RenewedSession, Session};
 
-/// Time limit for closing a session before the process exits.
+/// How long we wait for a session to close when the process is about to exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Session of a command.
+/// The session that a command uses, which is either its own or borrowed from the REPL.
 #[derive(Debug)]
 pub(crate) enum CommandSession {
-    /// A session of its own, which ends with the command.
+    /// A session opened for this command alone.
     Own(Session),
-    /// The session of the REPL, which continues.
+    /// The REPL's session, which outlives the command.
     Repl(Arc<Session>),
 }
 
@@ -43,13 +45,14 @@ impl Deref for CommandSession {
     }
 }
 
-/// Closes the session of the REPL before the process exits, within [`CLOSE_TIMEOUT`].
+/// Closes the REPL's session just before the process exits, waiting at most [`CLOSE_TIMEOUT`].
 pub(crate) fn close_before_exit(session: Arc<RenewedSession>) {
     run_before_exit(move || drop(session.close()));
 }
 
-/// Runs `close`, which tells the servers that a session ends, and waits for it for
-/// [`CLOSE_TIMEOUT`]. Without the message the session expires.
+/// Runs `close`, which tells the servers that a session is over, and waits at most
+/// [`CLOSE_TIMEOUT`] for it. It runs on a separate thread, so that an unreachable server cannot
+/// delay our exit. If the message doesn't get through, the session simply expires.
 pub(crate) fn run_before_exit(close: impl FnOnce() + Send + 'static) {
     let (done, closed) = channel();
     let work = move || {

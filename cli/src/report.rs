@@ -1,5 +1,5 @@
-//! Reports how a command ended: errors and hints on stderr, and with `--json` also one object on
-//! stdout.
+//! Reports a command's failure. The error message and any hint go to stderr, and with `--json` an
+//! error object also goes to stdout.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -14,8 +14,8 @@ use crate::exit::{ErrorReport, Exit, is_reader_gone};
 use crate::globals::Globals;
 use crate::{hint, output};
 
-/// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an
-/// error.
+/// Prints the command's error, if any, and returns the exit code. A closed stdout does not count as
+/// an error.
 pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
     let config = if result.is_err() && !globals.has_seeds() {
         globals.config().ok()
@@ -28,7 +28,8 @@ pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
     finish_with(globals.json, config.as_ref(), flags.as_deref(), result)
 }
 
-/// The flags without which a command in the same folder would find another configuration.
+/// Returns the flags, such as `--config`, that another `mcomp` command would need in order to use
+/// `config`. Returns `None` if it would find that configuration by default.
 fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
     let plain = Globals {
         config_path: None,
@@ -41,8 +42,9 @@ fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
     (!is_found).then(|| Installation::new(config, &[]).flags())
 }
 
-/// Adds flags to the `mcomp` commands in an error. `mcomp up` without arguments is the name of a
-/// process.
+/// Appends `flags` to each `mcomp` command that an error message suggests, so that the user can
+/// paste it as is. A bare `mcomp up` is left alone, because messages use it to refer to the running
+/// process rather than to suggest a command.
 fn with_flags(message: &str, flags: &str) -> String {
     map_commands(message, |command| {
         let lacks_flags =
@@ -71,7 +73,7 @@ fn finish_with(
         report.message = with_flags(&report.message, flags);
     }
     if error.is::<ConfigError>() {
-        // Each problem of mcomp.cfg has a line.
+        // A configuration error lists one problem per line, so we must keep its newlines.
         line(&format!("mcomp: {}", report.message));
     } else {
         message(&report.message);
@@ -85,7 +87,8 @@ fn finish_with(
     report.exit
 }
 
-/// Reports what clap returned in place of arguments: help, the version, or an error.
+/// Prints what clap returned instead of parsed arguments, which is the help text, the version or a
+/// usage error, and returns the exit code.
 pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let text = error.render().to_string();
     let message = match error.kind() {
@@ -109,7 +112,8 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
         _ => {
             let text = text.trim_start_matches("error: ").trim_end();
             let (error, advice) = text.split_once("\n\n").unwrap_or((text, ""));
-            // clap lists missing arguments and possible values on separate lines.
+            // clap puts missing arguments and possible values on separate lines. Join them into a
+            // one-line message.
             let message = error.lines().map(str::trim).collect::<Vec<_>>().join(" ");
             line(format!("mcomp: {message}\n\n{advice}").trim_end());
             message
@@ -121,7 +125,8 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     Exit::USAGE
 }
 
-/// Returns whether `--json` is on a command line, even if the line has errors.
+/// Returns whether `--json` appears among the flags. We scan the raw arguments, so that this works
+/// even if clap rejected them.
 pub(crate) fn has_json_flag(args: impl Iterator<Item = impl AsRef<OsStr>>) -> bool {
     args.take_while(|arg| arg.as_ref() != "--")
         .any(|arg| arg.as_ref() == "--json")
@@ -132,12 +137,13 @@ pub(crate) fn json_error(outcome: &str, kind: &str, message: &str) {
     let _ = output::json(&json!({"outcome": outcome, "kind": kind, "error": message}));
 }
 
-/// Prints a message of `mcomp` as one line on stderr.
+/// Prints `text` on stderr as a single line prefixed with `mcomp:`.
 pub(crate) fn message(text: &str) {
     line(&format!("mcomp: {}", printable::line(text)));
 }
 
-/// Prints a line on stderr, also with `--quiet`. Ignores a closed stderr.
+/// Prints `text` on stderr, even with `--quiet`, or to the log file if that has replaced stderr.
+/// Write errors are ignored.
 pub(crate) fn line(text: &str) {
     let text = printable::lines(text);
     let _ = match output::LogFile::current() {

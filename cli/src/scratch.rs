@@ -1,23 +1,25 @@
-//! `mcomp scratch`: a temporary cluster on the machines that a job already has.
+//! `mcomp scratch`: runs a temporary cluster on machines that a job already has.
 //!
-//! The *controller* is this command. A *launcher*, such as ssh, starts a *node daemon* on each
-//! machine:
+//! The process that runs this command is the *controller*. It uses a *launcher*, such as ssh or
+//! srun, to start a *node daemon* on each machine, and the node daemon runs that machine's servers.
+//! Startup has four steps:
 //!
-//! 1. The launcher passes the launch spec with the secret to the node daemon's stdin, and returns
-//!    the addresses that the node daemon prints.
-//! 2. The controller connects to the node daemon, and both prove the secret.
-//! 3. The node daemon creates the private folder, and reserves ports.
+//! 1. The launcher writes a *launch spec*, which contains the cluster's secret, to the node
+//!    daemon's stdin. The node daemon starts listening, and prints its addresses.
+//! 2. The controller connects to the node daemon, and both prove that they know the secret.
+//! 3. The node daemon creates a private folder for the cluster, and reserves ports.
 //! 4. The controller sends mcomp.cfg, and the node daemon starts its servers.
 //!
-//! The controller's machine always has a node daemon, because its programs need the folder.
+//! The controller's own machine always gets a node daemon, even if it runs no server, because
+//! programs there need the configuration and secret in the folder.
 //!
-//! Promises
-//! - A node daemon removes the cluster from its machine when its connection ends, and it ends if
-//!   the connection never comes.
-//! - A failed start names the machine, and leaves nothing.
-//! - The secret is only in the launch spec and in the private folders.
+//! The cluster cannot outlive the controller. A node daemon removes the cluster from its machine as
+//! soon as its connection closes, and exits if the controller never connects. A failed start leaves
+//! nothing behind, and its error names the machine. The secret appears only in the launch spec and
+//! in the private folders.
 //!
-//! Leaves out growth, and restarts of node daemons. docs/jobs.md is the guide.
+//! A scratch cluster cannot grow, and node daemons are not restarted. docs/jobs.md is the user's
+//! guide.
 
 mod addresses;
 mod channel;

@@ -1,13 +1,14 @@
-//! The private folder of a scratch cluster on one machine, and the removal of all that the cluster
-//! has there.
+//! The private folder that a scratch (temporary) cluster has on each machine, and the cleanup of
+//! everything that the cluster leaves there.
 //!
-//! The folder is `/dev/shm/mcomp-CLUSTER`. That path is local on every machine, unlike `$TMPDIR`,
-//! and a process that sees the segments sees the folder too. It holds the configuration, the secret
-//! and the metadata.
+//! The folder is `/dev/shm/mcomp-CLUSTER`, and holds the configuration, the secret and the
+//! metadata. Unlike `$TMPDIR`, that path is local on every machine, and any process that can see
+//! the memory segments can see the folder too.
 //!
 //! Several node daemons of one cluster may share a machine. Each holds a shared lock on the file
-//! `node_daemons`, so a folder without that lock is dead, also after SIGKILL. A lock on the folder
-//! itself keeps a node daemon that enters apart from a removal.
+//! `node_daemons`. The kernel releases that lock even after SIGKILL, so a folder in which nobody
+//! holds it is dead and can be removed. A second, exclusive lock on the folder itself stops a node
+//! daemon from joining while the folder is being removed.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -25,30 +26,33 @@ use crate::secret_file;
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";
-/// The name of a cluster is this prefix and random hexadecimal digits.
+/// A scratch cluster's name is this prefix followed by random hexadecimal digits.
 const CLUSTER_PREFIX: &str = "scratch-";
 const DIGITS: usize = 12;
 
 const CONFIG: &str = "mcomp.cfg";
 const NODE_DAEMONS: &str = "node_daemons";
-/// File on which each pager of the cluster holds a lock of fcntl(2), which reveals its process id.
+/// The file on which each of the cluster's pagers (the processes that serve mapped memory) holds an
+/// fcntl(2) lock. Querying the lock reveals the holder's PID, which is how the cleanup finds pagers
+/// to kill.
 const PAGERS: &str = "pagers";
-/// Link to the temporary folder of the snapshots, which is on a disk.
+/// A symlink to the cluster's temporary snapshot folder, which lives in `$TMPDIR` so that snapshots
+/// go to disk instead of /dev/shm.
 const SNAPSHOTS: &str = "snapshots";
 
-/// Time limit for the lock of a folder, and for the end of its pagers.
+/// Timeout for acquiring the folder lock, and for killed pager processes to exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The folder of a cluster. It need not exist.
+/// The location of a scratch cluster's folder, which may not exist yet.
 #[derive(Clone, Debug)]
 pub(crate) struct ScratchFolder {
     cluster: String,
     path: PathBuf,
 }
 
-/// A node daemon's claim to the folder. Dropping the last one removes the cluster from this
-/// machine.
+/// A guard that marks the cluster's folder as in use by a node daemon. Dropping the last such guard
+/// on a machine removes the cluster from that machine.
 #[derive(Debug)]
 pub(crate) struct Presence {
     folder: ScratchFolder,
@@ -56,13 +60,13 @@ pub(crate) struct Presence {
 }
 
 impl ScratchFolder {
-    /// The folder of a new cluster, whose name cannot be guessed.
+    /// Picks the folder for a new cluster, with a name that other users cannot guess.
     pub(crate) fn random() -> io::Result<ScratchFolder> {
         let cluster = format!("{CLUSTER_PREFIX}{}", random_digits()?);
         Ok(ScratchFolder::of(&cluster).expect("the name has the form of a scratch cluster"))
     }
 
-    /// Returns `None` if the name is not that of a scratch cluster.
+    /// Returns the folder for `cluster`, or `None` if that is not a scratch cluster's name.
     pub(crate) fn of(cluster: &str) -> Option<ScratchFolder> {
         let digits = cluster.strip_prefix(CLUSTER_PREFIX)?;
         let is_random =
@@ -82,22 +86,23 @@ impl ScratchFolder {
         &self.path
     }
 
-    /// Path of mcomp.cfg.
+    /// The path of the cluster's mcomp.cfg.
     pub(crate) fn config(&self) -> PathBuf {
         self.path.join(CONFIG)
     }
 
-    /// Path of the secret.
+    /// The path of the cluster's secret file.
     pub(crate) fn secret(&self) -> PathBuf {
         self.path.join(secret_file::NAME)
     }
 
-    /// Path of the snapshots that end with the cluster.
+    /// The path for temporary snapshots, which are deleted with the cluster.
     pub(crate) fn snapshots(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
     }
 
-    /// Creates the folder, unless another node daemon of this user has done so.
+    /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
+    /// another of this user's node daemons already has.
     pub(crate) fn enter(&self) -> io::Result<Presence> {
         loop {
             if let Err(error) = DirBuilder::new().mode(0o700).create(&self.path)
@@ -105,7 +110,8 @@ impl ScratchFolder {
             {
                 return Err(error);
             }
-            // A node daemon of another cluster removes a new folder that has no lock yet.
+            // Until we hold the lock, the new folder looks abandoned, and another cluster's node
+            // daemon may clean it up. If that happens, create it again.
             let Some(_folder_lock) = self.lock(TIMEOUT)? else {
                 continue;
             };
@@ -118,7 +124,8 @@ impl ScratchFolder {
         }
     }
 
-    /// Lets the removal of the cluster end this pager, as long as the returned file is open.
+    /// Registers the calling process as one of the cluster's pagers, so that it is killed when the
+    /// cluster is removed. The registration lasts while the returned file is open.
     pub(crate) fn register_pager(&self) -> io::Result<File> {
         let _folder_lock = self.lock(TIMEOUT)?.ok_or(io::ErrorKind::NotFound)?;
         let pagers = self.open(PAGERS)?;
@@ -126,23 +133,27 @@ impl ScratchFolder {
         Ok(pagers)
     }
 
-    /// Removes the cluster from this machine if it has no node daemon here. The next node daemon
-    /// tries again after an error.
+    /// Removes the cluster from this machine, unless one of its node daemons is still running here.
+    /// Errors are ignored, because the next node daemon to start on this machine retries the
+    /// cleanup.
     pub(crate) fn remove_if_dead(&self) {
         let _ = self.try_remove(TIMEOUT);
     }
 
-    /// Removes the dead scratch clusters of this user from this machine.
+    /// Removes all of this user's scratch clusters that no longer have a node daemon on this
+    /// machine.
     pub(crate) fn remove_all_dead() {
         for name in names_in_shm().unwrap_or_default() {
             if let Some(folder) = name.strip_prefix(FOLDER_PREFIX).and_then(ScratchFolder::of) {
-                // An error concerns another cluster.
+                // A failure to clean up some other cluster should not stop ours from starting.
                 let _ = folder.try_remove(Duration::ZERO);
             }
         }
     }
 
-    /// Removes the folder last, because the next node daemon finds a dead cluster by it.
+    /// Removes the cluster's pagers, memory, snapshots and folder, or fails if a node daemon still
+    /// uses it. The folder goes last, so that if we are interrupted, a later cleanup can still find
+    /// the cluster.
     fn try_remove(&self, timeout: Duration) -> io::Result<()> {
         let Some(_folder_lock) = self.lock(timeout)? else {
             return Ok(());
@@ -156,7 +167,8 @@ impl ScratchFolder {
         fs::remove_dir_all(&self.path)
     }
 
-    /// A pager would wait for the servers as long as one of its programs runs.
+    /// Kills the cluster's pager processes. They would otherwise keep waiting for the vanished
+    /// servers as long as any program that maps memory through them is running.
     fn kill_pagers(&self) -> io::Result<()> {
         let pagers = self.open(PAGERS)?;
         let deadline = Instant::now() + TIMEOUT;
@@ -171,7 +183,8 @@ impl ScratchFolder {
         Ok(())
     }
 
-    /// Unlike `mcomp purge`, this also removes files that programs still map.
+    /// Deletes the cluster's files in /dev/shm. Unlike `mcomp purge`, this includes files that
+    /// programs still have mapped.
     fn remove_memory(&self) -> io::Result<()> {
         let prefix = format!("mcomp.{}.", self.cluster);
         for name in names_in_shm()?
@@ -189,8 +202,8 @@ impl ScratchFolder {
         Ok(())
     }
 
-    /// Locks the folder until the returned file is closed. Returns `None` if it does not exist, and
-    /// fails if it is not private.
+    /// Locks the folder exclusively until the returned file is closed. Returns `None` if the folder
+    /// does not exist, and fails if another user owns it or has access to it.
     fn lock(&self, timeout: Duration) -> io::Result<Option<File>> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let folder = match rustix::fs::open(&self.path, flags, Mode::empty()) {
@@ -213,6 +226,7 @@ impl ScratchFolder {
                 error => return Err(error.into()),
             }
         }
+        // The folder may have been deleted while we were waiting for the lock.
         Ok((folder.metadata()?.nlink() > 0).then_some(folder))
     }
 
@@ -232,7 +246,8 @@ impl Presence {
         &self.folder
     }
 
-    /// Writes the secret and the configuration, unless another node daemon has done so.
+    /// Writes the secret and mcomp.cfg into the folder, unless another node daemon on this machine
+    /// already has.
     pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
         let _folder_lock = self.folder.lock(TIMEOUT)?;
         if !self.folder.config().exists() {
@@ -242,7 +257,8 @@ impl Presence {
         Ok(())
     }
 
-    /// Creates the folder for the snapshots that end with the cluster.
+    /// Creates a temporary snapshot folder in `$TMPDIR`, and links to it from the cluster's folder
+    /// so that the cleanup can find it.
     pub(crate) fn create_snapshots(&self) -> io::Result<()> {
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
         let path = Path::new("/").join(std::env::temp_dir()).join(name);
@@ -257,8 +273,8 @@ impl Presence {
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        // After an error, the lock ends with this process, and the next node daemon removes the
-        // cluster.
+        // Release our lock first, or the cluster would still look alive. If that fails, the lock
+        // goes away when we exit, and the next node daemon on this machine does the cleanup.
         let _ = self.node_daemons.unlock();
         self.folder.remove_if_dead();
     }

@@ -1,7 +1,7 @@
-//! Writing a secret, for all commands that make one.
+//! Writes the secret file, which holds a cluster's authentication keys.
 //!
-//! A configuration can be published without its keys, because the first process of a new cluster on
-//! one machine creates them.
+//! For a new single-machine cluster, the first process to start creates the secret if it is
+//! missing. This lets people publish a working mcomp.cfg without publishing their keys.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -12,24 +12,24 @@ use mcomp_net::is_loopback;
 
 use crate::exposed::endpoints;
 
-/// Default name of the secret.
+/// The default file name of the secret.
 pub(crate) const NAME: &str = "mcomp.secret";
 
 const HEAD: &str =
     "Keys of an mcomp cluster. With read access to this file, any user can use the cluster.";
 
-/// Writes new keys for all roles. Fails if the file exists.
+/// Creates a secret file with new random keys for all roles. Fails if the file exists.
 pub(crate) fn create(path: &Path) -> anyhow::Result<()> {
     Ok(write(&Keyring::random()?, path, false)?)
 }
 
-/// Writes `keyring` to a new file, or with `replace` in place of an existing one.
+/// Writes `keyring` to `path`. An existing file is an error unless `replace` is set.
 pub(crate) fn write(keyring: &Keyring, path: &Path, replace: bool) -> Result<(), SecretError> {
     keyring.store(path, HEAD, replace)
 }
 
-/// Creates the secret if it is [`pending`]. Of several processes that start together, all use that
-/// of the first one.
+/// Creates the secret file if it is missing and [`pending`] says that this is safe. If several
+/// processes race to create it, the first one wins and the others use its keys.
 pub(crate) fn create_pending(config: &Config) -> anyhow::Result<()> {
     let Some(path) = pending(config) else {
         return Ok(());
@@ -40,10 +40,12 @@ pub(crate) fn create_pending(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// Path of the missing secret that the first process will create.
+/// Returns the path of the configured secret if the file is missing and can safely be generated at
+/// startup.
 ///
-/// Other machines and an existing cluster need the keys that they know, and another name than the
-/// default may be misspelled. In these cases, a missing secret stays an error.
+/// That is only the case for a brand-new cluster on loopback addresses, because other machines or
+/// an existing cluster would need the original keys. The file must also have the default name,
+/// since any other missing name might be a typo.
 pub(crate) fn pending(config: &Config) -> Option<&Path> {
     let path = config
         .secret_file()
@@ -53,8 +55,8 @@ pub(crate) fn pending(config: &Config) -> Option<&Path> {
     (has_folder && is_on_loopback && is_new(config)).then_some(path)
 }
 
-/// Whether the cluster is known to have no running server, no metadata and no snapshots on this
-/// machine.
+/// Returns whether we are sure that the cluster has no running server, no metadata and no snapshots
+/// on this machine. If we cannot tell, the answer is no.
 fn is_new(config: &Config) -> bool {
     let is_stopped = mcomp_shm::list(config.name())
         .is_ok_and(|all| all.iter().all(|one| one.served_by.is_none()));

@@ -1,15 +1,13 @@
-//! `mcomp shell`: reads one JSON request a line, and writes one JSON reply a line, in the same
-//! order.
-//!
+//! `mcomp shell`: a JSON-lines interface that lets programs in any language use the cluster.
 //! docs/shell.md describes the operations.
 //!
-//! Promises
-//! - Every line gets exactly one reply, with the `id` of the request. The reply is written at once.
-//!   A malformed line gets an error, and the shell continues.
-//! - The shell ends with its input, or without a message when the reader of its output has left.
-//! - Memory is bounded by the longest line, the longest read, and the list of allocations.
+//! Every input line gets exactly one reply line, which echoes the request's `id`. Replies come in
+//! request order and are never buffered. A malformed line gets an error reply, and the shell
+//! carries on. The shell exits at the end of its input, or quietly when the reader closes its
+//! output.
 //!
-//! Leaves out prompts and history, because its users are programs.
+//! Memory use is bounded by the longest line, the longest read and the list of allocations. There
+//! is no prompt or history; `mcomp repl` is the interface for people.
 
 mod error;
 mod fields;
@@ -31,7 +29,8 @@ use line::{Line, LineReader};
 use request::{Id, ShellRequest};
 use session::ShellState;
 
-/// Adds all operations to `mcomp shell --help`. `-h` stays short.
+/// Appends the reference for all operations to `mcomp shell --help`. The short `-h` output is
+/// unchanged.
 pub(crate) fn with_operations(command: clap::Command) -> clap::Command {
     let help = command
         .get_after_help()
@@ -52,7 +51,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Executes one line, and prints the reply.
+/// Parses and executes one request line, and prints the reply.
 fn reply_to(state: &mut ShellState, line: Line<'_>) -> io::Result<()> {
     let (id, request) = ShellRequest::parse(line);
     let result = request
@@ -79,7 +78,7 @@ fn reply_to(state: &mut ShellState, line: Line<'_>) -> io::Result<()> {
     }
 }
 
-/// One line of output.
+/// One reply line: the request's ID and the outcome, followed by the result or error fields.
 #[derive(Serialize)]
 struct Reply<'a, T> {
     id: &'a Id,

@@ -1,4 +1,4 @@
-//! Arguments of the commands for allocations, leases and locks.
+//! Arguments for the allocation, lease and lock commands.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{SourceFlags, value};
 
-/// `mcomp alloc`.
+/// Arguments of `mcomp alloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the address. The memory is zeroed, and stays allocated until a program frees it or its \
@@ -54,7 +54,7 @@ pub(crate) struct AllocArgs {
     pub(crate) split: Option<Vec<u32>>,
 }
 
-/// `mcomp free`.
+/// Arguments of `mcomp free`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Can free any program's allocation, unless it is leased. Exits with 1 if nothing is allocated \
@@ -72,7 +72,7 @@ pub(crate) struct FreeArgs {
     pub(crate) generation: Option<u64>,
 }
 
-/// `mcomp realloc`.
+/// Arguments of `mcomp realloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the address. If there is no room to grow in place, the allocation moves to a new address \
@@ -90,7 +90,7 @@ pub(crate) struct ReallocArgs {
     pub(crate) size: u64,
 }
 
-/// `mcomp stat`.
+/// Arguments of `mcomp stat`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Without an argument, shows overall memory usage: requested and allocated bytes, and the largest \
@@ -106,7 +106,7 @@ pub(crate) struct StatArgs {
     pub(crate) place: Option<value::AddressArg>,
 }
 
-/// `mcomp gc`.
+/// Arguments of `mcomp gc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Frees orphans: allocations whose program died, and allocations that were leased when the memory \
@@ -125,7 +125,7 @@ pub(crate) struct GcArgs {
     pub(crate) yes: bool,
 }
 
-/// `mcomp lease`.
+/// Arguments of `mcomp lease`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the lease ID. Any program that knows the ID can read and write the memory, and renew or \
@@ -197,7 +197,7 @@ Examples:
     Ls,
 }
 
-/// `mcomp lock`.
+/// Arguments of `mcomp lock`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Waits for the lock, runs COMMAND, and exits with its exit code. Waits indefinitely unless \
@@ -225,7 +225,7 @@ pub(crate) struct LockArgs {
     pub(crate) command: Vec<OsString>,
 }
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
@@ -234,8 +234,8 @@ fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Parses a fencing token in the form of `$MCOMP_FENCE` and `--fence`: `ID:NUMBER`.
-// clap only displays the error.
+/// Parses a fencing token written as `ID:NUMBER`, the format of `--fence` and `$MCOMP_FENCE`.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn fence(text: &str) -> Result<Fence, String> {
     let parsed = text

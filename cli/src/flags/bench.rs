@@ -8,7 +8,7 @@ use super::value;
 
 const WARM_UP: value::DurationRange = Duration::ZERO..=Duration::from_secs(3600);
 
-/// `mcomp bench`.
+/// Arguments of `mcomp bench`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Runs every combination of --size, --depth and --connections in turn, and prints throughput and \
@@ -71,7 +71,7 @@ pub(crate) struct BenchArgs {
     pub(crate) random_seed: Option<u64>,
 }
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn warm_up(text: &str) -> Result<Duration, String> {
     value::duration_within(WARM_UP, text)

@@ -1,11 +1,11 @@
-//! Subcommands by purpose, for `mcomp --help` and the help of the REPL. clap has no groups of
-//! subcommands.
+//! Groups the subcommands by purpose, for `mcomp --help` and the REPL's help. clap cannot group
+//! subcommands itself, so we generate that part of the help text.
 
 use clap::Subcommand;
 
 use super::Command;
 
-/// Headings, each with its subcommands in the order of the help text.
+/// Each heading of the help text with its subcommands, in display order.
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     (
         "Getting started",
@@ -49,7 +49,8 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Tools", &["shell", "completion", "man"]),
 ];
 
-/// Template of `mcomp --help`, with all groups in place of clap's list of subcommands.
+/// Builds the clap template for `mcomp --help`, replacing clap's flat list of subcommands with our
+/// grouped list.
 pub(super) fn help_template() -> String {
     let commands = Command::augment_subcommands(clap::Command::new("mcomp"));
     let mut template = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();

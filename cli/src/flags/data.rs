@@ -1,4 +1,4 @@
-//! Arguments of the commands that read and change memory.
+//! Arguments for the commands that read and modify memory.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 
 use super::value;
 
-/// `mcomp read`.
+/// Arguments of `mcomp read`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Without --format, writes raw bytes to a file or pipe, and a hexdump to a terminal.
@@ -35,7 +35,7 @@ pub(crate) struct ReadArgs {
     pub(crate) format: Option<Format>,
 }
 
-/// `mcomp watch`.
+/// Arguments of `mcomp watch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints `ADDRESS: BEFORE -> NOW` for each change until you press Ctrl-C. Several changes between \
@@ -60,7 +60,7 @@ pub(crate) struct WatchArgs {
     pub(crate) count: Option<u64>,
 }
 
-/// Output format of bytes.
+/// How `mcomp read` displays the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// The bytes as they are.
@@ -71,8 +71,8 @@ pub(crate) enum Format {
     Text,
 }
 
-/// `mcomp write`. The usage is written by hand because clap would put the required group before the
-/// address.
+/// Arguments of `mcomp write`. We spell out the usage line because clap would list the required
+/// data argument before the address.
 #[derive(Args, Debug)]
 #[command(override_usage = "mcomp write [OPTIONS] <ADDR> <DATA|--hex <HEX>|--file <FILE>>")]
 #[command(after_help = "\
@@ -92,7 +92,7 @@ pub(crate) struct WriteArgs {
     pub(crate) source: SourceFlags,
 }
 
-/// Source of the bytes of a write: exactly one of these.
+/// The arguments that supply the data for a write. clap ensures that exactly one is given.
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub(crate) struct SourceFlags {
@@ -107,10 +107,10 @@ pub(crate) struct SourceFlags {
     file: Option<PathBuf>,
 }
 
-/// Source of the bytes of a write.
+/// Where the data for a write comes from.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum InputSource {
-    /// Bytes of the command line.
+    /// Bytes given directly on the command line.
     Bytes(Vec<u8>),
     /// A file, pipe or device.
     File(PathBuf),
@@ -132,7 +132,7 @@ impl SourceFlags {
     }
 }
 
-/// `mcomp fill`.
+/// Arguments of `mcomp fill`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -150,7 +150,7 @@ pub(crate) struct FillArgs {
     pub(crate) byte: u8,
 }
 
-/// `mcomp copy`.
+/// Arguments of `mcomp copy`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 The two ranges may overlap.
@@ -169,7 +169,7 @@ pub(crate) struct CopyArgs {
     pub(crate) len: u64,
 }
 
-/// `mcomp compare`.
+/// Arguments of `mcomp compare`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference \
@@ -186,7 +186,7 @@ pub(crate) struct CompareArgs {
     pub(crate) file: PathBuf,
 }
 
-/// `mcomp cas`.
+/// Arguments of `mcomp cas`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 If the value is OLD, replaces it with NEW and exits with 0. Otherwise changes nothing and exits \
@@ -206,7 +206,7 @@ pub(crate) struct CasArgs {
     pub(crate) new: u64,
 }
 
-/// `mcomp add`.
+/// Arguments of `mcomp add`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the previous value. The sum wraps at 2^64.
@@ -223,7 +223,7 @@ pub(crate) struct AddArgs {
     pub(crate) delta: u64,
 }
 
-/// `mcomp swap`.
+/// Arguments of `mcomp swap`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the previous value.

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use super::{ParentFlag, value};
 
-/// `mcomp gateway`.
+/// Arguments of `mcomp gateway`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Serves HTTP/1.1 until SIGTERM or Ctrl-C, and prints one line on stdout when it is ready. Gateways \
@@ -60,7 +60,7 @@ pub(crate) struct GatewayArgs {
     pub(crate) parent: ParentFlag,
 }
 
-/// A group of buttons on the web page.
+/// A group of buttons that `--allow` can enable on the gateway's web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Buttons {
@@ -70,8 +70,8 @@ pub(crate) enum Buttons {
     Faults,
 }
 
-/// Checks that a text is `HOST:PORT`. The host name is resolved later.
-// clap only displays the error.
+/// Checks that `text` has the form `HOST:PORT`, without resolving the host name.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn listen(text: &str) -> Result<String, String> {
     let is_port =
@@ -84,10 +84,10 @@ fn listen(text: &str) -> Result<String, String> {
     }
 }
 
-/// Maximum of `--max-body`, because every connection may need this memory several times.
+/// Upper limit for `--max-body`. Each connection may need several times the body size in memory.
 const BODY_LEN_MAX: u64 = 1 << 30;
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn body(text: &str) -> Result<u64, String> {
     match value::size(text)? {

@@ -1,4 +1,5 @@
-//! Arguments of the commands that make files for an installation.
+//! Arguments for the commands that generate and install a cluster's files: configuration,
+//! certificates and man pages.
 
 use std::path::PathBuf;
 
@@ -7,12 +8,12 @@ use mcomp_config::{HostPort, parse_zone};
 
 use super::value;
 
-/// Number of days for which a certificate is valid by default.
+/// Default lifetime of a certificate, in days.
 pub(crate) const CERTIFICATE_DAYS: u32 = 365;
-/// Port of the first server of a host.
+/// Default port of the first server on each host.
 const FIRST_PORT: u16 = 7401;
 
-/// `mcomp init`.
+/// Arguments of `mcomp init`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Writes mcomp.cfg, the secret, a certificate authority in certs, a private HOST.bundle for each \
@@ -57,7 +58,7 @@ pub(crate) struct InitArgs {
     pub(crate) validity: ValidityFlag,
 }
 
-/// `mcomp join`.
+/// Arguments of `mcomp join`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Checks a bundle written by `mcomp init`, `mcomp bundle` or `mcomp member`, and installs its files \
@@ -85,7 +86,7 @@ pub(crate) struct JoinArgs {
     pub(crate) no_start: bool,
 }
 
-/// `mcomp bundle`.
+/// Arguments of `mcomp bundle`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Run this command in the folder created by `mcomp init`, after changing mcomp.cfg or the secret, \
@@ -104,7 +105,7 @@ pub(crate) struct BundleArgs {
     pub(crate) validity: ValidityFlag,
 }
 
-/// Lifetime of new certificates.
+/// The `--days` flag, shared by all commands that issue certificates.
 #[derive(Args, Debug)]
 pub(crate) struct ValidityFlag {
     /// Number of days until the certificates expire
@@ -113,7 +114,7 @@ pub(crate) struct ValidityFlag {
     pub(crate) days: u32,
 }
 
-/// `mcomp cert`.
+/// Arguments of `mcomp cert`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy \
@@ -139,7 +140,7 @@ pub(crate) struct CertArgs {
     pub(crate) validity: ValidityFlag,
 }
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn host(text: &str) -> Result<String, String> {
     let address =
@@ -147,8 +148,8 @@ fn host(text: &str) -> Result<String, String> {
     Ok(address.host())
 }
 
-/// A host with a port, which by default is that of its first server.
-// clap only displays the error.
+/// Parses `HOST` or `HOST:PORT`. The port defaults to [`FIRST_PORT`].
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(super) fn host_arg(text: &str) -> Result<HostPort, String> {
     let address = with_first_port(text).or_else(|| text.parse().ok());
@@ -167,7 +168,7 @@ fn with_first_port(host: &str) -> Option<HostPort> {
     text.parse().ok()
 }
 
-/// `mcomp man`.
+/// Arguments of `mcomp man`.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  mcomp man ~/.local/share/man/man1 && man mcomp-snapshot-create"

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-/// `mcomp map`.
+/// Arguments of `mcomp map`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -52,7 +52,7 @@ Examples:
     AcceptLoss,
 }
 
-/// `mcomp pager`.
+/// Arguments of `mcomp pager`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Normally the library starts one pager per job, which logs to $TMPDIR/mcomp-pager.UID.log. This \

@@ -5,7 +5,7 @@ use mcomp_config::{HostPort, parse_zone};
 
 use super::install::host_arg;
 
-/// `mcomp member`.
+/// Arguments of `mcomp member`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -20,7 +20,7 @@ pub(crate) struct MemberArgs {
     pub(crate) command: MemberCommand,
 }
 
-/// Zone of a new server.
+/// The `--zone` flag, which sets the failure domain of an added or moved server.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ZoneFlag {
     /// Zone to write into the bundle [default: the host's zone]
@@ -158,7 +158,7 @@ Examples:
     },
 }
 
-/// `mcomp member replace`.
+/// Arguments of `mcomp member replace`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ReplaceArgs {
     /// Server ID: the position in mcomp.cfg, counting from 0

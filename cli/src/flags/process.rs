@@ -1,5 +1,5 @@
-//! Arguments of the commands that run processes, and of those that control the processes of
-//! `mcomp up`.
+//! Arguments for the commands that run long-lived processes, and for the commands that control the
+//! children of `mcomp up`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::value::{self, WhichServer};
 
-/// `mcomp up`.
+/// Arguments of `mcomp up`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Starts servers and snapshot processes, and prints one line on stdout when all of them are ready. \
@@ -32,7 +32,7 @@ pub(crate) struct UpArgs {
     pub(crate) restart: Vec<WhichServer>,
 }
 
-/// `mcomp kill`, `freeze`, `thaw`, `start`.
+/// Arguments of `mcomp kill`, `freeze`, `thaw` and `start`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ProcessArgs {
     /// Server ID
@@ -98,7 +98,7 @@ Examples:
   mcomp repl < commands.txt
   printf 'm 64KiB --name results\nw results 5 hello\nd results\n' | mcomp repl";
 
-/// `mcomp demo`.
+/// Arguments of `mcomp demo`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Starts three servers on free local ports, stores a file, takes a snapshot during writes, and \
@@ -116,7 +116,7 @@ pub(crate) struct DemoArgs {
     pub(crate) parent: ParentFlag,
 }
 
-/// `mcomp server`.
+/// Arguments of `mcomp server`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints one line on stdout when it is ready. SIGTERM stops the server, but keeps its memory \
@@ -150,7 +150,7 @@ pub(crate) struct ServerArgs {
     pub(crate) parent: ParentFlag,
 }
 
-/// `mcomp snapshotter`.
+/// Arguments of `mcomp snapshotter`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Must run on the same machine as the server with this ID. Prints one line on stdout when it is \
@@ -169,7 +169,8 @@ pub(crate) struct SnapshotterArgs {
     pub(crate) parent: ParentFlag,
 }
 
-/// Flag that ties a process to the `mcomp` process that started it.
+/// The hidden `--die-with` flag, which makes a child process exit together with the `mcomp` process
+/// that started it.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ParentFlag {
     /// Stop when the parent process with this PID exits, and never delay a shutdown

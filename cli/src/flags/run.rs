@@ -7,7 +7,7 @@ use mcomp_wire::BLOCK_SIZE;
 
 use super::value;
 
-/// `mcomp run`.
+/// Arguments of `mcomp run`.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("memory").args(["share", "heap"]).required(true).multiple(true))]
 #[command(after_help = "\
@@ -39,7 +39,7 @@ pub(crate) struct RunArgs {
     pub(crate) command: Vec<OsString>,
 }
 
-/// The heap of the child of a fork.
+/// What a forked child inherits of its parent's heap in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HeapFork {
     /// Nothing: accessing the heap kills the child
@@ -48,7 +48,7 @@ pub(crate) enum HeapFork {
     Copy,
 }
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn pattern(text: &str) -> Result<String, String> {
     match text.trim_start_matches('/') {
@@ -60,7 +60,7 @@ fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-// clap only displays the error.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn heap_size(text: &str) -> Result<u64, String> {
     let size = value::size(text)?

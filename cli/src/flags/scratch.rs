@@ -1,5 +1,5 @@
-//! Arguments of `mcomp scratch`. The hidden ones are for its own processes, and for the Python
-//! package.
+//! Arguments of `mcomp scratch`. The hidden flags are used by the Python package, and by the helper
+//! processes that the command starts on each machine.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::value;
 
-/// `mcomp scratch`.
+/// Arguments of `mcomp scratch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Starts a temporary cluster, runs COMMAND with $MCOMP_CONFIG pointing to its configuration, and \
@@ -70,17 +70,18 @@ pub(crate) struct ScratchArgs {
     pub(crate) host: Option<String>,
 }
 
-/// Value of `--on`.
+/// The machines on which a temporary cluster runs, as given by `--on`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Machines {
-    /// The nodes of the Slurm job.
+    /// The nodes of the current Slurm job.
     Slurm,
-    /// Different ssh hosts, at least one.
+    /// One or more ssh hosts, without duplicates.
     Hosts(Vec<String>),
 }
 
-/// Parses `--on`. A comma at the end makes a host of any word.
-// clap only displays the error.
+/// Parses `--on`. A trailing comma forces the value to be read as a host list, so `slurm,` means an
+/// ssh host named "slurm".
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 fn machines(text: &str) -> Result<Machines, String> {
     match text {

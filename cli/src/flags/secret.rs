@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// `mcomp secret`.
+/// Arguments of `mcomp secret`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 A secret is a file with keys for three roles: client (uses the memory), node (servers and \
@@ -61,14 +61,14 @@ Examples:
     Show(SecretFile),
 }
 
-/// A secret.
+/// The optional argument that names the secret file to work on.
 #[derive(Args, Debug)]
 pub(crate) struct SecretFile {
     /// File with the keys
     pub(crate) file: Option<PathBuf>,
 }
 
-/// `mcomp secret export`.
+/// Arguments of `mcomp secret export`.
 #[derive(Args, Debug)]
 pub(crate) struct SecretExport {
     /// Role whose keys are copied; may be repeated
@@ -84,7 +84,7 @@ pub(crate) struct SecretExport {
     pub(crate) file: Option<PathBuf>,
 }
 
-/// Role with a key of its own.
+/// The roles that have their own key in a secret file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SecretRole {
     /// Programs that use the memory.

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 
-/// `mcomp session`.
+/// Arguments of `mcomp session`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

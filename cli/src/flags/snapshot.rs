@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-/// `mcomp snapshot`.
+/// Arguments of `mcomp snapshot`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 FILE is a path, s3://BUCKET/KEY, or the name of a file in the snapshot folder.
@@ -22,7 +22,7 @@ pub(crate) struct SnapshotArgs {
     pub(crate) folder: FolderFlag,
 }
 
-/// Flag that chooses between the two folders of snapshots.
+/// The `--backup` flag, which selects the backup instead of the regular snapshot folder.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct FolderFlag {
     /// Use the backup (snapshot.backup in the configuration) as the snapshot folder
@@ -92,7 +92,7 @@ Examples:
     Export(ExportArgs),
 }
 
-/// `mcomp snapshot create`.
+/// Arguments of `mcomp snapshot create`.
 #[derive(Args, Debug)]
 pub(crate) struct CreateArgs {
     /// Save only the changes since the newest snapshot, or everything if there is none
@@ -100,7 +100,7 @@ pub(crate) struct CreateArgs {
     pub(crate) incremental: bool,
 }
 
-/// A snapshot file to read.
+/// The argument that names the snapshot file to read.
 #[derive(Args, Debug)]
 pub(crate) struct FileArgs {
     /// Path, or name in the snapshot folder
@@ -108,7 +108,7 @@ pub(crate) struct FileArgs {
     pub(crate) file: PathBuf,
 }
 
-/// `mcomp snapshot verify`.
+/// Arguments of `mcomp snapshot verify`.
 #[derive(Args, Debug)]
 pub(crate) struct VerifyArgs {
     /// Path, or name in the snapshot folder
@@ -118,7 +118,7 @@ pub(crate) struct VerifyArgs {
     pub(crate) unsigned: UnsignedFlag,
 }
 
-/// Flag that accepts files of unknown origin.
+/// The `--unsigned` flag, which accepts snapshot files whose origin cannot be verified.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct UnsignedFlag {
     /// Accept files not signed by this cluster; files with a wrong MAC are always rejected
@@ -126,7 +126,8 @@ pub(crate) struct UnsignedFlag {
     pub(crate) unsigned: bool,
 }
 
-/// Flag that ignores the marks of a snapshot.
+/// The `--accept-loss` flag, which treats a snapshot's poisoned (torn or stale) blocks as ordinary
+/// data.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct AcceptLossFlag {
     /// Use the saved contents of poisoned blocks, even though they are stale or half written
@@ -134,7 +135,7 @@ pub(crate) struct AcceptLossFlag {
     pub(crate) accept_loss: bool,
 }
 
-/// `mcomp snapshot prune`.
+/// Arguments of `mcomp snapshot prune`.
 #[derive(Args, Debug)]
 pub(crate) struct PruneArgs {
     /// Number of snapshots to keep [default: snapshot.keep in the configuration]
@@ -149,7 +150,7 @@ pub(crate) struct PruneArgs {
     pub(crate) unreplaced: bool,
 }
 
-/// `mcomp snapshot export`.
+/// Arguments of `mcomp snapshot export`.
 #[derive(Args, Debug)]
 pub(crate) struct ExportArgs {
     /// Path, or name in the snapshot folder
@@ -167,7 +168,7 @@ pub(crate) struct ExportArgs {
     pub(crate) unsigned: UnsignedFlag,
 }
 
-/// `mcomp restore`.
+/// Arguments of `mcomp restore`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Verifies the whole file and then replaces all memory. The servers reject other requests until the \

@@ -1,6 +1,7 @@
-//! Values of arguments: addresses, sizes, numbers, hexadecimal bytes and durations.
+//! Parsers for argument values: addresses, sizes, numbers, hexadecimal bytes and durations.
 //!
-//! Each function parses the text of one argument. Its error quotes the text and shows a valid one.
+//! Each function parses the text of one argument. On failure it returns a message for clap to
+//! display, which quotes the offending text and shows what a valid value looks like.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,8 +15,9 @@ pub(super) type DurationRange = RangeInclusive<Duration>;
 
 const TIMEOUT: DurationRange = Duration::from_millis(1)..=Duration::from_secs(86_400);
 
-/// An address: a number, or a size such as `64MiB`.
-// clap only displays the error.
+/// Parses a numeric address, written as a plain number or as a size such as `64MiB`. Allocation
+/// names are rejected.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn address(text: &str) -> Result<u64, String> {
     match place(text)? {
@@ -26,15 +28,16 @@ pub(crate) fn address(text: &str) -> Result<u64, String> {
     }
 }
 
-/// An address, `NAME`, `NAME+64`, or `NAME[0:64]`.
-// clap only displays the error.
+/// Parses a memory location: a numeric address, or an allocation given as `NAME`, `NAME+64` or
+/// `NAME[0:64]`.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn place(text: &str) -> Result<AddressArg, String> {
     AddressArg::parse(text).map_err(|error| error.to_string())
 }
 
-/// The name of an allocation or a lock.
-// clap only displays the error.
+/// Validates the name of an allocation or a lock.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn name(text: &str) -> Result<String, String> {
     let length = text.len();
@@ -51,17 +54,17 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Servers to restart.
+/// Which servers `mcomp up --restart` should restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhichServer {
-    /// The server with this id.
+    /// The server with this ID.
     One(u32),
     /// All servers on this machine.
     All,
 }
 
-/// The id of a server, or `all`.
-// clap only displays the error.
+/// Parses a server ID, or `all`.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn which_server(text: &str) -> Result<WhichServer, String> {
     match text {
@@ -72,15 +75,16 @@ pub(crate) fn which_server(text: &str) -> Result<WhichServer, String> {
     }
 }
 
-/// A number of bytes.
-// clap only displays the error.
+/// Parses a size in bytes, with an optional unit such as `KiB`.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     parse_size(text).map_err(|error| error.to_string())
 }
 
-/// An unsigned 64-bit number.
-// clap only displays the error.
+/// Parses an unsigned 64-bit number. For a negative number, the error suggests the unsigned value
+/// with the same bits.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn number(text: &str) -> Result<u64, String> {
     magnitude(text).ok_or_else(|| match delta(text) {
@@ -96,8 +100,9 @@ pub(crate) fn number(text: &str) -> Result<u64, String> {
     })
 }
 
-/// A 64-bit number to add modulo 2^64: -1 becomes 2^64 - 1.
-// clap only displays the error.
+/// Parses the operand of a wrapping addition. Negative numbers are converted to two's complement,
+/// so -1 becomes 2^64 - 1.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn delta(text: &str) -> Result<u64, String> {
     let wrapped = match text.strip_prefix('-') {
@@ -114,21 +119,21 @@ pub(crate) fn delta(text: &str) -> Result<u64, String> {
     })
 }
 
-/// One byte.
-// clap only displays the error.
+/// Parses a byte value from 0 to 255.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn byte(text: &str) -> Result<u8, String> {
     let byte = magnitude(text).and_then(|number| u8::try_from(number).ok());
     byte.ok_or_else(|| format!("{text:?} is not a byte: write 0 to 255 or 0x00 to 0xff"))
 }
 
-/// Bytes typed as hexadecimal digits. This is a type of its own, because clap takes a `Vec` for a
+/// Bytes given as hexadecimal digits. We need a newtype because clap would treat a plain `Vec` as a
 /// repeated argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HexBytes(pub(crate) Vec<u8>);
 
-/// Pairs of hexadecimal digits, optionally separated by spaces or colons.
-// clap only displays the error.
+/// Parses pairs of hexadecimal digits, optionally separated by spaces or colons.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn hex(text: &str) -> Result<HexBytes, String> {
     let malformed = || {
@@ -141,15 +146,15 @@ pub(crate) fn hex(text: &str) -> Result<HexBytes, String> {
     Ok(HexBytes(pairs.ok_or_else(malformed)?.concat()))
 }
 
-/// A time limit for a request.
-// clap only displays the error.
+/// Parses a timeout between one millisecond and one day.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
     duration_within(TIMEOUT, text)
 }
 
-/// The duration of a lease.
-// clap only displays the error.
+/// Parses a lease duration within the limits that the servers accept.
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(crate) fn lease(text: &str) -> Result<Duration, String> {
     duration_within(
@@ -158,9 +163,9 @@ pub(crate) fn lease(text: &str) -> Result<Duration, String> {
     )
 }
 
-/// A duration within `range`. On the command line, a number without a unit means seconds, as in
-/// `sleep` and `timeout`.
-// clap only displays the error.
+/// Parses a duration and checks that it lies within `range`. A number without a unit means seconds,
+/// as it does for sleep(1) and timeout(1).
+// A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
 pub(super) fn duration_within(range: DurationRange, text: &str) -> Result<Duration, String> {
     let duration = match parse_duration(text) {
@@ -178,7 +183,7 @@ pub(super) fn duration_within(range: DurationRange, text: &str) -> Result<Durati
     }
 }
 
-/// An unsigned number in the syntax of addresses.
+/// Parses an unsigned number, using the same syntax as for addresses.
 fn magnitude(text: &str) -> Option<u64> {
     parse_address(text).ok()
 }

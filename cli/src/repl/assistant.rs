@@ -1,12 +1,12 @@
-//! Completion, hints and colours for the line editor.
+//! Tab completion, inline hints and colours for the REPL's line editor.
 //!
-//! Promises
-//! - TAB completes commands, subcommands, flags, names of allocations, ids of servers, and files.
-//!   Only TAB sends requests to the servers.
-//! - A hint shows the arguments of a command, or the rest of a line from the history, which the
-//!   right arrow key accepts.
-//! - With `$NO_COLOR`, there are no colours and no hints from the history, because they would look
-//!   like typed text.
+//! TAB completes commands, subcommands, flags, allocation names, server IDs and file names. It is
+//! the only key that can send a request to the servers, so ordinary typing never waits for the
+//! network.
+//!
+//! An inline hint shows either the arguments of the command being typed, or the rest of a matching
+//! history line, which the right arrow key accepts. `$NO_COLOR` disables colours, and also history
+//! hints, because without colour they would look like typed text.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,7 @@ use rustyline::validate::Validator;
 
 use crate::flags::Cli;
 
-/// Short commands and their arguments.
+/// The REPL's short commands, each with the argument summary to show as a hint.
 const SHORT: [(&str, &str); 9] = [
     ("h", "[COMMAND]"),
     ("t", ""),
@@ -36,7 +36,7 @@ const SHORT: [(&str, &str); 9] = [
 
 pub(super) struct Assistant {
     cluster: Cluster,
-    /// The command line of mcomp.
+    /// The clap definition of `mcomp`, in which we look up subcommands and flags.
     parser: clap::Command,
     history: HistoryHinter,
     is_coloured: bool,
@@ -55,7 +55,8 @@ impl Assistant {
         }
     }
 
-    /// Words that start with `begun` or not, for the position after the words `before`.
+    /// Lists the words that could follow the words in `before`. `begun` is the partly typed word.
+    /// We only use it to tell whether a flag is wanted, so the caller must still filter by prefix.
     fn candidates(&self, before: &[&str], begun: &str) -> Vec<String> {
         let Some(first) = before.first() else {
             return self.commands();
@@ -104,7 +105,8 @@ impl Assistant {
             .collect()
     }
 
-    /// The innermost command of the words, and the number of words that name it.
+    /// Finds the most deeply nested subcommand that the leading `words` name, and returns it along
+    /// with the number of words used.
     fn command_of(&self, words: &[&str]) -> (Option<&clap::Command>, usize) {
         let mut command = &self.parser;
         let mut depth = 0;
@@ -118,8 +120,9 @@ impl Assistant {
         ((depth > 0).then_some(command), depth)
     }
 
-    /// Names of allocations that need no quotes; none if no server replies. Other names could add
-    /// words to the line.
+    /// Fetches the allocation names to offer as completions, or nothing if the request fails. We
+    /// skip names that need quoting, because any client can choose a name, and inserting such a
+    /// name could inject extra arguments into the line.
     fn names(&self) -> Vec<String> {
         let allocations = self.cluster.allocations().unwrap_or_default();
         allocations
@@ -129,7 +132,7 @@ impl Assistant {
             .collect()
     }
 
-    /// The arguments of a command.
+    /// Returns the argument summary to show as a hint after the command `name`.
     fn arguments(&self, name: &str) -> Option<String> {
         if let Some((_, arguments)) = SHORT.iter().find(|(short, _)| *short == name) {
             return Some((*arguments).to_owned());
@@ -148,7 +151,7 @@ impl Assistant {
     }
 }
 
-/// Returns whether a command has an address as an argument.
+/// Returns whether any of the command's positional arguments is a memory address.
 fn has_address(command: &clap::Command) -> bool {
     let mut names = command
         .get_positionals()
@@ -156,7 +159,7 @@ fn has_address(command: &clap::Command) -> bool {
     names.any(|name| ["ADDR", "ADDR|NAME", "FROM", "TO"].contains(&name.as_str()))
 }
 
-/// Returns whether the next word after these is a file.
+/// Returns whether the word that follows `before` is a file name.
 fn is_file_next(before: &[&str]) -> bool {
     match before {
         ["w" | "r" | "compare", _] => true,
@@ -200,7 +203,7 @@ impl Completer for Assistant {
     }
 }
 
-/// A hint, and whether the right arrow key accepts it.
+/// An inline hint, and whether the right arrow key inserts it into the line.
 pub(super) struct LineHint {
     text: String,
     is_completion: bool,
@@ -244,7 +247,7 @@ impl Hinter for Assistant {
     }
 }
 
-/// With `$NO_COLOR`, rustyline does not call these functions.
+/// rustyline does not call these methods if `$NO_COLOR` is set, so they needn't check it.
 impl Highlighter for Assistant {
     fn highlight_prompt<'b, 's: 'b, 'p: 'b>(&'s self, prompt: &'p str, _: bool) -> Cow<'b, str> {
         Cow::Owned(format!("\x1b[1m{prompt}\x1b[0m"))

@@ -1,4 +1,5 @@
-//! Short commands of the REPL that are not only another name of a long command.
+//! The REPL's short commands `w`, `r` and `d`. The other short commands are plain aliases for
+//! `mcomp` subcommands, and need no code here.
 
 use mcomp_client::{Cluster, Error, OpenPlace, ServerStatus};
 use mcomp_monitor::{NoStatus, PresentServers, ProcessStatus, UNREACHABLE};
@@ -14,10 +15,10 @@ use crate::position::offset_in;
 
 use super::request::ReplCommand;
 
-/// Length of the dump of `d` without an allocation.
+/// How many bytes `d ADDR` dumps if nothing is allocated at the address.
 const DUMP_LEN: u64 = 256;
 
-/// Runs a short command.
+/// Runs one of the short commands `w`, `r` and `d`.
 pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exit> {
     match command {
         ReplCommand::Write { place, data } => {
@@ -48,7 +49,8 @@ pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exi
     }
 }
 
-/// Opens `len` bytes of a place. Without `len`, an address ends with its allocation.
+/// Opens the memory range for `r ADDR FILE [SIZE]`. If `len` is not given, the range extends to the
+/// end of the allocation that contains the address.
 fn open_for_file(
     cluster: &Cluster,
     place: &AddressArg,
@@ -67,7 +69,8 @@ fn open_for_file(
         ))
         .into());
     };
-    // An address in the padding of an allocation is behind its end.
+    // The address may lie in the padding after the allocation's last byte, in which case there is
+    // nothing to read.
     let len = allocation.size.saturating_sub(offset);
     Ok(OpenPlace {
         memory: cluster.open_allocation(&allocation)?,
@@ -76,13 +79,14 @@ fn open_for_file(
     })
 }
 
-/// Opens the bytes of a dump. An address stands for the whole allocation that contains it.
+/// Opens the memory range that `d ADDR` dumps. For an address inside an allocation, that is the
+/// whole allocation.
 fn open_for_dump(cluster: &Cluster, place: &AddressArg) -> Result<OpenPlace, Error> {
     let AddressArg::Addr(addr) = *place else {
         return place.open(cluster, None);
     };
     if addr >= cluster.size() && addr >= cluster.present_size()? {
-        // The read returns the error.
+        // The address is out of range. Let the read fail with the usual error message.
         return place.open(cluster, Some(DUMP_LEN));
     }
     match cluster.allocation_at(addr)? {
@@ -95,10 +99,10 @@ fn open_for_dump(cluster: &Cluster, place: &AddressArg) -> Result<OpenPlace, Err
     }
 }
 
-/// One line of `d net`.
+/// One row of the server table that `d net` prints.
 struct ServerRow {
     address: String,
-    /// Status of the server, and the leader that it knows.
+    /// The server's status, and the ID of the server that it believes to be the Raft leader.
     status: Result<(ServerStatus, Option<u32>), NoStatus>,
 }
 

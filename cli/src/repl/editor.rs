@@ -1,10 +1,8 @@
-//! The line editor of the REPL, with history.
+//! The REPL's line editor and its history, built on rustyline.
 //!
-//! Promises
-//! - Ctrl-C clears the line; Ctrl-Y brings it back. On an empty line, Ctrl-D ends the REPL.
-//! - Lines that arrive together run one after the other.
-//! - A line is saved in the history file before it runs. A line that starts with a space is not
-//!   saved.
+//! - Ctrl-C clears the line, and Ctrl-Y brings it back. Ctrl-D on an empty line quits.
+//! - If several lines are pasted at once, they run one after another.
+//! - Each line is appended to the history file before it runs, unless it starts with a space.
 //! - On a terminal that cannot move the cursor, lines are read without editing.
 
 use std::collections::VecDeque;
@@ -25,25 +23,25 @@ use crate::output;
 
 const PROMPT: &str = "mcomp> ";
 
-/// Result of the editor.
+/// What the user entered at the prompt.
 pub(super) enum EditorInput {
-    /// A line.
     Line(String),
-    /// Ctrl-D on an empty line.
+    /// The user pressed Ctrl-D on an empty line.
     End,
 }
 
-/// The editor and its history.
+/// The line editor, together with its history.
 pub(super) struct Editor {
     editor: rustyline::Editor<Assistant, FileHistory>,
-    /// Path of the history file, if it can be used.
+    /// The path of the history file, or `None` if we cannot use the file.
     history: Option<PathBuf>,
-    /// Further lines of a bracketed paste, which the editor takes for one line.
+    /// The remaining lines of a multi-line paste. rustyline returns a bracketed paste as a single
+    /// string, so we split it and hand out one line at a time.
     pasted: VecDeque<String>,
 }
 
 impl Editor {
-    /// An editor that completes the names of a cluster's allocations.
+    /// Creates an editor that completes allocation names from `cluster`.
     pub(super) fn new(cluster: &Cluster) -> Result<Editor, CliError> {
         let config = Config::builder()
             .max_history_size(history::LINES_MAX)
@@ -61,7 +59,8 @@ impl Editor {
             KeyEvent::ctrl('C'),
             EventHandler::Conditional(Box::new(Clear)),
         );
-        // The terminal turns a Ctrl-D during a command into a zero byte.
+        // If the user types Ctrl-D while a command is running, the terminal delivers it later as a
+        // zero byte, which is Ctrl-@. Treat that as end of input too.
         editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
         let history = if let Some(path) = history::file()
             && is_usable(editor.load_history(&path))
@@ -89,8 +88,8 @@ impl Editor {
         Ok(input)
     }
 
-    /// Drops the input that has arrived with an earlier line. Only a new editor has an empty buffer
-    /// of keys.
+    /// Discards any input that was typed ahead or pasted along with an earlier line. rustyline's
+    /// key buffer cannot be cleared, so we replace the editor and carry over its history.
     pub(super) fn drop_waiting(&mut self, cluster: &Cluster) -> Result<(), CliError> {
         let mut old = std::mem::replace(self, Editor::new(cluster)?);
         std::mem::swap(self.editor.history_mut(), old.editor.history_mut());
@@ -111,7 +110,7 @@ impl Editor {
     }
 
     fn remember(&mut self, line: &str) {
-        // Errors are ignored: the REPL works also without a history.
+        // Ignore errors, because the REPL works fine without a history.
         let is_new = self.editor.history_mut().add(line).unwrap_or(false);
         if is_new && let Some(path) = &self.history {
             let _ = self.editor.append_history(path);
@@ -119,7 +118,8 @@ impl Editor {
     }
 }
 
-/// Returns whether the history file was read or can be created.
+/// Returns whether we can use the history file, given the result of loading it. A missing file is
+/// fine, because it will be created.
 fn is_usable(loaded: rustyline::Result<()>) -> bool {
     match loaded {
         Ok(()) => true,
@@ -135,14 +135,14 @@ fn failure(error: &ReadlineError) -> CliError {
     )
 }
 
-/// Shows a pasted line as if it were typed now.
+/// Prints a pasted line after the prompt, as if the user had just typed it.
 fn echo(line: String) -> EditorInput {
-    // The command of the line reports a closed stdout.
+    // If stdout is closed, the command on this line will notice when it prints its own output.
     let _ = output::line(format_args!("{PROMPT}{line}"));
     EditorInput::Line(line)
 }
 
-/// Ctrl-C: clears the line.
+/// The key handler for Ctrl-C, which clears the line.
 struct Clear;
 
 impl ConditionalEventHandler for Clear {

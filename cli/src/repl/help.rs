@@ -1,8 +1,8 @@
-//! Help of the REPL: the list of commands, and the reasons why some of them cannot run here.
+//! The REPL's help text, and the explanations for subcommands that cannot run inside the REPL.
 
 use crate::flags::{COMMAND_GROUPS, Command};
 
-/// The first part of the output of `h`.
+/// The fixed first part of the help text that `h` prints.
 const SHORT_COMMANDS: &str = "\
 h [COMMAND]           show this list, or the help of a command
 t                     list all allocations
@@ -23,7 +23,7 @@ or GiB. If a file name looks like a size, write ./64. Quote words that contain s
 These commands accept the same flags as outside of the REPL:
 ";
 
-/// Commands that cannot run in the REPL.
+/// Subcommands that cannot run in the REPL, and so are left out of help and completion.
 const EXCLUDED: &[&str] = &[
     "repl",
     "shell",
@@ -39,7 +39,7 @@ const EXCLUDED: &[&str] = &[
     "run",
 ];
 
-/// The output of `h`.
+/// Builds the help text that `h` prints.
 pub(super) fn text() -> String {
     let mut text = SHORT_COMMANDS.to_owned();
     for (heading, names) in COMMAND_GROUPS {
@@ -60,12 +60,12 @@ pub(super) fn is_allowed(name: &str) -> bool {
     !EXCLUDED.contains(&name)
 }
 
-/// The reason why a command cannot run in the REPL.
+/// Explains why `command` cannot run in the REPL, or returns `None` if it can.
 pub(super) fn rejection(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Repl => "`repl` does not work in the REPL",
         Command::Shell => "`shell` reads its own lines: run `mcomp shell` outside of the REPL",
-        // `up --restart` only sends a request.
+        // `up --restart` is allowed, because it only sends a request to the running `mcomp up`.
         Command::Up(args) if args.restart.is_empty() => {
             "`up` never finishes: run `mcomp up` in another terminal"
         }

@@ -1,4 +1,4 @@
-//! Path of the history file, which only its user can read.
+//! Locates the REPL's history file, in a folder that only the user can read.
 
 use std::ffi::OsString;
 use std::fs::DirBuilder;
@@ -8,7 +8,8 @@ use std::path::PathBuf;
 /// Maximum number of lines in the history.
 pub(super) const LINES_MAX: usize = 1000;
 
-/// Creates the folder, and returns the path of the file. None if this is impossible.
+/// Returns the path of the history file, creating its folder if necessary. Returns `None` if there
+/// is no home folder or the folder cannot be created.
 pub(super) fn file() -> Option<PathBuf> {
     let path = path_of(std::env::var_os("XDG_STATE_HOME"), std::env::var_os("HOME"))?;
     DirBuilder::new()
@@ -19,7 +20,8 @@ pub(super) fn file() -> Option<PathBuf> {
     Some(path)
 }
 
-/// The path according to the XDG Base Directory Specification, which ignores relative paths.
+/// Derives the history file's path from `$XDG_STATE_HOME` and `$HOME`. Relative paths are ignored,
+/// as the XDG Base Directory Specification requires.
 fn path_of(state: Option<OsString>, home: Option<OsString>) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     let state = state

@@ -1,13 +1,12 @@
-//! Ctrl-C while a command runs. While a line is typed, the editor handles it, see
-//! [`super::editor`].
+//! Handles Ctrl-C while the REPL is running a command. At the prompt, [`super::editor`] handles it
+//! instead.
 //!
-//! Promises
-//! - The first Ctrl-C suppresses the output of the command, so that a long dump ends at once. A
-//!   command that waits for servers continues within its time limit, so that its outcome is known.
-//! - The second Ctrl-C ends the REPL with exit code 2, because the outcome is unknown.
+//! The first Ctrl-C only suppresses the command's output, which stops a long dump immediately. A
+//! command that is waiting for the servers keeps going until it finishes or times out, so that we
+//! learn its outcome. A second Ctrl-C exits the REPL with code 2, "outcome unknown".
 //!
-//! Commands with an [`InterruptGuard`](crate::commands) of their own, such as write and restore,
-//! end the REPL with the first one.
+//! Commands that install their own [`InterruptGuard`](crate::commands), such as `write` and
+//! `restore`, exit the REPL on the first Ctrl-C.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -21,21 +20,22 @@ use crate::exit::{CliError, Exit};
 use crate::output;
 use crate::repl_session::close_before_exit;
 
-/// No command runs.
+/// No command is running.
 const IDLE: u8 = 0;
-/// A command runs.
+/// A command is running.
 const RUNNING: u8 = 1;
-/// A command runs without output.
+/// A command is running, and Ctrl-C has suppressed its output.
 const SUPPRESSED: u8 = 2;
 
-/// Handles SIGINT until it is dropped.
+/// Handles SIGINT on a background thread until this value is dropped.
 pub(super) struct Interrupts {
     state: Arc<AtomicU8>,
     handle: Handle,
 }
 
 impl Interrupts {
-    /// Before the second Ctrl-C ends the process, it closes the session of `repl`.
+    /// Starts handling SIGINT. If a second Ctrl-C forces us to exit, we first try to close the
+    /// session `repl`.
     pub(super) fn catch(repl: &Arc<RenewedSession>) -> Result<Interrupts, CliError> {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT]).map_err(failed)?;
@@ -53,7 +53,8 @@ impl Interrupts {
                 ) {
                     Ok(_) => output::suppress(true),
                     Err(SUPPRESSED) => end(repl.upgrade()),
-                    // Another program has sent the signal: the editor turns Ctrl-C into a key.
+                    // No command is running. At the prompt, the editor reads Ctrl-C as an ordinary
+                    // key, so this signal came from another process and we ignore it.
                     Err(_) => {}
                 }
             }
@@ -65,7 +66,7 @@ impl Interrupts {
         Ok(Interrupts { state, handle })
     }
 
-    /// Marks the start of a command. The command runs until [`RunningCommand::end`].
+    /// Records that a command has started. Call [`RunningCommand::end`] when it finishes.
     pub(super) fn command(&self) -> RunningCommand<'_> {
         self.state.store(RUNNING, Ordering::Relaxed);
         RunningCommand(self)
@@ -78,11 +79,12 @@ impl Drop for Interrupts {
     }
 }
 
-/// A running command.
+/// Represents the command that the REPL is currently running.
 pub(super) struct RunningCommand<'a>(&'a Interrupts);
 
 impl RunningCommand<'_> {
-    /// Marks the end of the command. Returns whether its output was suppressed.
+    /// Records that the command has finished and re-enables output. Returns whether Ctrl-C had
+    /// suppressed the output.
     pub(super) fn end(self) -> bool {
         let state = self.0.state.swap(IDLE, Ordering::Relaxed);
         output::suppress(false);
@@ -95,7 +97,8 @@ fn end(repl: Option<Arc<RenewedSession>>) {
         io::stderr(),
         "\nmcomp: interrupted before the reply: the outcome of the command is unknown"
     );
-    // A command may still use the session. The session expires then.
+    // The interrupted command may still be using the session. If that prevents us from closing it,
+    // the session will expire on the servers instead.
     if let Some(repl) = repl {
         close_before_exit(repl);
     }

@@ -1,7 +1,8 @@
-//! Parses the lines of the REPL.
+//! Parses a REPL line into a command.
 //!
-//! Words have the same meaning as in other commands. The word after the address of `w` and `r` is a
-//! SIZE if it can be parsed as one, and otherwise a FILE; `./64` is a file in any case.
+//! Addresses and sizes have the same syntax as on the `mcomp` command line. In the short commands
+//! `w` and `r`, the word after the address can be either a size or a file name. We treat it as a
+//! size if it parses as one, so a file called `64` must be written as `./64`.
 
 use std::path::PathBuf;
 
@@ -9,23 +10,24 @@ use super::words::words;
 use crate::exit::{CliError, Exit};
 use crate::flags::value::{self, AddressArg};
 
-/// Maximum size of `w ADDR SIZE DATA`, which sends one request to each server.
+/// The largest SIZE allowed in `w ADDR SIZE DATA`. We pad the data to that size in memory, and send
+/// it with a single request per server.
 pub(super) const DATA_LEN_MAX: u64 = 16 << 20;
 
 const W: &str = "w ADDR SIZE DATA, or w ADDR FILE [SIZE]";
 const R: &str = "r ADDR SIZE, or r ADDR FILE [SIZE]";
 const D: &str = "d ADDR, or d net";
 
-/// A parsed line.
+/// A parsed REPL line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ReplCommand {
     /// An empty line or a comment.
     Empty,
-    /// List of commands.
+    /// `h`: print the list of commands.
     Help,
-    /// End of the REPL.
+    /// `exit`: quit the REPL.
     Exit,
-    /// `w ADDR SIZE DATA`, with the data padded to SIZE.
+    /// `w ADDR SIZE DATA`, with the data padded to SIZE with zeros.
     Write { place: AddressArg, data: Vec<u8> },
     /// `w ADDR FILE [SIZE]`.
     WriteFile {
@@ -45,15 +47,14 @@ pub(super) enum ReplCommand {
     Dump { place: AddressArg },
     /// `d net`.
     Net,
-    /// Arguments of another `mcomp` command.
+    /// A regular `mcomp` subcommand and its arguments, still to be parsed by clap.
     Command(Vec<String>),
 }
 
 impl ReplCommand {
-    /// Parses a line.
     pub(super) fn parse(line: &str) -> Result<ReplCommand, CliError> {
         let mut words = words(line)?;
-        // The word `mcomp` is allowed, so that examples can be copied.
+        // Accept a leading `mcomp`, so that users can paste examples from the documentation.
         if words.first().is_some_and(|word| word == "mcomp") {
             words.remove(0);
         }
@@ -77,7 +78,8 @@ impl ReplCommand {
     }
 }
 
-/// Replaces a short command with its long name.
+/// If the first word is an alias, such as `t` for `ls`, replaces it with the subcommand's full
+/// name.
 fn long(mut words: Vec<String>) -> Vec<String> {
     if let Some(first) = words.first_mut() {
         let name = match first.as_str() {
@@ -160,14 +162,16 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
     }
 }
 
-/// Parses the size after a file.
+/// Parses the SIZE that follows a file name. `file` and the usage summary `form` only appear in the
+/// error message.
 fn parse_size(file: &str, size: &str, form: &str) -> Result<u64, CliError> {
     value::size(size).map_err(|message| {
         CliError::usage(format!("{file:?} is a file, and {message}: write {form}"))
     })
 }
 
-/// Data with zeros up to a length.
+/// Pads `data` with zeros to `len` bytes. Fails if the data is longer than that, or if `len` is too
+/// large.
 fn padded(data: &str, len: u64) -> Result<Vec<u8>, CliError> {
     let mut data = data.as_bytes().to_vec();
     let too_large = |text| CliError::new(Exit::USAGE, "too_large", text);

@@ -1,11 +1,11 @@
-//! Splits a line into words like a shell: spaces separate words, quotes keep them together, a
-//! backslash escapes the next character, and `#` at the start of a word begins a comment.
+//! Splits a REPL line into words the way a shell would. Whitespace separates words, quotes group
+//! them, a backslash escapes the next character, and `#` at the start of a word begins a comment.
 //!
-//! Leaves out variables, patterns, pipes and redirections.
+//! Variables, globs, pipes and redirections are not supported.
 
 use crate::exit::CliError;
 
-/// The words of a line.
+/// Splits `line` into words. Fails on an unclosed quote or a trailing backslash.
 pub(super) fn words(line: &str) -> Result<Vec<String>, CliError> {
     let mut words = Vec::new();
     let mut rest = line.char_indices().peekable();
@@ -33,7 +33,8 @@ fn word(rest: &mut std::iter::Peekable<std::str::CharIndices<'_>>) -> Result<Str
     Ok(word)
 }
 
-/// Reads up to the closing quote.
+/// Appends the characters up to the closing quote to `word`. `at` is the byte position of the
+/// opening quote, for the error message.
 fn quoted(
     rest: &mut impl Iterator<Item = (usize, char)>,
     (at, quote): (usize, char),

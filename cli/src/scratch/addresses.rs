@@ -1,8 +1,9 @@
-//! The addresses of a node daemon's machine, and ports for its servers.
+//! Chooses the IP addresses on which a node daemon listens, and reserves ports for its servers.
 //!
-//! A machine may have many interfaces, and its host name may lead to loopback. So a node daemon
-//! listens on a few candidates, and the controller takes the first one that it reaches. The
-//! launcher's own connection gives the best candidate.
+//! A machine can have many interfaces, and its host name may resolve to loopback, so we cannot be
+//! sure which address the controller can reach. The node daemon therefore listens on a few
+//! candidates, and the controller uses the first one that works. The best candidate is the address
+//! through which the launcher, such as ssh, reached this machine.
 
 use std::env;
 use std::io;
@@ -15,13 +16,16 @@ use rustix::net::{
 
 use super::launch_spec::Launcher;
 
-/// An address behind the default route. RFC 5737 reserves it, and nothing is sent there.
+/// An address that is only reachable via the default route, which lets us find that route's local
+/// address. It is reserved for documentation (RFC 5737), and we never send anything to it.
 const FAR_AWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
 
-/// Listens on the candidates, the best one first. `host` is the machine as the launcher knows it.
+/// Opens a listener on each address at which the controller might reach this machine, most
+/// promising first. `host` is this machine's name as the launcher knows it.
 pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<TcpListener>> {
     let mut candidates = match launcher {
-        // With a loopback address of its own, a cluster shares no ports with other programs.
+        // Pick a random loopback address, so that this cluster does not compete for ports with
+        // other programs on 127.0.0.1.
         Launcher::Controller => {
             vec![IpAddr::from([
                 127,
@@ -38,7 +42,8 @@ pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<T
         Launcher::Owner => host.map(resolve).unwrap_or_default(),
     };
     candidates.retain(|ip| mcomp_net::is_local(SocketAddr::new(*ip, 0)));
-    // A tunnel or a wrong /etc/hosts can mislead ssh and Slurm.
+    // The address derived from ssh or Slurm can be wrong, because of a tunnel or a bad /etc/hosts,
+    // so we add the default route's address as a fallback.
     let may_be_wrong = matches!(launcher, Launcher::Ssh | Launcher::Slurm);
     if candidates.is_empty() || may_be_wrong {
         candidates.extend(route_to(FAR_AWAY));
@@ -61,7 +66,8 @@ pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<T
     Ok(listeners)
 }
 
-/// The address that is a word of an environment variable.
+/// Parses an IP address from an environment variable that holds space-separated words. `word` is
+/// the index of the word to use.
 fn address_in(variable: &str, word: usize) -> Option<IpAddr> {
     let address: IpAddr = env::var(variable)
         .ok()?
@@ -81,7 +87,8 @@ fn resolve(host: &str) -> Vec<IpAddr> {
         .collect()
 }
 
-/// The address from which this machine would send to `peer`.
+/// Returns the local address that this machine would use to reach `peer`. Connecting a UDP socket
+/// selects a route without sending any packets.
 fn route_to(peer: IpAddr) -> Option<IpAddr> {
     let any = if peer.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)
@@ -93,8 +100,8 @@ fn route_to(peer: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// A free port. The kernel gives it to no other program while this exists, but a server that names
-/// it can listen there.
+/// A TCP port reserved for a server that has yet to start. While this value exists, the kernel will
+/// not pick the port for any other program, but the server can still bind it explicitly.
 #[derive(Debug)]
 pub(super) struct ReservedPort {
     pub(super) port: u16,
@@ -110,7 +117,8 @@ impl ReservedPort {
         };
         let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
         bind(&socket, &SocketAddr::new(ip, 0))?;
-        // Before the bind, this option would allow a port that another node daemon has reserved.
+        // SO_REUSEADDR lets the server bind this port later. We set it only after our own bind,
+        // because otherwise the kernel could give us a port that another node daemon has reserved.
         sockopt::set_socket_reuseaddr(&socket, true)?;
         let port = SocketAddr::try_from(getsockname(&socket)?)?.port();
         Ok(ReservedPort {

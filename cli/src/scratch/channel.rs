@@ -1,11 +1,12 @@
-//! The connection between the controller and a node daemon, whose end is the end of the cluster.
+//! The authenticated TCP connection between a scratch cluster's controller and one of its node
+//! daemons. When it closes, the node daemon removes the cluster from its machine.
 //!
-//! Each side first sends a line with a nonce. Each further line is a MAC, a space and a message in
-//! JSON. The MAC covers both nonces, the direction and the number of the line, so the first message
-//! proves the secret.
+//! Each side first sends a line with a random nonce. Every later line holds a MAC, a space and a
+//! JSON message. The MAC covers the message, both nonces, the direction and a sequence number, so a
+//! valid first message proves that the sender knows the cluster's secret.
 //!
-//! The kernels test an idle connection with keepalive. So a dead machine ends it, and a stopped
-//! process does not.
+//! We detect dead peers with TCP keepalive instead of heartbeats. The kernel answers the probes, so
+//! a crashed machine breaks the connection, but a merely suspended process does not.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -17,32 +18,33 @@ use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Time limit for the proof, and for sending a message.
+/// Timeout for the handshake, and for sending one message.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Time without any packet after which the other machine counts as dead.
+/// If no packet arrives for this long, we consider the peer's machine dead.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum length of a line before the proof, and after it.
+/// Maximum line length before the peer has authenticated. `LINE_BYTES_MAX` applies afterwards.
 const UNPROVEN_BYTES_MAX: usize = 128;
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// A message of the controller.
+/// A message from the controller to a node daemon.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ControllerMessage {
-    /// Create the folder, and reserve ports at an address.
+    /// Create the cluster's folder, and reserve `ports` free ports on `ip`.
     Prepare {
         cluster: String,
         ip: IpAddr,
         ports: usize,
     },
-    /// Write mcomp.cfg, and start these servers.
+    /// Write `config` to mcomp.cfg, and start the servers with these IDs.
     Start { config: String, ids: Vec<u32> },
-    /// Kill this process of the controller's machine if the controller dies.
+    /// Kill process `pid` (the user's job) if the controller dies. Only sent to the node daemon on
+    /// the controller's own machine.
     Watch { pid: i32 },
 }
 
-/// A message of a node daemon.
+/// A node daemon's reply to the controller.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum DaemonMessage {
     Prepared { ports: Vec<u16> },
@@ -50,21 +52,22 @@ pub(super) enum DaemonMessage {
     Failed { reason: String },
 }
 
-/// One of the two ends.
+/// Which end of the connection we are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
     Controller,
     NodeDaemon,
 }
 
-/// One direction of a connection.
+/// The state for one direction of a connection.
 #[derive(Debug)]
 struct Direction {
     stream: TcpStream,
     key: Key,
-    /// The sender and both nonces.
+    /// The sender's side and both nonces. Every MAC covers these, so that a message cannot be
+    /// replayed on another connection or reflected back to its sender.
     context: String,
-    /// Number of messages so far.
+    /// Number of messages so far, used as the sequence number in each MAC.
     count: u64,
 }
 
@@ -76,7 +79,8 @@ pub(super) struct Outgoing(Direction);
 #[derive(Debug)]
 pub(super) struct Incoming(Direction);
 
-/// Proves the secret, and checks the proof of the other side.
+/// Performs the handshake, in which both sides prove that they know the cluster's secret, and
+/// returns the two halves of the connection.
 pub(super) fn open(
     stream: TcpStream,
     keyring: &Keyring,
@@ -149,7 +153,7 @@ impl Outgoing {
 }
 
 impl Incoming {
-    /// Waits for the next message. The end of the connection is an error.
+    /// Waits for the next message. Returns an error if the connection closes.
     pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         self.read(LINE_BYTES_MAX, None)
     }
@@ -161,8 +165,8 @@ impl Incoming {
     ) -> io::Result<T> {
         let line = read_line(&self.0.stream, bytes_max, deadline)?;
         let (mac, message) = line.split_once(' ').unwrap_or_default();
-        // The time of the comparison reveals nothing of use, because a wrong MAC ends the
-        // connection with its nonces.
+        // The comparison need not be constant-time. A wrong MAC closes the connection, and the next
+        // connection uses new nonces, so an attacker learns nothing reusable.
         if mac != self.0.next_mac(message) {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
@@ -173,7 +177,8 @@ impl Incoming {
     }
 }
 
-/// Reads one byte at a time, which is fast enough for the few messages of a connection.
+/// Reads one line, without its newline. Reading byte by byte is slow, but a connection only carries
+/// a few messages.
 fn read_line(
     mut stream: &TcpStream,
     bytes_max: usize,

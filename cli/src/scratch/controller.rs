@@ -24,34 +24,36 @@ use crate::exit::{CliError, Exit};
 use crate::forward::Caught;
 use crate::up::{LaunchError, NotReady, wait_for_servers};
 
-/// Time limit for the start of all node daemons, and for their folders.
+/// Timeout for launching all node daemons, and again for them to create their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for the start of the servers. A node daemon has a shorter one, which depends on their
-/// memory.
+/// Timeout for starting the servers. This is only a backstop, because each node daemon applies a
+/// shorter timeout based on the size of its servers' memory.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time limit for a connection to one address of a node daemon.
+/// Timeout for connecting to one of a node daemon's addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time limit for the end of the node daemons, and then for that of their launchers.
+/// How long we wait for the node daemons to clean up. Their launchers then get `EXIT_TIMEOUT` to
+/// exit.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// An event for the main thread. A number is the position of a machine.
+/// An event for the controller's main thread. Each `usize` is the index of the machine concerned.
 pub(super) enum ControllerEvent {
-    /// The owner has started a node daemon, or has failed to.
+    /// The program that owns the cluster (`--owner`) has tried to start a node daemon for us, and
+    /// this is the node daemon's output.
     Launched(usize, Output),
-    /// A node daemon has proved the secret.
+    /// We have connected to a node daemon, and it has authenticated.
     Connected(usize, Outgoing),
     Reported(usize, DaemonMessage),
-    /// A node daemon has ended or cannot be reached, for this reason. No event of its connection
-    /// follows.
+    /// A node daemon has exited or is unreachable, for the given reason. This is the last event
+    /// from its connection.
     Gone(usize, String),
-    /// A launcher or its node daemon has printed a line.
+    /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
-    /// The servers work, or have this problem.
+    /// The readiness check of the newly started servers has finished.
     Checked(Result<(), NotReady>),
     Signal(Caught),
-    /// The job or the owner has ended.
+    /// The cluster is no longer needed, because the user's job or the owning program has finished.
     Finished,
 }
 
@@ -74,19 +76,20 @@ fn describe_attempts(attempts: &[(SocketAddr, io::Error)]) -> String {
     attempts.join(" or ")
 }
 
-/// The state of one machine.
+/// What the controller knows about the node daemon on one machine.
 struct NodeDaemon {
     machine: Machine,
-    /// The launcher, if it is a child of this process.
+    /// The process that runs the node daemon, such as ssh, if we started it ourselves.
     process: Option<Child>,
     connection: Option<Outgoing>,
-    /// The reply to the last order.
+    /// The node daemon's reply to our latest request, once it has arrived.
     report: Option<DaemonMessage>,
-    /// The reason for its end.
+    /// Why the node daemon is gone, or `None` as long as it is still there.
     gone_reason: Option<String>,
 }
 
-/// The node daemons of a cluster. The last one is that of this machine.
+/// Starts and stops the node daemons of a scratch cluster. The last entry in `node_daemons` is
+/// always the one on this machine.
 pub(super) struct Controller {
     plan: ScratchPlan,
     keyring: Keyring,
@@ -127,7 +130,9 @@ impl Controller {
         self.sender.clone()
     }
 
-    /// The line for the stdin of the node daemons that the owner starts, if there are any.
+    /// Returns the line, including the cluster's secret, that the owning program (`--owner`) must
+    /// write to the stdin of each node daemon that it starts for us. Returns `None` if we start all
+    /// node daemons ourselves.
     pub(super) fn launch_spec(&self) -> Option<String> {
         let is_needed = self
             .node_daemons
@@ -136,16 +141,17 @@ impl Controller {
         is_needed.then(|| launch_spec::encode(Launcher::Owner, &self.keyring))
     }
 
-    /// Name of a machine.
+    /// The name of the machine with this index.
     pub(super) fn name(&self, machine: usize) -> &str {
         &self.node_daemons[machine].machine.name
     }
 
-    /// Starts the cluster, and returns the path of its mcomp.cfg when it works.
+    /// Starts the cluster, waits until it is ready, and returns the path of its mcomp.cfg.
     pub(super) fn start(&mut self) -> anyhow::Result<PathBuf> {
         self.launch()?;
         let endpoints = self.prepare()?;
-        // A program can read the snapshots only on the machine of the master.
+        // Snapshot files are stored on the snapshot master's machine, and programs can only read
+        // them there. So we prefer a master on this machine.
         let master = endpoints
             .iter()
             .position(|[server, _]| is_local(*server))
@@ -166,21 +172,22 @@ impl Controller {
         Ok(self.plan.folder.config())
     }
 
-    /// Lets the node daemon of this machine kill the job if this process is killed.
+    /// Asks the local node daemon to kill the process `job` if the controller dies.
     pub(super) fn watch(&mut self, job: Pid) {
         if let Some(connection) = self
             .node_daemons
             .last_mut()
             .and_then(|node_daemon| node_daemon.connection.as_mut())
         {
-            // The end of that node daemon is an event of its own.
+            // If sending fails, the node daemon is gone, which a separate event will report.
             let _ = connection.send(&ControllerMessage::Watch {
                 pid: job.as_raw_pid(),
             });
         }
     }
 
-    /// Waits for the next event that concerns the caller.
+    /// Waits for the next event that the caller needs to see. Events that only update our own state
+    /// are handled along the way.
     pub(super) fn next(&mut self) -> ControllerEvent {
         loop {
             let event = self.events.recv().expect("this struct holds a sender");
@@ -190,8 +197,11 @@ impl Controller {
         }
     }
 
-    /// Connects to all node daemons. A failure waits for the other machines, because only a
-    /// connection ends their node daemons at once.
+    /// Launches all node daemons and waits until they are connected.
+    ///
+    /// If one machine fails, we still wait for the others before returning the error. Closing its
+    /// connection is the only way to make a node daemon exit promptly, so we need to be connected
+    /// first.
     fn launch(&mut self) -> anyhow::Result<()> {
         let program = crate::arguments::executable()
             .map_err(|error| CliError::io("find this executable", &error))?;
@@ -213,7 +223,8 @@ impl Controller {
         })?)
     }
 
-    /// Starts the thread of a machine.
+    /// Spawns the thread that connects to the node daemon on machine `at`, and turns its replies
+    /// into events.
     fn follow(&mut self, at: usize, output: Output) {
         let keyring = self.keyring.clone();
         let events = self.sender();
@@ -232,8 +243,9 @@ impl Controller {
         }
     }
 
-    /// Creates the folders, and returns the addresses of all servers. The name of the folder is
-    /// unknown to any machine before.
+    /// Asks every node daemon to create the cluster's folder and reserve ports, and returns the
+    /// addresses for all servers. This is the first time that the other machines learn the folder's
+    /// random name.
     fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
@@ -257,9 +269,9 @@ impl Controller {
         Ok(endpoints)
     }
 
-    /// The address of each machine: the one at which its node daemon was reached. Other machines
-    /// cannot reach loopback, so it is replaced by the address from which this machine reaches
-    /// them.
+    /// Chooses the IP address for each machine's servers, which is normally the one at which we
+    /// reached its node daemon. A loopback address is useless to other machines, so if there are
+    /// any, we substitute the local address of our connection to one of them.
     fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
         let streams = self
             .node_daemons
@@ -283,7 +295,7 @@ impl Controller {
         Ok(ips)
     }
 
-    /// Sends an order to each node daemon, and waits for their reports.
+    /// Sends each node daemon its request from `requests`, and waits for all replies.
     fn request_all(
         &mut self,
         requests: Vec<ControllerMessage>,
@@ -302,7 +314,8 @@ impl Controller {
         self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
     }
 
-    /// Waits until each node daemon is done or has left. Fails unless all are done.
+    /// Waits until every node daemon either satisfies `is_done` or is gone. Fails if one is gone,
+    /// if the timeout expires, or if we are interrupted.
     fn await_all(
         &mut self,
         timeout: Duration,
@@ -335,7 +348,8 @@ impl Controller {
         }
     }
 
-    /// Waits for the check of the servers, which has a time limit of its own.
+    /// Waits for the result of the servers' readiness check. We need no timeout here, because the
+    /// check has its own.
     fn await_check(&mut self) -> Result<(), CliError> {
         loop {
             match self.next() {
@@ -372,7 +386,8 @@ impl Controller {
             .ok()
     }
 
-    /// Updates the state of the node daemons. Returns the event if it may concern the caller.
+    /// Updates the node daemons' state from `event`. Returns the event if the caller may also need
+    /// to act on it.
     fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
         match event {
             ControllerEvent::Launched(at, output) if at < self.node_daemons.len() => {
@@ -392,10 +407,13 @@ impl Controller {
         None
     }
 
-    /// Ends the connections, and waits until the node daemons close them.
+    /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
+    /// them to close their side, which they do once they have cleaned up.
     fn end_node_daemons(&mut self) {
         let deadline = Instant::now() + END_TIMEOUT;
         loop {
+            // Repeat the shutdown on every pass, because a node daemon may have connected in the
+            // meantime.
             let living = self
                 .node_daemons
                 .iter()
@@ -407,7 +425,7 @@ impl Controller {
                 return;
             }
             for connection in open {
-                // This fails only for a connection that has ended.
+                // This can only fail if the connection is already closed.
                 let _ = connection.stream().shutdown(Shutdown::Write);
             }
             let Some(event) = self.receive(deadline) else {
@@ -417,8 +435,9 @@ impl Controller {
         }
     }
 
-    /// Reaps the launchers. Those without a connection may still wait for their machine, and have
-    /// created nothing.
+    /// Reaps the launcher processes, such as ssh, and kills any that don't exit in time. A launcher
+    /// whose node daemon never connected may still be waiting for its machine. It has created
+    /// nothing there, so we terminate it right away.
     fn end_launchers(&mut self) {
         for node_daemon in &mut self.node_daemons {
             let Some(process) = &mut node_daemon.process else {
@@ -438,7 +457,7 @@ impl Controller {
             while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
                 thread::sleep(POLL_INTERVAL);
             }
-            // Both calls do nothing for a process that was reaped.
+            // Both `kill` and `wait` are harmless if the process has already been reaped.
             if process.kill().is_ok() {
                 let _ = process.wait();
             }
@@ -450,12 +469,13 @@ impl Drop for Controller {
     fn drop(&mut self) {
         self.end_node_daemons();
         self.end_launchers();
-        // The node daemon of this machine may have been killed.
+        // Normally the local node daemon removes the cluster's folder, but it may have been killed.
         self.plan.folder.remove_if_dead();
     }
 }
 
-/// Connects to the first announced address at which the node daemon proves the secret.
+/// Reads the addresses that a node daemon announces in `output`, and connects to the first one at
+/// which it authenticates. Any further output is forwarded as events.
 fn connect(
     at: usize,
     mut output: Output,
@@ -487,7 +507,8 @@ fn connect(
     Err(ConnectError::Unreachable(errors))
 }
 
-/// Passes the reports on, and returns the reason for the end of the node daemon.
+/// Forwards a node daemon's replies as events until it fails or disconnects, and returns the
+/// reason.
 fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<ControllerEvent>) -> String {
     loop {
         match incoming.receive() {
@@ -498,7 +519,7 @@ fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Controller
     }
 }
 
-/// Fails if the event ends the start.
+/// Returns an error if `event` should abort the cluster's startup.
 fn check_interruption(event: &ControllerEvent) -> Result<(), CliError> {
     match *event {
         ControllerEvent::Signal(Caught { signal, .. }) => {

@@ -1,5 +1,5 @@
-//! The command that `mcomp scratch` runs. It shares the terminal and the process group, and gets
-//! the signals of the controller.
+//! Runs the *job*, the command that the user passed to `mcomp scratch`. The job shares our terminal
+//! and process group, and we forward our signals to it.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,15 +16,15 @@ use crate::forward;
 use crate::globals::Globals;
 use crate::up::wait_for_exit;
 
-/// Turns signals into events.
+/// Catches signals, and sends them to the controller's main thread as events.
 pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<()> {
-    // This fails only if the process is ending anyway.
+    // Sending can only fail if the process is already exiting.
     forward::catch(move |caught| {
         let _ = events.send(ControllerEvent::Signal(caught));
     })
 }
 
-/// Starts the cluster, runs the job to its end, and returns its exit code.
+/// Starts the cluster, runs the user's command (`words`) to completion, and returns its exit code.
 pub(super) fn run(
     globals: &Globals,
     controller: &mut Controller,
@@ -33,7 +33,8 @@ pub(super) fn run(
     let config = controller.start()?;
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
-    // A fencing token or a seed belongs to another cluster.
+    // An inherited fencing token or seed list refers to some other cluster, so the job must not see
+    // it.
     command
         .args(arguments)
         .env("MCOMP_CONFIG", config)
@@ -48,7 +49,8 @@ pub(super) fn run(
     let pid = Pid::from_child(&job);
     controller.watch(pid);
     let events = controller.sender();
-    // The job is reaped after the last signal, so that no other process has its id.
+    // Wait for the job to exit without reaping it. We reap it only after we have stopped forwarding
+    // signals, so that a signal can never hit another process that reuses its PID.
     let wait = move || {
         let _ = wait_for_exit(pid);
         let _ = events.send(ControllerEvent::Finished);
@@ -61,7 +63,7 @@ pub(super) fn run(
     Ok(Exit::of_command(status))
 }
 
-/// Passes signals to the job, and reports the troubles of machines, until the job has ended.
+/// Forwards signals to the job and prints problems reported by the machines, until the job exits.
 fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
     loop {
         match controller.next() {

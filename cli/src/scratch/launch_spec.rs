@@ -1,5 +1,8 @@
-//! The two lines that pass through a launcher: the launch spec to a node daemon's stdin, and the
-//! announcement from its stdout.
+//! The two lines that the controller and a new node daemon exchange through the launcher (such as
+//! ssh), before they have a direct connection.
+//!
+//! The *launch spec* goes to the node daemon's stdin and carries the cluster's secret. The
+//! *announcement* comes back on its stdout, and lists the addresses on which it listens.
 
 use std::net::SocketAddr;
 
@@ -10,24 +13,26 @@ use crate::exit::{CliError, Exit};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Beginning of an announcement. Login scripts and banners print to the same stream, also without a
-/// newline.
+/// The text that precedes a node daemon's addresses in its output. Login scripts and banners write
+/// to the same stream, possibly without a final newline, so we search for this marker anywhere in a
+/// line.
 const MARKER: &str = "mcomp node daemon listens at ";
 
 /// The program that starts a node daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Launcher {
-    /// The controller itself, on its own machine.
+    /// The controller itself, which starts the node daemon on its own machine directly.
     Controller,
     Ssh,
     Slurm,
-    /// The Python program, through Dask or Ray. The standard streams of the node daemon are one
-    /// socket.
+    /// The Python program that owns the cluster, using Dask or Ray. In this case the node daemon's
+    /// stdin, stdout and stderr are all the same socket.
     Owner,
 }
 
-/// The first line of a node daemon's stdin. It has no `Debug`, because it contains the secret.
+/// The startup parameters that a node daemon reads from the first line of its stdin. This type
+/// deliberately lacks `Debug`, because it contains the secret.
 #[derive(Serialize, Deserialize)]
 struct LaunchSpec {
     version: String,
@@ -35,7 +40,7 @@ struct LaunchSpec {
     secret: String,
 }
 
-/// Formats a launch spec, with its newline.
+/// Encodes a node daemon's startup parameters as one line of JSON, including the newline.
 pub(super) fn encode(launcher: Launcher, keyring: &Keyring) -> String {
     let launch_spec = LaunchSpec {
         version: VERSION.to_owned(),
@@ -45,7 +50,8 @@ pub(super) fn encode(launcher: Launcher, keyring: &Keyring) -> String {
     serde_json::to_string(&launch_spec).expect("strings are valid JSON") + "\n"
 }
 
-/// Parses a launch spec. An error shows no part of the secret.
+/// Decodes a node daemon's startup parameters, and checks that the controller runs the same version
+/// of mcomp. Errors never quote the line, because it contains the secret.
 pub(super) fn decode(line: &str) -> Result<(Launcher, Keyring), CliError> {
     let invalid =
         || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
@@ -64,13 +70,15 @@ pub(super) fn decode(line: &str) -> Result<(Launcher, Keyring), CliError> {
     Ok((launcher, Keyring::parse(&secret).map_err(|_| invalid())?))
 }
 
-/// Formats the addresses of a node daemon, the best one first.
+/// Formats the line in which a node daemon tells the controller its addresses, in order of
+/// preference.
 pub(super) fn announce(addresses: &[SocketAddr]) -> String {
     let words: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
     format!("{MARKER}{}", words.join(" "))
 }
 
-/// The addresses in a line, if it is an announcement.
+/// Extracts the addresses from a line produced by [`announce`]. Returns `None` for any other
+/// output.
 pub(super) fn announced(line: &str) -> Option<Vec<SocketAddr>> {
     let (_, words) = line.split_once(MARKER)?;
     words

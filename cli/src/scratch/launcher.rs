@@ -1,7 +1,9 @@
-//! The machines of a scratch cluster, and the commands that start their node daemons.
+//! The machines of a scratch cluster, and the commands (ssh, srun or a local shell) that start a
+//! node daemon on each.
 //!
-//! Each machine has a process of its own, also under Slurm. So each message belongs to one machine,
-//! and a failed node ends no other node daemon.
+//! We run a separate launcher process per machine, even under Slurm, where one `srun` could serve
+//! them all. That way, we know which machine each line of output came from, and one failed node
+//! does not take down the other node daemons.
 
 use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -20,31 +22,35 @@ use crate::flags::{Machines, ScratchArgs};
 
 const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
-/// Runs the node daemon through a login shell. The program is at the controller's path, or on the
-/// `PATH`. The first argument is the owner of the controller's program. Another user's file at that
-/// path is passed over, because the node daemon gets the secret.
+/// The shell script that starts the node daemon over ssh. `$0` is the path of the controller's
+/// executable, and `$1` is the user ID that owns that file.
+///
+/// The script prefers the same path on the remote machine, and falls back to `mcomp` on the `PATH`.
+/// Because the node daemon receives the secret, it trusts that path only if the file belongs to
+/// root, the ssh user or that same owner.
 const SSH_SCRIPT: &str = concat!(
     r#"owner=$1; shift; test -x "$0" && "#,
     r#"case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
     r#"exec mcomp "$@""#
 );
-/// Runs the node daemon, or its ssh, inside a job. Slurm sends these signals to all its processes,
-/// for example to ask for a checkpoint.
+/// A wrapper script that runs the node daemon, or its ssh, with SIGUSR1 and SIGUSR2 ignored. Slurm
+/// can send these signals to every process in a job, for example to request a checkpoint, and by
+/// default they would be fatal.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
-/// Maximum length of a line of a launcher; longer ones are split.
+/// Maximum length of a line of launcher output. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
-/// Number of last lines that explain a failure.
+/// How many of a failed launcher's last output lines we quote in the error.
 const REASON_LINES: usize = 5;
 
-/// A machine, as its launcher names it.
+/// A machine in the scratch cluster: its name, and how to start a node daemon on it.
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     pub(super) name: String,
     pub(super) launcher: Launcher,
 }
 
-/// The machines of the arguments, without that of the controller.
+/// Lists the machines requested on the command line. The controller adds its own machine later.
 pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
     let (launcher, names) = match &args.on {
         Some(Machines::Slurm) => (Launcher::Slurm, slurm_nodes()?),
@@ -92,8 +98,9 @@ impl Machine {
         }
     }
 
-    /// Starts the node daemon, unless that is the owner's task. Returns the process, whose stdin
-    /// stays open, and its output.
+    /// Starts the node daemon on this machine, and sends it the cluster's secret. Returns the
+    /// launcher process, with its stdin still open, and its combined stdout and stderr. Returns
+    /// `None` if the program that owns the cluster starts this node daemon instead.
     pub(super) fn launch(
         &self,
         program: &Path,
@@ -102,8 +109,8 @@ impl Machine {
         let Some(mut command) = self.command(program) else {
             return Ok(None);
         };
-        // The settings of another cluster must not reach the node daemon. A binding to cores may
-        // not fit its step.
+        // Inherited `MCOMP_*` settings belong to another cluster, so the node daemon must not see
+        // them. An inherited Slurm CPU binding may not fit the job step that we are about to start.
         for (name, _) in env::vars_os() {
             if ["MCOMP_", "SLURM_CPU_BIND"]
                 .iter()
@@ -122,12 +129,14 @@ impl Machine {
             .spawn()
             .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
-        // The output of a process that has ended explains more than this error.
+        // If the write fails, the launcher has already exited, and its output will explain why
+        // better than this error could.
         let _ = stdin.write_all(launch_spec::encode(self.launcher, keyring).as_bytes());
         Ok(Some((child, Output::new(reader))))
     }
 
-    /// ssh and srun get a process group of their own, because Ctrl-C and Ctrl-Z are for the job.
+    /// Builds the command that starts the node daemon. ssh and srun get their own process group, so
+    /// that Ctrl-C and Ctrl-Z reach the user's job without disturbing the cluster.
     fn command(&self, program: &Path) -> Option<Command> {
         let mut command;
         match self.launcher {
@@ -198,7 +207,7 @@ pub(super) enum NoAnnouncement {
     LastLines(Vec<String>),
 }
 
-/// The lines that a launcher and its node daemon print.
+/// The combined output of a launcher (such as ssh) and its node daemon, as an iterator over lines.
 pub(super) struct Output(BufReader<Box<dyn Read + Send>>);
 
 impl Output {
@@ -206,7 +215,8 @@ impl Output {
         Output(BufReader::new(Box::new(reader)))
     }
 
-    /// Reads up to the announcement. The error has the last lines of an output without one.
+    /// Reads lines until the node daemon announces its addresses, and returns them. If the output
+    /// ends first, the error contains its last few lines.
     pub(super) fn addresses(&mut self) -> Result<Vec<SocketAddr>, NoAnnouncement> {
         let mut last = Vec::new();
         for line in self {

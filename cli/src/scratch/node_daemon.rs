@@ -1,8 +1,9 @@
-//! The node daemon: runs the part of a scratch cluster on one machine, as long as the controller's
-//! connection lasts.
+//! The node daemon, which runs one machine's share of a scratch cluster for as long as the
+//! controller stays connected.
 //!
-//! It creates no file before the controller has proved the secret. Its connection closes after the
-//! removal, so the controller knows when the machine is clean.
+//! It creates no files until the controller has authenticated. On shutdown, it removes the cluster
+//! before it closes the connection, so the controller knows that a closed connection means a clean
+//! machine.
 
 use std::collections::HashMap;
 use std::fs;
@@ -28,11 +29,12 @@ use crate::output;
 use crate::scratch_folder::{Presence, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
 
-/// Time limit for the connection of the controller.
+/// How long we wait for the controller to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time between two checks for a signal or a proof, before the servers run.
+/// How often we poll for signals and new connections until the servers are running.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of connections from one address. Each needs a thread until its proof has failed.
+/// Maximum number of connections that we accept from one IP address. Each one occupies a thread
+/// until its handshake succeeds or fails.
 const CONNECTIONS_MAX: usize = 64;
 const LAUNCH_SPEC_BYTES_MAX: u64 = 4096;
 
@@ -44,8 +46,9 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
         .read_line(&mut line)?;
     let (launcher, keyring) = launch_spec::decode(&line)?;
     if launcher == Launcher::Controller {
-        // Signals to the controller's terminal or group must not reach the node daemon. A child is
-        // no leader, so this succeeds.
+        // We are a direct child of the controller, so start a new session to avoid signals aimed at
+        // its terminal or process group. `setsid` only fails for a process group leader, which we
+        // are not.
         let _ = rustix::process::setsid();
     }
     ScratchFolder::remove_all_dead();
@@ -54,12 +57,13 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
     announce(&listeners, launcher)?;
     let (mut controller, incoming) = await_controller(listeners, &keyring, launcher)?;
     if let Err(error) = serve(globals, &keyring, &mut controller, incoming) {
-        // Without the controller, no process needs the reason.
+        // If sending fails, the controller is gone, and nobody else needs the error.
         let _ = controller.send(&DaemonMessage::Failed {
             reason: ErrorReport::of(&error).message,
         });
     }
-    // The connection closes with this process, so the controller waits for that too.
+    // Leave the connection open until this process exits. The controller waits for it to close, and
+    // thereby also waits for our exit.
     std::mem::forget(controller);
     Ok(Exit::DONE)
 }
@@ -71,14 +75,16 @@ fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
         .collect::<io::Result<Vec<_>>>()?;
     output::line(launch_spec::announce(&addresses))?;
     if launcher == Launcher::Owner {
-        // The launcher reads up to the end, and returns.
+        // The Python code that started us reads our output until end of file before it returns, so
+        // close our side of the socket.
         rustix::net::shutdown(io::stdout(), rustix::net::Shutdown::Write)?;
     }
     Ok(())
 }
 
-/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not
-/// delay the controller.
+/// Waits for the controller, and returns the first connection that authenticates. Each handshake
+/// runs on its own thread, so that a stranger who connects and sends nothing cannot hold up the
+/// controller.
 fn await_controller(
     listeners: Vec<TcpListener>,
     keyring: &Keyring,
@@ -90,7 +96,8 @@ fn await_controller(
     let (sender, proven) = channel();
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    // The stdin of the other node daemons ends with the controller.
+    // When the controller launched us, directly or via ssh or srun, our stdin closes if it dies.
+    // That doesn't hold when the owning Python program launched us.
     let is_controller_gone = || launcher != Launcher::Owner && has_stdin_ended();
     while Instant::now() < deadline && !is_controller_gone() {
         for (stream, peer) in listeners
@@ -107,7 +114,7 @@ fn await_controller(
                         let _ = sender.send(connection);
                     }
                 };
-                // Without a thread, the connection is closed.
+                // If we can't spawn a thread, the connection is simply dropped.
                 let _ = thread::Builder::new().name("proof".into()).spawn(prove);
             }
         }
@@ -123,7 +130,8 @@ fn await_controller(
     .into())
 }
 
-/// No bytes follow the launch spec, so any event is the end.
+/// Returns whether stdin has been closed. Nothing is sent after the first line, which we have
+/// already read, so any poll event means end of file.
 fn has_stdin_ended() -> bool {
     poll(
         &mut [PollFd::new(&io::stdin(), PollFlags::IN)],
@@ -132,7 +140,8 @@ fn has_stdin_ended() -> bool {
     .is_ok_and(|ready| ready > 0)
 }
 
-/// Executes the orders, and returns when the cluster is removed from this machine.
+/// Carries out the controller's requests: prepares the folder, and then runs the servers until we
+/// are told to stop. By the time this returns, our share of the cluster has been removed.
 fn serve(
     globals: &Globals,
     keyring: &Keyring,
@@ -177,14 +186,15 @@ fn serve(
     if ids.contains(&config.snapshot().master) {
         prepare_snapshots(&presence, &config)?;
     }
-    // A lost connection ends the run by itself.
+    // We can ignore a failure to send the reply, because a broken connection also makes
+    // `receive_requests` stop the servers.
     Ok(run_servers(globals, &config, ids, &events, || {
         drop(controller.send(&DaemonMessage::Started))
     })?)
 }
 
-/// Passes the orders on. The end of the connection kills the job, and stops the node daemon like a
-/// signal.
+/// Forwards the controller's requests to the main thread. When the connection closes, kills the
+/// user's job if we were asked to watch it, and shuts the node daemon down by simulating a SIGHUP.
 fn receive_requests(
     mut incoming: Incoming,
     requests: &Sender<ControllerMessage>,
@@ -200,13 +210,14 @@ fn receive_requests(
         }
     }
     if let Some(job) = job {
-        // After a normal end, the process is gone already.
+        // In a normal shutdown the job has already exited, and this call fails harmlessly.
         let _ = pidfd_send_signal(job, Signal::KILL);
     }
     let _ = stop.send(ProcessEvent::Signal { signal: SIGHUP });
 }
 
-/// Returns `None` after a signal or the end of the connection.
+/// Waits for the controller's next request. Returns `None` if a signal arrives or the connection
+/// closes first.
 fn next_request(
     requests: &Receiver<ControllerMessage>,
     events: &Events,
@@ -219,7 +230,8 @@ fn next_request(
     None
 }
 
-/// Creates the master's folder, so that a wrong path fails the start and not the first snapshot.
+/// Creates the snapshot folder on the snapshot master's machine. We do this up front, so that a bad
+/// path fails the cluster's startup rather than its first snapshot.
 fn prepare_snapshots(presence: &Presence, config: &Config) -> Result<(), CliError> {
     let dir = &config.snapshot().dir;
     if *dir == presence.folder().snapshots() {

@@ -28,16 +28,18 @@ use super::launcher::Output;
 use crate::exit::{CliError, Exit};
 use crate::output;
 
-/// A line of the program.
+/// A line from the owning program, reporting the output of a node daemon that it started for us.
 #[derive(Deserialize)]
 struct Launched {
     machine: usize,
     output: String,
 }
 
-/// Starts the cluster, and keeps it until the end of the parent process `pid`.
+/// Starts the cluster, and keeps it running until our parent process `pid` exits or closes our
+/// stdin.
 pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exit> {
-    // Before Linux 5.3, only the end of stdin shows the end of the program.
+    // pidfd_open(2) needs Linux 5.3. On older kernels, we only notice the parent's exit when stdin
+    // closes.
     let process =
         Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     if getppid().map(Pid::as_raw_pid) != Some(pid) {

@@ -1,5 +1,5 @@
-//! The plan of a scratch cluster: the servers of each machine, and mcomp.cfg. It is checked before
-//! any process starts.
+//! Plans a scratch cluster: assigns the servers to machines, and generates mcomp.cfg. The plan is
+//! validated before any process starts.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,30 +11,31 @@ use crate::exit::CliError;
 use crate::flags::ScratchArgs;
 use crate::scratch_folder::ScratchFolder;
 
-/// Number of servers of a cluster on the controller's machine alone.
+/// Default number of servers when the whole cluster runs on this machine.
 const LOCAL_SERVERS: u32 = 3;
 
-/// Addresses of a server and of its snapshot process.
+/// The addresses of a server and its snapshot process, in that order.
 pub(super) type Endpoints = [SocketAddr; 2];
 
-/// All settings except the addresses. The machines are those of the launcher, and then that of the
-/// controller.
+/// All settings of a scratch cluster except for the addresses, which are only known once ports have
+/// been reserved. Machines are identified by index: first the ones that the user asked for, and
+/// then the controller's own.
 #[derive(Debug)]
 pub(super) struct ScratchPlan {
     pub(super) folder: ScratchFolder,
     pub(super) servers: u32,
-    /// Number of the first machines, which get the servers in turn.
+    /// Servers are assigned round-robin to this many machines, starting at index 0.
     hosts: usize,
     size_bytes: u64,
     replicas: u32,
-    /// Path of the snapshots, as a string of TOML.
+    /// The path of the snapshot folder, already quoted as a TOML string.
     snapshots: String,
     sections: String,
 }
 
 impl ScratchPlan {
-    /// `launched` is the number of the launcher's machines. Without any, the controller's machine
-    /// gets the servers.
+    /// Builds and validates the plan. `launched` is the number of machines that the user asked for.
+    /// If it is 0, all servers run on the controller's machine.
     pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<ScratchPlan> {
         let folder = ScratchFolder::random()?;
         let servers = args.servers.unwrap_or(if launched == 0 {
@@ -54,6 +55,7 @@ impl ScratchPlan {
             snapshots,
             sections,
         };
+        // The real addresses aren't known yet, so validate the settings with made-up ones.
         let placeholder = |id: u16| {
             [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
         };
@@ -62,19 +64,20 @@ impl ScratchPlan {
         Ok(plan)
     }
 
-    /// The machine of a server.
+    /// The index of the machine that runs server `id`.
     pub(super) fn machine_of(&self, id: u32) -> usize {
         id as usize % self.hosts
     }
 
-    /// The servers of a machine.
+    /// The IDs of the servers that run on the machine with this index.
     pub(super) fn ids_of(&self, machine: usize) -> Vec<u32> {
         (0..self.servers)
             .filter(|id| self.machine_of(*id) == machine)
             .collect()
     }
 
-    /// The text of mcomp.cfg. Its paths are absolute, so that a copy of the file works too.
+    /// Generates the text of mcomp.cfg. The snapshot and secret paths are absolute, so a copy of
+    /// the file in another folder works too.
     pub(super) fn text(&self, endpoints: &[Endpoints], master: u32) -> String {
         let ScratchPlan {
             folder,
@@ -109,7 +112,8 @@ impl ScratchPlan {
         text
     }
 
-    /// Checks the text. An error names the arguments, because the user has no file.
+    /// Parses and validates the generated mcomp.cfg. Errors name the command-line arguments instead
+    /// of configuration keys, because the user never wrote this file.
     pub(super) fn parse(&self, text: &str) -> anyhow::Result<Config> {
         match Config::parse(text, &self.folder.config(), &Overrides::default()) {
             Err(ConfigError::Invalid(problems)) => {
@@ -135,7 +139,8 @@ fn argument_of(key: &str) -> &str {
     }
 }
 
-/// An absolute path as a string of TOML, which has the escapes of JSON.
+/// Makes `path` absolute and quotes it as a TOML string. We can use the JSON encoder for this,
+/// because TOML accepts its escapes.
 fn quoted(path: &Path) -> Result<String, CliError> {
     let quoted = std::path::absolute(path)
         .ok()

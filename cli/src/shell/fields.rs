@@ -1,4 +1,5 @@
-//! Fields of a request, checked with the table of operations.
+//! Validates a shell request's JSON fields against the operation table in `ops.rs`, and converts
+//! them to Rust values.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,17 +11,19 @@ use uuid::Uuid;
 use super::error::RequestError;
 use super::ops::{FieldType, Operation};
 
-/// Maximum number of characters of a value in an error message.
+/// Error messages quote at most this many characters of a value.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// Fields of one request. All of them are in the table, and the required ones are present.
+/// The validated fields of one request. Every field is known to the operation and has the right
+/// type, and all required fields are present.
 #[derive(Debug)]
 pub(super) struct RequestFields {
     op: &'static str,
     values: Vec<(&'static str, FieldValue)>,
 }
 
-/// Defines the value of a field, and its conversion to each Rust type.
+/// Defines the `FieldValue` enum with one variant per Rust type, and a `TryFrom` conversion back to
+/// each of those types.
 macro_rules! field_values {
     ($($variant:ident($type:ty)),*) => {
         #[derive(Debug)]
@@ -53,8 +56,8 @@ field_values!(
 );
 
 impl RequestFields {
-    /// Checks the fields of a request, without `op` and `id`. An error names the field and its
-    /// value.
+    /// Validates the fields in `sent`, from which `op` and `id` must already have been removed.
+    /// Fails on the first field that is missing, unknown or of the wrong type.
     pub(super) fn check(
         operation: &'static Operation,
         mut sent: Map<String, Value>,
@@ -90,13 +93,15 @@ impl RequestFields {
         }
     }
 
-    /// Takes the value of a required field.
+    /// Removes and returns a required field. Panics if it is absent, which can only happen if the
+    /// caller disagrees with the operation table.
     pub(super) fn required<T: TryFrom<FieldValue>>(&mut self, name: &str) -> T {
         self.optional(name)
             .unwrap_or_else(|| panic!("the table requires \"{name}\" for {}", self.op))
     }
 
-    /// Takes the value of an optional field.
+    /// Removes and returns an optional field. Panics if `T` is not the type that the operation
+    /// table declares for it.
     pub(super) fn optional<T: TryFrom<FieldValue>>(&mut self, name: &str) -> Option<T> {
         let at = self.values.iter().position(|(known, _)| *known == name)?;
         let (_, value) = self.values.swap_remove(at);
@@ -107,7 +112,7 @@ impl RequestFields {
         )
     }
 
-    /// The error for a field that this request needs.
+    /// Builds the error for a request that lacks the field `name`.
     pub(super) fn missing(&self, name: &str) -> RequestError {
         RequestError::usage(format!("{}: \"{name}\" is missing", self.op))
     }
@@ -128,11 +133,13 @@ fn unknown_field(operation: &Operation, name: &str) -> RequestError {
 }
 
 impl FieldValue {
-    /// Converts a value of the type that the table gives. Returns the value if it has another type.
+    /// Converts a JSON value to the expected type `kind`. On a mismatch, hands the value back so
+    /// that the caller can quote it in the error.
     fn parse(kind: FieldType, value: Value) -> Result<FieldValue, Value> {
         let parsed = match (kind, &value) {
             (FieldType::Number, _) => value.as_u64().map(FieldValue::Number),
-            // A negative number is added modulo 2^64.
+            // Negative numbers become their two's complement, so that adding them modulo 2^64
+            // subtracts.
             (FieldType::Integer, _) => value
                 .as_u64()
                 .or_else(|| value.as_i64().map(i64::cast_unsigned))
@@ -142,7 +149,8 @@ impl FieldValue {
                 .and_then(|number| u8::try_from(number).ok())
                 .map(FieldValue::Byte),
             (FieldType::Boolean, _) => value.as_bool().map(FieldValue::Boolean),
-            // Addresses are JSON numbers, so a string must be a name.
+            // Numeric addresses must be sent as JSON numbers, so we accept a string only if it
+            // names an allocation.
             (FieldType::Place, Value::String(text)) => Place::parse(text)
                 .ok()
                 .filter(|place| matches!(place, Place::Named { .. }))
@@ -164,7 +172,8 @@ impl FieldValue {
     }
 }
 
-/// The fence of a lease or lock. A lock is identified by its id or its name.
+/// Parses a fencing token of the form `{"id": …, "number": …}`. The ID is the UUID of a lease or
+/// lock. Any other string is taken as a lock's name.
 fn fence(members: &Map<String, Value>) -> Option<Fence> {
     let id = members.get("id")?.as_str()?;
     let number = members.get("number")?.as_u64()?;
@@ -174,7 +183,7 @@ fn fence(members: &Map<String, Value>) -> Option<Fence> {
     })
 }
 
-/// A value as JSON, shortened if it is long.
+/// Formats a value as JSON for an error message, truncating it if it is long.
 pub(super) fn shown(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(SHOWN_CHARS_MAX) {

@@ -1,8 +1,9 @@
-//! Descriptions of all operations, for `mcomp shell --help` and docs/shell.md.
+//! Renders the shell's operation table as reference text for `mcomp shell --help`. A test in this
+//! file generates docs/shell.md from the same table.
 
 use super::ops::{FieldType, OPERATIONS};
 
-/// The operations as text for a terminal.
+/// Formats all field types and operations as plain text.
 pub(super) fn text() -> String {
     let mut text = "Types:".to_owned();
     for kind in types() {
@@ -32,7 +33,7 @@ pub(super) fn text() -> String {
     text
 }
 
-/// All types of fields, in the order of their first use.
+/// Lists the field types in the order in which the operation table first uses them.
 fn types() -> Vec<FieldType> {
     let mut types = Vec::new();
     for field in OPERATIONS.iter().flat_map(|operation| operation.fields) {

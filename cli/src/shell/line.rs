@@ -1,20 +1,20 @@
-//! Reader of lines with a maximum length, for the shell and for a REPL without a terminal.
+//! A line reader with a length limit, used by `mcomp shell` and by the REPL when it runs a script.
 
 use std::io::{self, BufRead, Read};
 
-/// Maximum length of a line in bytes. It is enough for a write of 16 MiB in base64.
+/// Maximum line length in bytes, which leaves room for a 16 MiB write encoded as base64.
 pub(crate) const LINE_LEN_MAX: usize = 32 << 20;
 
 /// One line, without its newline.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line<'a> {
-    /// The whole line.
+    /// A line within the length limit.
     Whole(&'a [u8]),
-    /// The line exceeds the maximum length and was skipped.
+    /// A line that exceeded the length limit, and whose contents were discarded.
     TooLong,
 }
 
-/// Splits the bytes of a reader into lines. The last line may lack its newline.
+/// Splits a reader's bytes into lines. The last line does not need a trailing newline.
 #[derive(Debug)]
 pub(crate) struct LineReader<R> {
     reader: R,

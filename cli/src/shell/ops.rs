@@ -1,14 +1,15 @@
-//! The table of all operations of the shell, with their fields, replies and examples.
+//! The table of all `mcomp shell` operations, with their request fields, reply fields and an
+//! example.
 //!
-//! The parser checks requests with this table. `{"op":"help"}`, `mcomp shell --help` and
-//! docs/shell.md are made from it.
+//! The parser validates requests against this table. The `help` operation, `mcomp shell --help` and
+//! docs/shell.md are generated from it too, so the documentation cannot drift from the parser.
 
 use serde::Serialize;
 
-/// An operation.
+/// The description of one shell operation.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Operation {
-    /// Value of `op` in a request.
+    /// The operation's name, which a request gives in its `op` field.
     pub(super) op: &'static str,
     pub(super) effect: &'static str,
     pub(super) fields: &'static [Field],
@@ -16,18 +17,19 @@ pub(super) struct Operation {
     pub(super) example: &'static str,
 }
 
-/// A field of a request.
+/// The description of one request field.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Field {
     pub(super) name: &'static str,
     #[serde(rename = "type")]
     pub(super) kind: FieldType,
-    /// Default of the field. `None` means that the field is required.
+    /// A description of the default value for the documentation, or `None` if the field is
+    /// required.
     pub(super) default: Option<&'static str>,
     pub(super) meaning: &'static str,
 }
 
-/// A field of a reply.
+/// The description of one reply field.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct ReplyField {
     pub(super) name: &'static str,
@@ -36,7 +38,7 @@ pub(super) struct ReplyField {
     pub(super) meaning: &'static str,
 }
 
-/// Type of a field in a request.
+/// The type of a request field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "&'static str")]
 pub(super) enum FieldType {
@@ -70,7 +72,7 @@ impl From<FieldType> for &'static str {
 }
 
 impl FieldType {
-    /// The type in words, for the sentence "must be …".
+    /// Describes the valid values, in words that can follow "must be" in an error message.
     pub(super) fn form(self) -> &'static str {
         match self {
             FieldType::Place => {
@@ -90,7 +92,7 @@ impl FieldType {
         }
     }
 
-    /// Whether `null` means that an optional field is missing.
+    /// Whether an optional field of this type may be sent as `null` instead of being omitted.
     pub(super) fn accepts_null(self) -> bool {
         !matches!(
             self,
@@ -216,7 +218,7 @@ const ALLOCATED: &[ReplyField] = &[
     EXTENTS,
 ];
 
-/// All operations.
+/// Every operation that the shell supports, in the order of the documentation.
 pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "read",

@@ -1,7 +1,7 @@
-//! Parser of requests: from a line to a request that is ready to run.
+//! Parses a line of JSON into a typed shell request.
 //!
-//! Promises: a request with a missing, unknown or malformed field is rejected, so that a typing
-//! error never changes memory.
+//! Parsing is strict: a request with a missing, unknown or malformed field is rejected, so that a
+//! typo can never modify memory in an unintended way.
 
 use mcomp_client::Place;
 use mcomp_client::meta::Fence;
@@ -17,18 +17,19 @@ use super::ops::{self, OPERATIONS};
 
 const NO_OBJECT: &str = "a request is a JSON object, such as {\"op\":\"status\"}";
 
-/// The mark that some editors put at the beginning of a file.
+/// The UTF-8 byte order mark, which some editors put at the start of a file.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A request that is ready to run.
+/// A validated shell request, ready to run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ShellRequest {
-    /// Without a length, up to the end of the place.
+    /// Reads `len` bytes. If `len` is `None`, reads to the end of the named allocation or slice.
     Read {
         addr: Place,
         len: Option<u64>,
     },
-    /// Without a length, up to the end of the place.
+    /// Computes a CRC-32 over `len` bytes. If `len` is `None`, covers the rest of the named
+    /// allocation or slice.
     Checksum {
         addr: Place,
         len: Option<u64>,
@@ -47,7 +48,8 @@ pub(super) enum ShellRequest {
         size: u64,
     },
     Ls,
-    /// Without an address, of the whole memory.
+    /// Describes the allocation at `addr`, or the cluster's overall memory usage if `addr` is
+    /// `None`.
     Stat {
         addr: Option<Place>,
     },
@@ -75,7 +77,7 @@ pub(super) enum ShellRequest {
     Help,
 }
 
-/// A change of memory, which may need a fence.
+/// A request that modifies memory, and can therefore carry a fencing token.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MemoryChange {
     Write { addr: Place, data: Vec<u8> },
@@ -86,11 +88,13 @@ pub(super) enum MemoryChange {
     Swap { addr: Place, new: u64 },
 }
 
-/// The id of a request exactly as it was written, or `null`.
+/// A request's `id` field as raw JSON, which the reply echoes unchanged. It is `null` if the
+/// request had no ID.
 pub(super) type Id = Box<RawValue>;
 
 impl ShellRequest {
-    /// Parses a line. The id is returned with an error too, if it can be read.
+    /// Parses a line into its ID and request. The ID is returned even if the request is invalid, as
+    /// long as the line is a JSON object, so that the error reply can echo it.
     pub(super) fn parse(line: Line<'_>) -> (Id, Result<ShellRequest, RequestError>) {
         let no_id = || RawValue::NULL.to_owned();
         let bytes = match line {
@@ -222,7 +226,8 @@ impl MemoryChange {
     }
 }
 
-/// A place and a number of bytes, which is required after an address.
+/// Extracts the `addr` and `len` fields. `len` may be omitted only if `addr` names an allocation,
+/// whose size then provides the default.
 fn range_of(fields: &mut RequestFields) -> Result<(Place, Option<u64>), RequestError> {
     match (fields.required("addr"), fields.optional("len")) {
         (Place::Addr(_), None) => Err(fields.missing("len")),
@@ -230,7 +235,8 @@ fn range_of(fields: &mut RequestFields) -> Result<(Place, Option<u64>), RequestE
     }
 }
 
-/// The bytes of a write.
+/// Extracts the bytes to write from either the `data` or the `text` field. Exactly one of the two
+/// must be present.
 fn data_of(fields: &mut RequestFields) -> Result<Vec<u8>, RequestError> {
     match (fields.optional("data"), fields.optional::<String>("text")) {
         (Some(data), None) => Ok(data),
@@ -241,9 +247,12 @@ fn data_of(fields: &mut RequestFields) -> Result<Vec<u8>, RequestError> {
     }
 }
 
-/// The id of a request, exactly as it was written, because a number may not fit into 64 bits. Only
-/// carriage returns between its parts are removed, because some readers take them for the end of a
-/// line.
+/// Returns the request's ID as raw JSON for the reply.
+///
+/// Re-serializing the parsed `id` could alter it, for example if it is a number that doesn't fit
+/// into 64 bits. Unless it is a simple value, we therefore copy its original text from `line`. We
+/// only strip carriage returns between tokens, because some readers would take them for the end of
+/// the reply line.
 fn id_of(line: &[u8], id: &Value) -> Id {
     #[derive(Deserialize)]
     struct RawId {

@@ -1,4 +1,5 @@
-//! Runs the requests of the shell.
+//! Executes parsed shell requests against the cluster, and keeps the shell's session and locks
+//! between them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use crate::operations::{
     SnapshotReply, SpaceReply, ValueReply, WholeAllocation,
 };
 
-/// Maximum length of one read in bytes.
+/// The most bytes that one read request can return.
 const READ_LEN_MAX: u64 = 16 << 20;
 
-/// Fields of a successful reply.
+/// The operation-specific fields of a successful reply.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum ShellReply {
@@ -46,23 +47,25 @@ pub(super) enum ShellReply {
     Help { ops: &'static [Operation] },
 }
 
-/// State of a shell between requests.
+/// The state that the shell keeps between requests.
 #[derive(Debug)]
 pub(super) struct ShellState {
     config: Config,
     cluster: Cluster,
-    /// Fencing token of `--fence`, which `cluster` carries.
+    /// The fencing token from `--fence`, which `cluster` already attaches to its requests.
     fence: Option<Fence>,
-    /// Locks that the shell holds, by name. Declared before the session, so that they are released
-    /// first.
+    /// The locks that the shell holds, by name. This field is declared before `session`, so that
+    /// the locks are released before the session is dropped.
     locks: BTreeMap<String, Lock>,
-    /// Id of the session that has taken the locks.
+    /// The ID of the session that acquired `locks`. If that session expires and is replaced, the
+    /// locks are lost.
     holder: Uuid,
     session: RenewedSession,
 }
 
 impl ShellState {
-    /// Connects with the first request.
+    /// Loads the configuration and creates the client. No connection is opened until the first
+    /// request.
     pub(super) fn open(globals: &Globals) -> anyhow::Result<ShellState> {
         let config = globals.config()?;
         let cluster = globals.cluster()?;
@@ -77,8 +80,9 @@ impl ShellState {
         })
     }
 
-    /// Runs one request. If it fails because the memory was restored, later requests use the
-    /// restored memory.
+    /// Runs one request. If it fails because the memory has been restored from a snapshot, we
+    /// reconnect, so that the caller sees that error once and later requests use the restored
+    /// memory.
     pub(super) fn run(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
         let reply = if needs_session(&request) {
             self.run_in_session(request)
@@ -94,7 +98,8 @@ impl ShellState {
         reply
     }
 
-    /// Returns the session. Forgets the locks of a lost one.
+    /// Returns the current session, opening a new one if the previous one was lost. Locks do not
+    /// survive their session, so in that case we forget them.
     fn session(&mut self) -> Result<Arc<Session>, Error> {
         let session = self.session.current()?;
         if self.holder != session.id() {
@@ -247,7 +252,7 @@ fn change_memory(cluster: &Cluster, change: MemoryChange) -> anyhow::Result<Shel
     Ok(ShellReply::Nothing {})
 }
 
-/// Whether a request changes allocations, leases or locks.
+/// Whether the request changes allocations, leases or locks, all of which require a session.
 fn needs_session(request: &ShellRequest) -> bool {
     use ShellRequest::{Alloc, Free, Lock, Realloc, Release, Renew, Unlock};
     matches!(

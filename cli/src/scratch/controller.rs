@@ -1,8 +1,10 @@
-//! The controller's side of a scratch cluster: the start of all node daemons, and their end.
+//! The controller of a scratch cluster, which starts a node daemon on every machine and shuts them
+//! all down again.
 //!
-//! Each machine has a thread that connects to its node daemon and receives its reports. All that
-//! happens is an [`ControllerEvent`] for the main thread, so a signal ends any wait. Dropping the
-//! [`Controller`] returns when all machines that reply are clean.
+//! Each machine gets a thread that connects to its node daemon and receives its replies. These
+//! threads, and the signal handler, send a [`ControllerEvent`] to the main thread through one
+//! channel, so a signal can interrupt any wait. Dropping the [`Controller`] blocks until every
+//! responsive machine has cleaned up.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};

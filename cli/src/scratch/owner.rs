@@ -1,16 +1,16 @@
-//! `mcomp scratch --owner`: a cluster for a program that runs already, such as `mcomp.scratch()` in
-//! Python.
+//! `mcomp scratch --owner`: runs a scratch cluster for a program that is already running, such as a
+//! Python script that calls `mcomp.scratch()`.
 //!
-//! The program and the controller exchange lines of JSON:
+//! That program, the *owner*, starts us as its child, and talks to us in lines of JSON:
 //!
-//! | stream | line | when |
-//! |---|---|---|
-//! | stdout | `{"launch_spec": …}` | first, if there is a `--machine`; the program passes it to the stdin of each node daemon |
-//! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its node daemon has printed, or the reason for a failure |
-//! | stdout | `{"config": …}`, or an error | when the start has ended |
+//! 1. If there are `--machine` flags, we print `{"launch_spec": …}`. The owner starts a node daemon
+//!    on each of those machines, and writes the launch spec to its stdin.
+//! 2. For each machine, the owner sends `{"machine": 0, "output": …}`, containing everything that
+//!    the node daemon printed, or the reason why it could not be started.
+//! 3. When startup has finished, we print `{"config": …}` with the path of mcomp.cfg, or an error.
 //!
-//! The cluster ends with stdin, or with the process of the program. Its forked children may keep
-//! stdin open.
+//! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
+//! owner's forked children can keep stdin open after it has died.
 
 use std::io::{self, Cursor};
 use std::os::fd::OwnedFd;

@@ -258,7 +258,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "run/preload",
-        "own_allocator refusal settings views | real | children escapes filter link threads | \
+        "failure own_allocator settings views | real | children escapes filter link threads | \
          pages | heap shared | state | areas files malloc sync | fork | syscall | start | names",
     ),
     ("python", "error subclass | buffer | cluster | dataset"),

@@ -58,7 +58,9 @@ impl DescriptorTable {
                     libc::CLOSE_RANGE_UNSHARE,
                 )
             };
-            jobs.into_iter().for_each(|job| job());
+            for job in jobs {
+                job();
+            }
         })?;
         Ok(DescriptorTable { jobs: Some(sender) })
     }

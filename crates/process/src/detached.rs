@@ -30,7 +30,7 @@ unsafe extern "C" {
 }
 
 /// All that the intermediate process needs, because it must not allocate.
-struct Plan {
+struct SpawnArgs {
     /// The program and its arguments.
     words: Vec<CString>,
     /// Pointers to the words, and a null pointer.
@@ -62,20 +62,20 @@ pub fn spawn_detached(
         .map(|word| word.as_ptr().cast_mut())
         .chain([ptr::null_mut()])
         .collect();
-    let plan = Box::new(Plan {
+    let spawn_args = Box::new(SpawnArgs {
         words,
         argv,
         streams: streams.as_raw_fd(),
     });
     // Without the mask, a handler of the program could run in the intermediate process.
-    signals::blocked(|| run_intermediate(plan))
+    signals::blocked(|| run_intermediate(spawn_args))
 }
 
-fn run_intermediate(plan: Box<Plan>) -> io::Result<()> {
+fn run_intermediate(spawn_args: Box<SpawnArgs>) -> io::Result<()> {
     // The type gives the alignment of a stack.
     let mut stack = Box::<[u128]>::new_uninit_slice(STACK_BYTES / size_of::<u128>());
     let top: *mut MaybeUninit<u128> = stack.as_mut_ptr_range().end;
-    let argument = ptr::from_ref(&*plan).cast_mut().cast();
+    let argument = ptr::from_ref(&*spawn_args).cast_mut().cast();
     // SAFETY: the stack and the plan outlive the process. It uses the thread-local storage of this
     // thread, which waits meanwhile.
     let pid = check(unsafe {
@@ -92,7 +92,7 @@ fn run_intermediate(plan: Box<Plan>) -> io::Result<()> {
     if reaped != pid || !libc::WIFEXITED(status) {
         // The new process reads the plan until its exec, and a killed intermediate process has not
         // waited for that.
-        std::mem::forget((plan, stack));
+        std::mem::forget((spawn_args, stack));
         return Err(io::Error::other("its start was interrupted"));
     }
     match libc::WEXITSTATUS(status) {
@@ -102,13 +102,13 @@ fn run_intermediate(plan: Box<Plan>) -> io::Result<()> {
 }
 
 /// Main function of the intermediate process. Its exit code is an error number, or 0.
-extern "C" fn intermediate(plan: *mut c_void) -> c_int {
+extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
     // SAFETY: `run_intermediate` has passed a plan that outlives this process.
-    let plan = unsafe { &*plan.cast::<Plan>() };
-    if let Err(error) = detach(plan.streams) {
+    let spawn_args = unsafe { &*spawn_args.cast::<SpawnArgs>() };
+    if let Err(error) = detach(spawn_args.streams) {
         return error.raw_os_error().unwrap_or(libc::EINVAL);
     }
-    let program = plan.words[0].as_ptr();
+    let program = spawn_args.words[0].as_ptr();
     let mut pid = 0;
     // SAFETY: both lists consist of C strings, and end with a null pointer. The contract of
     // setenv(3) forbids a change of the environment meanwhile. Without actions and attributes, the
@@ -119,7 +119,7 @@ extern "C" fn intermediate(plan: *mut c_void) -> c_int {
             program,
             ptr::null(),
             ptr::null(),
-            plan.argv.as_ptr(),
+            spawn_args.argv.as_ptr(),
             environ,
         )
     }
@@ -192,6 +192,10 @@ mod tests {
                 ""
             );
         };
-        std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(start))));
+        std::thread::scope(|scope| {
+            for _ in 0..16 {
+                scope.spawn(start);
+            }
+        });
     }
 }

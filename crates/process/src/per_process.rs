@@ -61,9 +61,10 @@ fn new_number() -> u32 {
     // SAFETY: a page that is never freed.
     let number = unsafe { &*page };
     let new = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-    number
-        .compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed)
-        .map_or_else(|found| found, |_| new)
+    match number.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed) {
+        Ok(_) => new,
+        Err(found) => found,
+    }
 }
 
 fn map_page() -> Option<*mut AtomicU32> {
@@ -162,8 +163,9 @@ impl<T: Send + Sync> PerProcess<T> {
                     Ordering::AcqRel,
                     Ordering::Acquire,
                 );
-                next = set.map_or_else(|found| found, |_| new);
-                if next != new {
+                next = new;
+                if let Err(found) = set {
+                    next = found;
                     // SAFETY: from `Box::into_raw` above, and not shared.
                     let mut unused = unsafe { Box::from_raw(new) };
                     // SAFETY: dropped once, because the box does not drop it.

@@ -38,7 +38,7 @@ pub struct Scope<'env> {
 }
 
 /// Argument of a new thread.
-struct Start<'env> {
+struct ThreadStart<'env> {
     name: &'static CStr,
     main: Box<dyn FnOnce() + Send + 'env>,
 }
@@ -51,7 +51,7 @@ struct Start<'env> {
 pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::Result<Thread> {
     // SAFETY: `main` borrows nothing.
     unsafe {
-        create(Start {
+        create(ThreadStart {
             name,
             main: Box::new(main),
         })
@@ -93,7 +93,8 @@ impl Thread {
 
     /// In the child of a fork, a new thread may have the same id.
     fn own_id(&self) -> Option<libc::pthread_t> {
-        self.id.filter(|_| self.process == process_number())
+        let id = self.id?;
+        (self.process == process_number()).then_some(id)
     }
 }
 
@@ -112,7 +113,7 @@ impl<'env> Scope<'env> {
         // SAFETY: `'env` outlives the call of `scope`, which owns `self` and joins its threads
         // before it returns or unwinds.
         let thread = unsafe {
-            create(Start {
+            create(ThreadStart {
                 name,
                 main: Box::new(main),
             })
@@ -140,7 +141,7 @@ impl Drop for Scope<'_> {
 /// # Safety
 ///
 /// The thread must be joined before the borrows of `start` end.
-unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
+unsafe fn create(start: ThreadStart<'_>) -> io::Result<Thread> {
     let mut attributes = MaybeUninit::uninit();
     let attributes = attributes.as_mut_ptr();
     // SAFETY: the call initializes the attributes.
@@ -163,8 +164,9 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
         return Err(error);
     }
     // SAFETY: `pthread_create` has stored the id.
+    let id = unsafe { id.assume_init() };
     Ok(Thread {
-        id: Some(unsafe { id.assume_init() }),
+        id: Some(id),
         process: process_number(),
     })
 }
@@ -172,7 +174,7 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
 /// Main function of a thread. Returns null unless the thread has panicked.
 extern "C" fn run(start: *mut c_void) -> *mut c_void {
     // SAFETY: `create` has passed its box to this thread.
-    let Start { name, main } = *unsafe { Box::from_raw(start.cast::<Start<'_>>()) };
+    let ThreadStart { name, main } = *unsafe { Box::from_raw(start.cast::<ThreadStart<'_>>()) };
     // The name only serves debuggers.
     let _ = rustix::thread::set_name(name);
     // The panic hook has printed the reason.
@@ -221,9 +223,12 @@ mod tests {
     fn a_scope_waits_for_200_threads() {
         let mut numbers = [0; 200];
         scope(|scope| {
-            (1..)
-                .zip(&mut numbers)
-                .for_each(|(n, number)| scope.spawn(c"n", move || *number = n).unwrap())
+            for (n, number) in (1..).zip(&mut numbers) {
+                let main = move || {
+                    *number = n;
+                };
+                scope.spawn(c"n", main).unwrap();
+            }
         });
         assert_eq!(numbers.iter().sum::<u32>(), 20_100);
     }
@@ -235,9 +240,10 @@ mod tests {
             scope(|scope| {
                 let (_dropped_by_the_panic, panicked) = channel::<()>();
                 let has_ended = &mut has_ended;
-                scope
-                    .spawn(c"late", move || *has_ended = panicked.recv().is_err())
-                    .unwrap();
+                let main = move || {
+                    *has_ended = panicked.recv().is_err();
+                };
+                scope.spawn(c"late", main).unwrap();
                 panic!("in the body");
             })
         });

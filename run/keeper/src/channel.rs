@@ -40,7 +40,8 @@ impl Channel {
         loop {
             match socket_name::try_connect(keeper, |found| found == user) {
                 Ok(socket) => {
-                    return Ok(socket.set_nonblocking(false).map(|()| Channel(socket))?);
+                    socket.set_nonblocking(false)?;
+                    return Ok(Channel(socket));
                 }
                 Err(error)
                     if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline =>
@@ -94,14 +95,9 @@ impl Channel {
             let mut with = SendAncillaryBuffer::new(&mut space);
             let files = file.take();
             with.push(SendAncillaryMessage::ScmRights(files.as_slice()));
-            rest = &rest[retry_on_intr(|| {
-                sendmsg(
-                    &self.0,
-                    &[IoSlice::new(rest)],
-                    &mut with,
-                    SendFlags::NOSIGNAL,
-                )
-            })?..];
+            let slices = [IoSlice::new(rest)];
+            let sent = retry_on_intr(|| sendmsg(&self.0, &slices, &mut with, SendFlags::NOSIGNAL))?;
+            rest = &rest[sent..];
         }
         Ok(())
     }
@@ -123,8 +119,11 @@ impl Channel {
             _ => None,
         });
         (&self.0).read_exact(&mut len[head.bytes..])?;
-        let len = Some(u32::from_le_bytes(len) as usize).filter(|len| *len <= MESSAGE_BYTES_MAX);
-        let mut body = vec![0; len.ok_or(Errno::MSGSIZE)?];
+        let len = u32::from_le_bytes(len) as usize;
+        if len > MESSAGE_BYTES_MAX {
+            return Err(Errno::MSGSIZE.into());
+        }
+        let mut body = vec![0; len];
         (&self.0).read_exact(&mut body)?;
         Ok((control::decode(&body).map_err(io::Error::other)?, file))
     }

@@ -23,11 +23,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Everything that a new heap needs.
 #[derive(Debug)]
-pub(crate) struct HeapPlan {
+pub(crate) struct HeapConfig {
     pub(crate) memories: Arc<Memories>,
     /// A client whose requests wait for a stopped server. A fill that was given up could still be
     /// executed, over later stores.
-    pub(crate) patient: Cluster,
+    pub(crate) fill_client: Cluster,
     pub(crate) size: u64,
     /// Time after which the servers free the heap of a silent keeper.
     pub(crate) ttl: Duration,
@@ -39,8 +39,8 @@ pub(crate) struct Heap {
     _session: Session,
     pub(crate) memory: Arc<Memory>,
     memories: Arc<Memories>,
-    /// A handle of [`HeapPlan::patient`].
-    patient: Cluster,
+    /// A handle of [`HeapConfig::fill_client`].
+    fill_client: Cluster,
     /// Taken before the report.
     pages: Mutex<Pages>,
     returned: Condvar,
@@ -56,30 +56,30 @@ struct Pages {
 }
 
 impl Heap {
-    pub(crate) fn new(plan: &HeapPlan) -> Result<Heap, Error> {
-        let session = plan.memories.cluster.session_with_ttl(plan.ttl)?;
-        let allocation = session.allocate(ephemeral(plan.size, "heap"))?;
-        let memory = plan.memories.map(&allocation)?;
-        let patient = plan.patient.open_allocation(&allocation)?;
-        let memories = Arc::clone(&plan.memories);
+    pub(crate) fn new(config: &HeapConfig) -> Result<Heap, Error> {
+        let session = config.memories.cluster.session_with_ttl(config.ttl)?;
+        let allocation = session.allocate(ephemeral(config.size, "heap"))?;
+        let memory = config.memories.map(&allocation)?;
+        let fill_client = config.fill_client.open_allocation(&allocation)?;
+        let memories = Arc::clone(&config.memories);
         let pages = Mutex::default();
         let returned = Condvar::new();
         Ok(Heap {
             _session: session,
             memory,
             memories,
-            patient,
+            fill_client,
             pages,
             returned,
         })
     }
 
     /// A new heap in which `child` has a copy of each page of `parent`.
-    pub(crate) fn copy(&self, plan: &HeapPlan, parent: u64, child: u64) -> Result<Heap, Error> {
+    pub(crate) fn copy(&self, config: &HeapConfig, parent: u64, child: u64) -> Result<Heap, Error> {
         // The copy of an earlier child may be on its way back.
         let deadline = Instant::now() + 2 * RETURN_TIME;
         let copy = loop {
-            match Heap::new(plan) {
+            match Heap::new(config) {
                 Err(Error::Metadata {
                     status: Status::Full,
                     ..
@@ -115,44 +115,52 @@ impl Heap {
             let fits = |gap: &Range<u64>| {
                 gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start)
             };
-            if let Some(gap) = pages.users.gaps(&(0..size)).find(fits).filter(|_| len > 0) {
+            if len > 0
+                && let Some(gap) = pages.users.gaps(&(0..size)).find(fits)
+            {
                 break gap.start;
             }
             let has_others = len <= size && pages.users.iter().any(|(_, other)| *other != user);
-            if !may_wait
-                || !has_others
-                || self.returned.wait_until(&mut pages, deadline).timed_out()
-            {
+            if !may_wait || !has_others {
+                return Ok(None);
+            }
+            if self.returned.wait_until(&mut pages, deadline).timed_out() {
                 return Ok(None);
             }
         };
         let stale = pages.take(start..start + len, user);
         let mut report = self.memories.report.lock();
         report.heap_peak_bytes = report.heap_peak_bytes.max(pages.taken_bytes);
-        drop((report, pages));
-        stale
-            .into_iter()
-            .try_for_each(|bytes| self.zero(user, bytes))?;
+        drop(report);
+        drop(pages);
+        for bytes in stale {
+            self.zero(user, bytes)?;
+        }
         Ok(Some(start))
     }
 
-    pub(crate) fn give_back(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
-        self.discard(user, &bytes).inspect(|()| self.free(bytes))
+    pub(crate) fn free(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
+        self.discard(user, &bytes)?;
+        self.mark_free(bytes);
+        Ok(())
     }
 
     /// Frees all pages of a user that has ended.
-    pub(crate) fn give_back_all(&self, user: u64) {
-        // It fails only for a heap that has ended.
-        self.pages_of(user)
-            .into_iter()
-            .for_each(|bytes| _ = self.give_back(user, bytes));
+    pub(crate) fn free_all(&self, user: u64) {
+        for bytes in self.pages_of(user) {
+            // It fails only for a heap that has ended.
+            let _ = self.free(user, bytes);
+        }
     }
 
     /// Replaces pages of a user by zeros. It waits through an outage.
     pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
         self.discard(user, &bytes)?;
         loop {
-            match self.patient.fill(bytes.start, bytes.end - bytes.start, 0) {
+            match self
+                .fill_client
+                .fill(bytes.start, bytes.end - bytes.start, 0)
+            {
                 Err(Error::Unavailable(_) | Error::Unknown(_) | Error::Busy(_)) => {
                     self.memory.mapping.check()?
                 }
@@ -181,7 +189,7 @@ impl Heap {
             .discard(bytes.start as usize..bytes.end as usize)?)
     }
 
-    fn free(&self, bytes: Range<u64>) {
+    fn mark_free(&self, bytes: Range<u64>) {
         let mut pages = self.pages.lock();
         pages.taken_bytes -= bytes.end - bytes.start;
         pages.users.remove(bytes.clone());

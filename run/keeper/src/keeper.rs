@@ -23,7 +23,7 @@ use serde::Serialize;
 
 use crate::channel::Channel;
 use crate::descriptors::Descriptors;
-use crate::heap::{Heap, HeapPlan};
+use crate::heap::{Heap, HeapConfig};
 use crate::memory::{Memories, Memory};
 use crate::message::{KeeperError, MemoryId, Opening, Request};
 use crate::objects::{Object, Objects};
@@ -37,8 +37,8 @@ const STRAGGLER_TIME: Duration = Duration::from_millis(300);
 /// Time in which all threads of a process end after the first one. After execve(2), the process
 /// itself continues.
 const EXIT_TIME: Duration = Duration::from_millis(100);
-/// See [`HeapPlan::patient`].
-const PATIENCE: Duration = Duration::from_secs(86_400);
+/// See [`HeapConfig::fill_client`].
+const FILL_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// Delay after a failure to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -63,7 +63,7 @@ pub struct Keeper {
     objects: Objects,
     /// Made for the first object, because a user has only 128 instances of inotify(7).
     descriptors: OnceLock<Descriptors>,
-    heap_plan: Option<HeapPlan>,
+    heap_config: Option<HeapConfig>,
     /// The heap of the run while it has one. Held while a heap is allocated, which has a timeout.
     heap: Mutex<Option<Arc<Heap>>>,
     /// A leaf lock.
@@ -74,8 +74,8 @@ pub struct Keeper {
 
 #[derive(Debug, Default)]
 struct Users {
-    by_number: HashMap<u64, Weak<User>>,
-    last_number: u64,
+    by_id: HashMap<u64, Weak<User>>,
+    last_id: u64,
     /// That of a `Hello` counts until its process has ended.
     connections: usize,
 }
@@ -83,7 +83,7 @@ struct Users {
 /// The memory of one process.
 #[derive(Debug, Default)]
 struct User {
-    number: u64,
+    id: u64,
     /// A leaf lock.
     objects: Mutex<HashMap<u64, Arc<Object>>>,
     heap: OnceLock<Arc<Heap>>,
@@ -91,9 +91,9 @@ struct User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        self.heap
-            .get()
-            .inspect(|heap| heap.give_back_all(self.number));
+        if let Some(heap) = self.heap.get() {
+            heap.free_all(self.id);
+        }
     }
 }
 
@@ -107,37 +107,34 @@ impl Keeper {
             Cluster::with_options(options.client.clone())?,
             options.is_verbose,
         );
-        let patient = Cluster::with_options(Options {
-            timeout: PATIENCE,
+        let fill_client = Cluster::with_options(Options {
+            timeout: FILL_TIMEOUT,
             ..options.client
         })?;
         let ttl = options
             .give_up
             .clamp(IDLE_TIME, Duration::from_millis(*SESSION_TTL_MS.end()));
-        let heap_plan = options.heap_bytes.map(|size| HeapPlan {
+        let heap_config = options.heap_bytes.map(|size| HeapConfig {
             memories: Arc::clone(&memories),
-            patient,
+            fill_client,
             size,
             ttl,
         });
         // The first large block allocates the heap, because zeroing it takes time. Without room,
         // the attempt has the reason.
         let largest_free = memories.cluster.space_report()?.largest_free;
-        let too_large = heap_plan.as_ref().filter(|plan| plan.size > largest_free);
-        let heap = too_large.map(Heap::new).transpose()?.map(Arc::new);
-        let objects = Objects::new(&memories);
-        let heap = Mutex::new(heap);
-        let users = Mutex::default();
-        let descriptors = OnceLock::new();
-        let changed = Condvar::new();
+        let heap = match &heap_config {
+            Some(config) if config.size > largest_free => Some(Arc::new(Heap::new(config)?)),
+            _ => None,
+        };
         Ok(Arc::new(Keeper {
+            objects: Objects::new(&memories),
             memories,
-            objects,
-            descriptors,
-            heap_plan,
-            heap,
-            users,
-            changed,
+            descriptors: OnceLock::new(),
+            heap_config,
+            heap: Mutex::new(heap),
+            users: Mutex::default(),
+            changed: Condvar::new(),
         }))
     }
 
@@ -159,7 +156,7 @@ impl Keeper {
                 .wait_while(&mut users, |users| users.connections > 0);
         }
         drop(users);
-        self.let_go();
+        self.release_all();
         // A drop may be in progress.
         let _ = self.memories.sync();
     }
@@ -185,28 +182,29 @@ impl Keeper {
         }
     }
 
-    fn user(&self, number: u64) -> Result<Arc<User>, KeeperError> {
+    fn user(&self, id: u64) -> Result<Arc<User>, KeeperError> {
         Ok(self
             .users
             .lock()
-            .by_number
-            .get(&number)
+            .by_id
+            .get(&id)
             .and_then(Weak::upgrade)
             .ok_or(Errno::SRCH)?)
     }
 
-    fn heap_plan(&self) -> Result<&HeapPlan, KeeperError> {
-        Ok(self.heap_plan.as_ref().ok_or(Errno::INVAL)?)
+    fn heap_config(&self) -> Result<&HeapConfig, KeeperError> {
+        Ok(self.heap_config.as_ref().ok_or(Errno::INVAL)?)
     }
 
     /// The heap of the run, which the first call allocates.
     fn heap(&self) -> Result<Arc<Heap>, KeeperError> {
-        match &mut *self.heap.lock() {
-            Some(heap) => Ok(Arc::clone(heap)),
-            none => Ok(Arc::clone(
-                none.insert(Arc::new(Heap::new(self.heap_plan()?)?)),
-            )),
+        let mut slot = self.heap.lock();
+        if let Some(heap) = &*slot {
+            return Ok(Arc::clone(heap));
         }
+        let heap = Arc::new(Heap::new(self.heap_config()?)?);
+        *slot = Some(Arc::clone(&heap));
+        Ok(heap)
     }
 
     fn open(self: &Arc<Self>, opening: &Opening) -> Result<(u64, OwnedFd), KeeperError> {
@@ -232,16 +230,16 @@ impl Keeper {
         let is_alone = users.connections == 1;
         drop(users);
         if is_alone {
-            self.let_go();
+            self.release_all();
         }
         self.memories.sync()
     }
 
     /// Drops all that is held for the run as a whole.
-    fn let_go(&self) {
-        self.descriptors
-            .get()
-            .inspect(|descriptors| descriptors.clear());
+    fn release_all(&self) {
+        if let Some(descriptors) = self.descriptors.get() {
+            descriptors.clear();
+        }
         let heap = self.heap.lock().take();
         drop(heap);
         self.objects.close();
@@ -259,10 +257,10 @@ struct Connection {
 impl Connection {
     fn new(keeper: &Arc<Keeper>, channel: Channel, process: Option<OwnedFd>) -> Connection {
         let mut users = keeper.users.lock();
-        users.connections = users.connections + 1;
-        users.last_number = users.last_number + 1;
+        users.connections += 1;
+        users.last_id += 1;
         let user = Arc::new(User {
-            number: users.last_number,
+            id: users.last_id,
             objects: Mutex::default(),
             heap: OnceLock::new(),
         });
@@ -279,7 +277,7 @@ impl Connection {
         let mut outlasts_process = false;
         while let Ok((request, _)) = self.channel.receive() {
             outlasts_process |= matches!(request, Request::Hello);
-            self.obey(request);
+            self.handle_request(request);
         }
         if outlasts_process {
             self.wait_for_process(None);
@@ -301,27 +299,27 @@ impl Connection {
         }
     }
 
-    fn obey(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         let Keeper {
             objects, memories, ..
         } = &*self.keeper;
-        let user = self.user.number;
+        let user = self.user.id;
         match request {
             Request::Hello => {}
             Request::NoteLocal(name) => memories.report.lock().note_local(name),
-            Request::User(number) => {
-                let number = self.take_user(number);
-                self.reply(number);
+            Request::User(id) => {
+                let id = self.switch_user(id);
+                self.reply(id);
             }
             Request::InheritObjects(parent) => self.reply(self.inherit_objects(parent)),
             Request::InheritHeap(parent) => self.reply(self.inherit_heap(parent)),
             Request::Open(opening) => match self.keeper.open(&opening) {
                 Ok((id, file)) => {
-                    _ = self
+                    let _ = self
                         .channel
-                        .send(&Ok::<_, KeeperError>(id), Some(file.as_fd()))
+                        .send(&Ok::<_, KeeperError>(id), Some(file.as_fd()));
                 }
-                Err(refusal) => self.reply::<u64>(Err(refusal)),
+                Err(error) => self.reply::<u64>(Err(error)),
             },
             Request::Unlink(name) => self.reply(objects.unlink(&name)),
             Request::Size(id) => {
@@ -364,7 +362,7 @@ impl Connection {
                 );
             }
             Request::Return(bytes) => {
-                self.reply(self.heap().and_then(|heap| heap.give_back(user, bytes)))
+                self.reply(self.heap().and_then(|heap| heap.free(user, bytes)))
             }
             Request::Zero(bytes) => self.reply(self.heap().and_then(|heap| heap.zero(user, bytes))),
             Request::Finish => self.reply(self.keeper.finish()),
@@ -376,14 +374,14 @@ impl Connection {
         let _ = self.channel.send(&reply, None);
     }
 
-    fn take_user(&mut self, number: Option<u64>) -> Result<u64, KeeperError> {
-        if let Some(number) = number {
-            self.user = self.keeper.user(number)?;
+    fn switch_user(&mut self, id: Option<u64>) -> Result<u64, KeeperError> {
+        if let Some(id) = id {
+            self.user = self.keeper.user(id)?;
         }
-        let by_number = &mut self.keeper.users.lock().by_number;
-        by_number.retain(|_, user| user.strong_count() > 0);
-        by_number.insert(self.user.number, Arc::downgrade(&self.user));
-        Ok(self.user.number)
+        let by_id = &mut self.keeper.users.lock().by_id;
+        by_id.retain(|_, user| user.strong_count() > 0);
+        by_id.insert(self.user.id, Arc::downgrade(&self.user));
+        Ok(self.user.id)
     }
 
     fn inherit_objects(&self, parent: u64) -> Result<(), KeeperError> {
@@ -394,18 +392,13 @@ impl Connection {
 
     fn inherit_heap(&self, parent: u64) -> Result<(), KeeperError> {
         let parent = self.keeper.user(parent)?;
-        let plan = self.keeper.heap_plan()?;
-        let copy =
-            parent
-                .heap
-                .get()
-                .ok_or(Errno::INVAL)?
-                .copy(plan, parent.number, self.user.number)?;
-        Ok(self
-            .user
-            .heap
-            .set(Arc::new(copy))
-            .map_err(|_| Errno::INVAL)?)
+        let config = self.keeper.heap_config()?;
+        let parent_heap = parent.heap.get().ok_or(Errno::INVAL)?;
+        let copy = parent_heap.copy(config, parent.id, self.user.id)?;
+        if self.user.heap.set(Arc::new(copy)).is_err() {
+            return Err(Errno::INVAL.into());
+        }
+        Ok(())
     }
 
     fn heap(&self) -> Result<&Heap, KeeperError> {
@@ -421,16 +414,13 @@ impl Connection {
             return Ok(Arc::clone(&self.heap()?.memory));
         };
         let object = self.keeper.objects.get(id)?;
-        let empty = || {
-            KeeperError::new(
-                Errno::NXIO,
-                format!(
-                    "{} has the size 0: give it its size before it is mapped",
-                    object.name
-                ),
-            )
+        let Some((_, memory)) = self.keeper.objects.contents(&object)? else {
+            let message = format!(
+                "{} has the size 0: set its size before mapping it",
+                object.name
+            );
+            return Err(KeeperError::new(Errno::NXIO, message));
         };
-        let (_, memory) = self.keeper.objects.contents(&object)?.ok_or_else(empty)?;
         self.user.objects.lock().insert(id, object);
         Ok(memory)
     }
@@ -439,16 +429,16 @@ impl Connection {
         let mapping = &self.memory(id)?.mapping;
         mapping.check()?;
         let size = mapping.len() as u64;
-        match bytes.unwrap_or(0..size) {
-            bytes if bytes.end <= size => Ok(mapping.sources(bytes)),
-            Range { end, .. } => {
-                let message = format!(
-                    "the mapping would end at byte {end}, and the size of its object allows \
-                     {size}: map less"
-                );
-                Err(KeeperError::new(Errno::NXIO, message))
-            }
+        let bytes = bytes.unwrap_or(0..size);
+        if bytes.end > size {
+            let message = format!(
+                "the mapping would end at byte {}, but the size of its object allows only {size}: \
+                 map fewer bytes",
+                bytes.end
+            );
+            return Err(KeeperError::new(Errno::NXIO, message));
         }
+        Ok(mapping.sources(bytes))
     }
 
     fn is_mapped(&self, object: u64, offset: u64, tag: u64) -> Result<bool, KeeperError> {

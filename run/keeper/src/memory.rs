@@ -111,12 +111,10 @@ impl Memory {
 
     /// Nothing is counted without `-v`, and after the mapping has ended.
     fn traffic(&self) -> Traffic {
-        let counted = self
-            .entry
-            .memories
-            .is_verbose
-            .then(|| self.mapping.traffic().ok());
-        counted.flatten().unwrap_or_default()
+        if !self.entry.memories.is_verbose {
+            return Traffic::default();
+        }
+        self.mapping.traffic().unwrap_or_default()
     }
 }
 

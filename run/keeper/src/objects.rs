@@ -108,15 +108,16 @@ impl Objects {
             let object = self.get(id_of(&allocation)).ok();
             let mut state = object.as_ref().map(|object| object.state.lock());
             // Descriptors of this run must keep the pages, also if another run has made them.
-            let adopted = object
-                .iter()
-                .zip(&mut state)
-                .try_for_each(|(object, state)| self.adopt(object, state, &allocation));
-            match adopted.and_then(|()| {
+            let adopted = match (&object, &mut state) {
+                (Some(object), Some(state)) => self.adopt(object, state, &allocation),
+                _ => Ok(()),
+            };
+            let freed = adopted.and_then(|()| {
                 self.session
                     .current()?
                     .free(allocation.addr, Some(allocation.generation))
-            }) {
+            });
+            match freed {
                 Err(error) if has_ended(&error) => continue,
                 freed => freed?,
             };
@@ -151,7 +152,7 @@ impl Objects {
         loop {
             let placeholder = self.refresh(object, &mut state)?;
             match *state {
-                ObjectState::Sized(size, _) if size == wanted || is_minimum && size > wanted => {
+                ObjectState::Sized(size, _) if size == wanted || (is_minimum && size > wanted) => {
                     return Ok(());
                 }
                 ObjectState::Sized(size, _) => return Err(fixed_size(object, size, wanted)),
@@ -163,7 +164,7 @@ impl Objects {
                 Err(error) if has_ended(&error) || is_taken(&error) => {}
                 Err(error) => {
                     return Err(
-                        KeeperError::from(error).during(format!("give {} its size", object.name))
+                        KeeperError::from(error).during(format!("set the size of {}", object.name))
                     );
                 }
             }
@@ -251,14 +252,15 @@ impl Objects {
             let memory = self.memories.map(draft)?;
             let session = self.session.current()?;
             let labels = vec![label(SIZE_LABEL, size), label(ID_LABEL, object.id)];
-            match placeholder {
-                Some(generation) => drop(session.publish(
+            if let Some(generation) = placeholder {
+                session.publish(
                     draft,
                     &object.name,
                     labels,
                     Replaces::Generation(generation),
-                )?),
-                None => drop(session.free(draft.addr, Some(draft.generation))?),
+                )?;
+            } else {
+                session.free(draft.addr, Some(draft.generation))?;
             }
             Ok(memory)
         })
@@ -283,17 +285,19 @@ impl Objects {
     }
 
     fn object_of(&self, allocation: &Allocation, name: &str) -> Arc<Object> {
-        let (id, mut by_id) = (id_of(allocation), self.by_id.lock());
-        by_id.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let object = Arc::new(Object {
-                id,
-                name: name.to_owned(),
-                state: Mutex::new(ObjectState::Named),
-            });
-            by_id.retain(|_, object| object.strong_count() > 0);
-            by_id.insert(id, Arc::downgrade(&object));
-            object
-        })
+        let id = id_of(allocation);
+        let mut by_id = self.by_id.lock();
+        if let Some(object) = by_id.get(&id).and_then(Weak::upgrade) {
+            return object;
+        }
+        let object = Arc::new(Object {
+            id,
+            name: name.to_owned(),
+            state: Mutex::new(ObjectState::Named),
+        });
+        by_id.retain(|_, object| object.strong_count() > 0);
+        by_id.insert(id, Arc::downgrade(&object));
+        object
     }
 
     /// Looks whether another run has given the object its size. Returns the generation of the

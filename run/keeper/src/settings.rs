@@ -50,9 +50,10 @@ impl fmt::Display for Settings {
             .filter_map(|(is_set, flag)| is_set.then_some(flag))
             .collect();
         write!(f, "{}/{flags}", self.keeper)?;
-        self.patterns
-            .iter()
-            .try_for_each(|pattern| write!(f, "/{pattern}"))
+        for pattern in &self.patterns {
+            write!(f, "/{pattern}")?;
+        }
+        Ok(())
     }
 }
 

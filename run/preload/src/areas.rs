@@ -10,9 +10,9 @@ use mcomp_keeper::{KeeperError, ObjectDescriptor};
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
+use crate::failure::{OwnCall, answer, attempt, errno, reject};
 use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
-use crate::refusal::{OwnCall, answer, attempt, errno, refuse};
 use crate::shared::Placement;
 use crate::{state, views};
 
@@ -30,14 +30,17 @@ const IGNORED_ADVICE: [c_int; 6] = [
 ];
 
 replace! {
-    fn [mmap, mmap64](start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64)
-    -> *mut c_void = |real| {
+    fn [mmap, mmap64](
+        start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64
+    ) -> *mut c_void = |real| {
         // SAFETY: these are the arguments of the call.
         unsafe { map(&MapCall { start, len, protection, flags, file, offset }, real) }
     };
-    fn [munmap](start: *mut c_void, len: usize) -> c_int = |real| unmap(&covering(start, len)).unwrap_or_else(real);
-    fn [mremap](start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void)
-    -> *mut c_void = |real| {
+    fn [munmap](start: *mut c_void, len: usize) -> c_int =
+        |real| unmap(&covering(start, len)).unwrap_or_else(real);
+    fn [mremap](
+        start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void
+    ) -> *mut c_void = |real| {
         // SAFETY: these are the arguments of the call.
         unsafe { remap(start, len, new_len, flags, target) }.unwrap_or_else(real)
     };
@@ -89,17 +92,20 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
         let start =
             state::take_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
         drop(own_call);
-        return start.map_or_else(real, |start| or_failed(|| start));
+        return match start {
+            Some(start) => or_failed(|| start),
+            None => real(),
+        };
     }
     let mapped = real();
-    match (mapped == MAP_FAILED && errno() == libc::EBADF)
-        .then(|| ObjectDescriptor::of(file))
-        .flatten()
+    if mapped == MAP_FAILED
+        && errno() == libc::EBADF
+        && let Some(descriptor) = ObjectDescriptor::of(file)
     {
         // SAFETY: the caller's promise.
-        Some(descriptor) => or_failed(|| unsafe { map_object(call, descriptor) }),
-        None => mapped,
+        return or_failed(|| unsafe { map_object(call, descriptor) });
     }
+    mapped
 }
 
 /// After the end of mappings of objects, the kernel must still remove their pages.
@@ -110,7 +116,10 @@ pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
     if heap::overlaps(pages) {
         return Some(answer(|| unmap_in_heap(pages).map(|()| 0)));
     }
-    views::overlapping(pages).and_then(|_| attempt(|| remove_views(pages)).is_none().then_some(-1))
+    if views::overlapping(pages).is_some() && attempt(|| remove_views(pages)).is_none() {
+        return Some(-1);
+    }
+    None
 }
 
 /// # Safety
@@ -132,21 +141,23 @@ pub(crate) unsafe fn remap(
         return None;
     }
     Some(or_failed(|| {
-        match heap::overlaps(&pages) && flags & !libc::MREMAP_MAYMOVE == 0 {
-            true if len == 0 || new_len == 0 || !is_valid(&pages) => Err(Errno::INVAL.into()),
-            // SAFETY: the caller's promise.
-            true => unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) },
-            false => Err(KeeperError::new(
+        if !heap::overlaps(&pages) || flags & !libc::MREMAP_MAYMOVE != 0 {
+            return Err(KeeperError::new(
                 Errno::INVAL,
                 "mremap cannot do that with cluster memory: make a new mapping instead",
-            )),
+            ));
         }
+        if len == 0 || new_len == 0 || !is_valid(&pages) {
+            return Err(Errno::INVAL.into());
+        }
+        // SAFETY: the caller's promise.
+        unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) }
     }))
 }
 
 pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
     let is_heap = heap::overlaps(pages);
-    if !is_valid(pages) || !is_heap && views::overlapping(pages).is_none() {
+    if !is_valid(pages) || (!is_heap && views::overlapping(pages).is_none()) {
         return None;
     }
     match advice {
@@ -154,7 +165,7 @@ pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_heap => {
             Some(answer(|| zero(pages).map(|()| 0)))
         }
-        libc::MADV_REMOVE => Some(refuse(
+        libc::MADV_REMOVE => Some(reject(
             Errno::INVAL,
             "MADV_REMOVE does not work on cluster memory: store zeros instead",
         )),
@@ -173,13 +184,11 @@ fn or_failed(work: impl FnOnce() -> Result<usize, KeeperError>) -> *mut c_void {
 
 /// # Safety
 /// That of mmap(2).
-unsafe fn map_object(
-    call: &MapCall,
-    ObjectDescriptor {
+unsafe fn map_object(call: &MapCall, descriptor: ObjectDescriptor) -> Result<usize, KeeperError> {
+    let ObjectDescriptor {
         object,
         is_writable,
-    }: ObjectDescriptor,
-) -> Result<usize, KeeperError> {
+    } = descriptor;
     let MapCall {
         start,
         len,
@@ -197,10 +206,10 @@ unsafe fn map_object(
     if protection & libc::PROT_WRITE != 0 && !is_writable {
         return Err(Errno::ACCESS.into());
     }
-    let offset = u64::try_from(offset)
-        .ok()
-        .filter(|_| len > 0)
-        .ok_or(Errno::INVAL)?;
+    if len == 0 {
+        return Err(Errno::INVAL.into());
+    }
+    let offset = u64::try_from(offset).map_err(|_| Errno::INVAL)?;
     let end = len
         .checked_next_multiple_of(PAGE)
         .and_then(|len| start.addr().checked_add(len))
@@ -249,8 +258,9 @@ fn replace_in_heap(
 
 fn unmap_in_heap(pages: &Range<usize>) -> Result<(), KeeperError> {
     let state::State { heap, link, .. } = &mut *state::lock()?;
-    heap.iter_mut()
-        .for_each(|heap| heap.unmap_areas(link.as_ref(), pages));
+    if let Some(heap) = heap {
+        heap.unmap_areas(link.as_ref(), pages);
+    }
     Ok(())
 }
 
@@ -288,10 +298,11 @@ unsafe fn remap_in_heap(
         return Ok(pages.start);
     }
     drop(state);
-    let moved = may_move
-        .then(|| state::take_from_heap(len, |heap, link| heap.map_area(link, len)))
-        .flatten()
-        .ok_or(Errno::NOMEM)??;
+    if !may_move {
+        return Err(Errno::NOMEM.into());
+    }
+    let taken = state::take_from_heap(len, |heap, link| heap.map_area(link, len));
+    let moved = taken.ok_or(Errno::NOMEM)??;
     pages::protect(pages, READ_WRITE)?;
     // SAFETY: both areas belong to the caller, which gives up the old one.
     unsafe { pointer(moved).copy_from_nonoverlapping(pointer(pages.start), pages.len()) };

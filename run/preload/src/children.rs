@@ -16,8 +16,8 @@ use mcomp_keeper::{Blocker, Settings};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
+use crate::failure::{Failure, errno, fail, reject, say_parts};
 use crate::real::Text;
-use crate::refusal::{Failure, errno, fail, refuse, say_parts};
 use crate::settings;
 
 /// Limits for an environment that is completed. It lies on the stack.
@@ -43,7 +43,8 @@ struct List(*const *const c_char);
 replace! {
     fn [execve](path: Text, words: List, variables: List) -> c_int = |real| {
         // SAFETY: the arguments of the caller, with another list.
-        variables.complete(|all| unsafe { execve(path, words, all) }).unwrap_or_else(|| run(path, check, real))
+        let again = |all| unsafe { execve(path, words, all) };
+        variables.complete(again).unwrap_or_else(|| run(path, check, real))
     };
     fn [execv](path: Text, words: List) -> c_int = |_| {
         // SAFETY: as above.
@@ -51,7 +52,8 @@ replace! {
     };
     fn [execvpe](file: Text, words: List, variables: List) -> c_int = |real| {
         // SAFETY: as above.
-        variables.complete(|all| unsafe { execvpe(file, words, all) }).unwrap_or_else(|| run(file, search, real))
+        let again = |all| unsafe { execvpe(file, words, all) };
+        variables.complete(again).unwrap_or_else(|| run(file, search, real))
     };
     fn [execvp](file: Text, words: List) -> c_int = |_| {
         // SAFETY: as above.
@@ -61,26 +63,33 @@ replace! {
         // SAFETY: as above.
         variables.complete(|all| unsafe { fexecve(file, words, all) }).unwrap_or_else(real)
     };
-    fn [execveat](folder: c_int, path: Text, words: List, variables: List, flags: c_int) -> c_int = |real| {
+    fn [execveat](
+        folder: c_int, path: Text, words: List, variables: List, flags: c_int
+    ) -> c_int = |real| {
         // SAFETY: as above.
         let again = |all| unsafe { execveat(folder, path, words, all, flags) };
         variables.complete(again).unwrap_or_else(real)
     };
-    fn [posix_spawn](pid: *mut c_int, path: Text, actions: Actions, options: Options, words: List, variables: List)
-    -> c_int = |real| {
+    fn [posix_spawn](
+        pid: *mut c_int, path: Text, actions: Actions, options: Options, words: List,
+        variables: List
+    ) -> c_int = |real| {
         // SAFETY: as above.
         let again = |all| unsafe { posix_spawn(pid, path, actions, options, words, all) };
         variables.complete(again).map_or_else(|| run(path, check, real), code_of_spawn)
     };
-    fn [posix_spawnp](pid: *mut c_int, file: Text, actions: Actions, options: Options, words: List, variables: List)
-    -> c_int = |real| {
+    fn [posix_spawnp](
+        pid: *mut c_int, file: Text, actions: Actions, options: Options, words: List,
+        variables: List
+    ) -> c_int = |real| {
         // SAFETY: as above.
         let again = |all| unsafe { posix_spawnp(pid, file, actions, options, words, all) };
         variables.complete(again).map_or_else(|| run(file, search, real), code_of_spawn)
     };
     // These take the environment of the process, which other threads may read.
-    fn [system](command: Text) -> c_int = |real| refuse_shell().unwrap_or_else(real);
-    fn [popen](command: Text, mode: Text) -> *mut c_void = |real| refuse_shell().unwrap_or_else(real);
+    fn [system](command: Text) -> c_int = |real| reject_shell().unwrap_or_else(real);
+    fn [popen](command: Text, mode: Text) -> *mut c_void =
+        |real| reject_shell().unwrap_or_else(real);
 }
 
 /// Defines execl(3) and its relatives. Rust has no variadic functions, so each one stores the
@@ -94,14 +103,16 @@ macro_rules! with_list {
         unsafe extern "C" fn $name(path: *const c_char, first_word: *const c_char) -> c_int {
             #[cfg(target_arch = "x86_64")]
             naked_asm!(
-                "pop rax", "push r9", "push r8", "push rcx", "push rdx", "push rsi", "mov rsi, rsp", "push rax",
+                "pop rax", "push r9", "push r8", "push rcx", "push rdx", "push rsi",
+                "mov rsi, rsp", "push rax",
                 "call {}",
                 "pop rcx", "add rsp, 40", "push rcx", "ret",
                 sym $target
             );
             #[cfg(target_arch = "aarch64")]
             naked_asm!(
-                "stp x30, x1, [sp, #-64]!", "stp x2, x3, [sp, #16]", "stp x4, x5, [sp, #32]", "stp x6, x7, [sp, #48]",
+                "stp x30, x1, [sp, #-64]!", "stp x2, x3, [sp, #16]",
+                "stp x4, x5, [sp, #32]", "stp x6, x7, [sp, #48]",
                 "add x1, sp, #8",
                 "bl {}",
                 "ldr x30, [sp], #64", "ret",
@@ -135,11 +146,11 @@ unsafe extern "C" fn run_with_variables(path: Text, words: List) -> c_int {
 }
 
 fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
-    program
-        .get()
-        .into_iter()
-        .filter(|_| settings::shares())
-        .for_each(check);
+    if let Some(program) = program.get()
+        && settings::shares()
+    {
+        check(program);
+    }
     real()
 }
 
@@ -160,18 +171,18 @@ fn search(file: &CStr) {
     if file.to_bytes().contains(&b'/') {
         return check(file);
     }
-    for folder in List::of_process()
+    let folders = List::of_process()
         .value(b"PATH=")
-        .unwrap_or(b"/bin:/usr/bin")
-        .split(|byte| *byte == b':')
-    {
+        .unwrap_or(b"/bin:/usr/bin");
+    for folder in folders.split(|byte| *byte == b':') {
         let mut bytes = [0; PATH_BYTES_MAX];
-        bytes
-            .iter_mut()
-            .zip(folder.iter().chain(b"/").chain(file.to_bytes()))
-            .for_each(|(place, byte)| *place = *byte);
-        let path = CStr::from_bytes_until_nul(&bytes).ok();
-        if let Some(path) = path.filter(|path| access(*path, Access::EXEC_OK).is_ok()) {
+        let joined = folder.iter().chain(b"/").chain(file.to_bytes());
+        for (slot, byte) in bytes.iter_mut().zip(joined) {
+            *slot = *byte;
+        }
+        if let Ok(path) = CStr::from_bytes_until_nul(&bytes)
+            && access(path, Access::EXEC_OK).is_ok()
+        {
             return check(path);
         }
     }
@@ -181,12 +192,11 @@ fn code_of_spawn(result: c_int) -> c_int {
     if result < 0 { errno() } else { result }
 }
 
-fn refuse_shell<T: Failure>() -> Option<T> {
+fn reject_shell<T: Failure>() -> Option<T> {
     let message = "the environment lacks the variables of this run, so a shell would leave it: \
                    keep LD_PRELOAD and MCOMP_RUN_1";
-    List::of_process()
-        .complete(|_| 0)
-        .map(|_| refuse(Errno::NOTSUP, message))
+    let is_incomplete = List::of_process().complete(|_| 0).is_some();
+    is_incomplete.then(|| reject(Errno::NOTSUP, message))
 }
 
 type Actions = *const libc::posix_spawn_file_actions_t;
@@ -261,17 +271,17 @@ impl List {
             ]);
             return fail(Errno::TOOBIG);
         }
-        preload
-            .iter_mut()
-            .zip(parts.into_iter().flatten())
-            .for_each(|(place, byte)| *place = *byte);
+        for (slot, byte) in preload.iter_mut().zip(parts.into_iter().flatten()) {
+            *slot = *byte;
+        }
         let kept = self
             .entries()
             .filter(|entry| !entry.to_bytes().starts_with(PRELOAD))
             .chain(settings);
-        all.iter_mut()
-            .zip(kept.map(CStr::as_ptr).chain([preload.as_ptr().cast()]))
-            .for_each(|(place, entry)| *place = entry);
+        let entries = kept.map(CStr::as_ptr).chain([preload.as_ptr().cast()]);
+        for (slot, entry) in all.iter_mut().zip(entries) {
+            *slot = entry;
+        }
         start(List(all.as_ptr()))
     }
 }

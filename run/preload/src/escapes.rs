@@ -11,8 +11,8 @@ use std::ptr;
 use std::sync::atomic::AtomicPtr;
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::failure::say_parts;
 use crate::real::{self, Next, Text};
-use crate::refusal::say_parts;
 
 /// The handle of this library, once it has started in a run. Relaxed: the dynamic linker has a lock
 /// for all that it leads to.

@@ -12,21 +12,26 @@ use mcomp_keeper::{KeeperError, ObjectDescriptor, Request};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::refusal::{Failure, answer, attempt, errno, refuse};
+use crate::failure::{Failure, answer, attempt, errno, reject};
 use crate::{heap, link, views};
 
 replace! {
     fn [ftruncate, ftruncate64](file: c_int, size: i64) -> c_int =
         |real| if_object(file, real(), |descriptor| resize(descriptor, size, false).map(|()| 0));
-    fn [fallocate, fallocate64](file: c_int, mode: c_int, offset: i64, len: i64) -> c_int = |real| match mode {
-        0 => if_object(file, real(), |descriptor| resize(descriptor, offset.saturating_add(len), true).map(|()| 0)),
-        _ => explain(file, real(), "fallocate with a mode"),
-    };
-    fn [posix_fallocate, posix_fallocate64](file: c_int, offset: i64, len: i64) -> c_int = |real| match real() {
-        libc::EBADF if let Some(descriptor) = ObjectDescriptor::of(file) => {
-            attempt(|| resize(descriptor, offset.saturating_add(len), true)).map_or_else(errno, |()| 0)
+    fn [fallocate, fallocate64](file: c_int, mode: c_int, offset: i64, len: i64) -> c_int = |real| {
+        if mode != 0 {
+            return explain(file, real(), "fallocate with a mode");
         }
-        code => code,
+        let size = offset.saturating_add(len);
+        if_object(file, real(), |descriptor| resize(descriptor, size, true).map(|()| 0))
+    };
+    fn [posix_fallocate, posix_fallocate64](file: c_int, offset: i64, len: i64) -> c_int = |real| {
+        let code = real();
+        if code == libc::EBADF && let Some(descriptor) = ObjectDescriptor::of(file) {
+            let size = offset.saturating_add(len);
+            return attempt(|| resize(descriptor, size, true)).map_or_else(errno, |()| 0);
+        }
+        code
     };
     // The cluster has no owners and no modes. So these change only what fstat reports for this
     // descriptor.
@@ -36,30 +41,39 @@ replace! {
         |real| if_object(file, real(), |_| change_owner(file, user, group));
     fn [fsync, fdatasync](file: c_int) -> c_int = |real| if_object(file, real(), |_| Ok(0));
 
-    fn [fstat, fstat64](file: c_int, status: Status<stat>) -> c_int = |real| status.complete(file, real());
+    fn [fstat, fstat64](file: c_int, status: Status<stat>) -> c_int =
+        |real| status.complete(file, real());
     fn [__fxstat, __fxstat64](version: c_int, file: c_int, status: Status<stat>) -> c_int =
         |real| status.complete(file, real());
-    fn [fstatat, fstatat64](file: c_int, path: *const c_char, status: Status<stat>, flags: c_int) -> c_int =
-        |real| status.complete(file, real());
-    fn [__fxstatat, __fxstatat64](version: c_int, file: c_int, path: *const c_char, status: Status<stat>, flags: c_int)
-    -> c_int = |real| status.complete(file, real());
-    fn [statx](file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>) -> c_int =
-        |real| status.complete(file, real());
+    fn [fstatat, fstatat64](
+        file: c_int, path: *const c_char, status: Status<stat>, flags: c_int
+    ) -> c_int = |real| status.complete(file, real());
+    fn [__fxstatat, __fxstatat64](
+        version: c_int, file: c_int, path: *const c_char, status: Status<stat>, flags: c_int
+    ) -> c_int = |real| status.complete(file, real());
+    fn [statx](
+        file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>
+    ) -> c_int = |real| status.complete(file, real());
 
     fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
         |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [pread, pread64, __read_chk](file: c_int, buffer: *mut c_void, len: usize, further: i64) -> isize =
-        |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [__pread_chk, __pread64_chk](file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize) -> isize =
-        |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [readv, preadv, preadv64, preadv2, preadv64v2]
-    (file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int) -> isize = |real| {
+    fn [pread, pread64, __read_chk](
+        file: c_int, buffer: *mut c_void, len: usize, further: i64
+    ) -> isize = |real| read_into(file, is_in_cluster(buffer, len), real);
+    fn [__pread_chk, __pread64_chk](
+        file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize
+    ) -> isize = |real| read_into(file, is_in_cluster(buffer, len), real);
+    fn [readv, preadv, preadv64, preadv2, preadv64v2](
+        file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int
+    ) -> isize = |real| {
         // SAFETY: the caller has passed that many buffers.
         read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
     };
-    fn [write, pwrite, pwrite64, writev](file: c_int, data: *const c_void, len: usize, offset: i64) -> isize =
-        |real| explain(file, real(), "write");
-    fn [lseek, lseek64](file: c_int, offset: i64, whence: c_int) -> i64 = |real| explain(file, real(), "lseek");
+    fn [write, pwrite, pwrite64, writev](
+        file: c_int, data: *const c_void, len: usize, offset: i64
+    ) -> isize = |real| explain(file, real(), "write");
+    fn [lseek, lseek64](file: c_int, offset: i64, whence: c_int) -> i64 =
+        |real| explain(file, real(), "lseek");
     fn [flock, lockf, lockf64](file: c_int, operation: c_int, len: i64) -> c_int =
         |real| explain(file, real(), "a file lock");
     fn [fcntl, fcntl64](file: c_int, command: c_int, argument: usize) -> c_int =
@@ -104,18 +118,22 @@ impl Fields for statx {
 impl<T: Fields> Status<T> {
     /// Adds the size of an object to the `result` of the real call.
     fn complete(self, file: c_int, result: c_int) -> c_int {
-        // SAFETY: the kernel has just filled the status.
-        let status = (result == 0)
-            .then(|| unsafe { &mut *self.0 })
-            .filter(|status| status.is_empty_and_deleted());
-        match status.and_then(|status| Some((status, ObjectDescriptor::of(file)?.object))) {
-            Some((status, object)) => answer(|| {
-                link::call(&Request::Size(object))
-                    .map(|size| status.set(object, size))
-                    .map(|()| 0)
-            }),
-            None => result,
+        if result != 0 {
+            return result;
         }
+        // SAFETY: the kernel has just filled the status.
+        let status = unsafe { &mut *self.0 };
+        if !status.is_empty_and_deleted() {
+            return result;
+        }
+        let Some(ObjectDescriptor { object, .. }) = ObjectDescriptor::of(file) else {
+            return result;
+        };
+        answer(|| {
+            let size = link::call(&Request::Size(object))?;
+            status.set(object, size);
+            Ok(0)
+        })
     }
 }
 
@@ -126,13 +144,13 @@ fn if_object<T: Failure + PartialEq>(
     result: T,
     work: impl FnOnce(ObjectDescriptor) -> Result<T, KeeperError>,
 ) -> T {
-    match (result == T::FAILED && errno() == libc::EBADF)
-        .then(|| ObjectDescriptor::of(file))
-        .flatten()
+    if result == T::FAILED
+        && errno() == libc::EBADF
+        && let Some(descriptor) = ObjectDescriptor::of(file)
     {
-        Some(descriptor) => answer(|| work(descriptor)),
-        None => result,
+        return answer(|| work(descriptor));
     }
+    result
 }
 
 #[inline]
@@ -145,18 +163,15 @@ fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
     })
 }
 
-fn resize(
-    ObjectDescriptor {
+fn resize(descriptor: ObjectDescriptor, size: i64, is_minimum: bool) -> Result<(), KeeperError> {
+    let ObjectDescriptor {
         object,
         is_writable,
-    }: ObjectDescriptor,
-    size: i64,
-    is_minimum: bool,
-) -> Result<(), KeeperError> {
-    let size = u64::try_from(size)
-        .ok()
-        .filter(|_| is_writable)
-        .ok_or(Errno::INVAL)?;
+    } = descriptor;
+    if !is_writable {
+        return Err(Errno::INVAL.into());
+    }
+    let size = u64::try_from(size).map_err(|_| Errno::INVAL)?;
     link::call(&Request::Resize {
         object,
         size,
@@ -185,11 +200,11 @@ fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
 /// # Safety
 /// There are `count` buffers.
 unsafe fn is_any_in_cluster(buffers: *const iovec, count: c_int) -> bool {
-    let count = usize::try_from(count)
-        .ok()
-        .filter(|count| !buffers.is_null() && *count <= libc::UIO_MAXIOV as usize);
+    if buffers.is_null() || !(0..=libc::UIO_MAXIOV).contains(&count) {
+        return false;
+    }
     // SAFETY: the caller's promise.
-    (0..count.unwrap_or(0))
+    (0..count as usize)
         .map(|at| unsafe { buffers.add(at).read() })
         .any(|one| is_in_cluster(one.iov_base, one.iov_len))
 }
@@ -208,7 +223,7 @@ fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> 
         && flags().is_ok_and(|flags| flags.contains(OFlags::DIRECT))
         && !is_pipe()
     {
-        return refuse(
+        return reject(
             Errno::INVAL,
             "a read with O_DIRECT into cluster memory could be lost: open the file without \
              O_DIRECT",

@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
 use rustix::io::Errno;
 
-use crate::refusal::{Failure, errno, refuse, say};
+use crate::failure::{Failure, errno, reject, say};
 
 /// The calls that fail. Without the first two, a program gets no ring of its own.
-const REFUSED: [c_long; 4] = [
+const FORBIDDEN: [c_long; 4] = [
     libc::SYS_io_uring_setup,
     libc::SYS_io_setup,
     libc::SYS_io_uring_enter,
@@ -33,8 +33,9 @@ const EXIT_CONFIG: c_int = 78;
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 replace! {
-    fn [io_uring_queue_init, io_uring_queue_init_params](entries: c_uint, ring: *mut c_void, options: usize) -> c_int =
-        |real| explain::<c_int>().map_or_else(real, |_| -libc::ENOSYS);
+    fn [io_uring_queue_init, io_uring_queue_init_params](
+        entries: c_uint, ring: *mut c_void, options: usize
+    ) -> c_int = |real| explain::<c_int>().map_or_else(real, |_| -libc::ENOSYS);
 }
 
 /// Fails as the filter would, and says why.
@@ -43,19 +44,20 @@ pub(crate) fn explain<T: Failure>() -> Option<T> {
                    use read and write";
     IS_INSTALLED
         .load(Relaxed)
-        .then(|| refuse(Errno::NOSYS, message))
+        .then(|| reject(Errno::NOSYS, message))
 }
 
 /// Installs the filter, unless an ancestor has. Ends the program if that fails.
-pub(crate) fn refuse_pinning_calls() {
+pub(crate) fn forbid_pinning_calls() {
     // SAFETY: the arguments are invalid, so the calls have no effect.
-    let is_refused =
+    let is_forbidden =
         |call: &c_long| unsafe { libc::syscall(*call, 0, 0) } == -1 && errno() == libc::ENOSYS;
-    // Only an administrator may install a filter and keep the effect of setuid bits.
-    if !(REFUSED[..2].iter().all(is_refused)
-        || install()
-        || rustix::thread::set_no_new_privs(true).is_ok() && install())
-    {
+    let mut is_filtered = FORBIDDEN[..2].iter().all(is_forbidden) || install();
+    if !is_filtered {
+        // Only an administrator may install a filter and keep the effect of setuid bits.
+        is_filtered = rustix::thread::set_no_new_privs(true).is_ok() && install();
+    }
+    if !is_filtered {
         say(format_args!(
             "cannot forbid io_uring ({}): allow the system call seccomp",
             std::io::Error::last_os_error()
@@ -80,15 +82,15 @@ fn install() -> bool {
             BPF_JMP | BPF_JEQ | BPF_K,
             ARCHITECTURE,
             0,
-            REFUSED.len() + 1,
+            FORBIDDEN.len() + 1,
         ),
         load(std::mem::offset_of!(libc::seccomp_data, nr)),
     ];
-    steps.extend(REFUSED.iter().enumerate().map(|(at, call)| {
+    steps.extend(FORBIDDEN.iter().enumerate().map(|(at, call)| {
         step(
             BPF_JMP | BPF_JEQ | BPF_K,
             *call as u32,
-            REFUSED.len() - at,
+            FORBIDDEN.len() - at,
             0,
         )
     }));

@@ -24,10 +24,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use mcomp_keeper::{Channel, KeeperError, Request};
 
+use crate::failure::{OwnCall, say, say_parts};
 use crate::link::{self, Link};
 use crate::pages::{self, READ_WRITE};
 use crate::real::Next;
-use crate::refusal::{OwnCall, say, say_parts};
 use crate::state::{self, State};
 use crate::sync::wait;
 use crate::{heap, malloc, settings, threads, views};
@@ -77,13 +77,20 @@ struct BlockedSignals(libc::sigset_t);
 
 replace! {
     // pthread_atfork(3) calls this.
-    fn [__register_atfork](prepare: Handler, parent: Handler, child: Handler, library: *mut c_void) -> c_int = |real| {
+    fn [__register_atfork](
+        prepare: Handler, parent: Handler, child: Handler, library: *mut c_void
+    ) -> c_int = |real| {
         register_first();
         real()
     };
-    fn [pthread_attr_setstack](attributes: *mut c_void, stack: *mut c_void, len: usize) -> c_int = |real| {
-        if heap::contains(stack) && let Ok(mut state) = state::lock() {
-            state.heap.iter_mut().for_each(|heap| heap.note_stack(pages::covering(stack, len)));
+    fn [pthread_attr_setstack](
+        attributes: *mut c_void, stack: *mut c_void, len: usize
+    ) -> c_int = |real| {
+        if heap::contains(stack)
+            && let Ok(mut state) = state::lock()
+            && let Some(heap) = &mut state.heap
+        {
+            heap.note_stack(pages::covering(stack, len));
         }
         real()
     };
@@ -91,13 +98,19 @@ replace! {
     // memory.
     fn [_Fork]() -> c_int = |real| {
         let pid = real();
-        (pid == 0).then(begin_without_handlers);
+        if pid == 0 {
+            begin_without_handlers();
+        }
         pid
     };
     // It runs no handlers either.
-    fn [clone](main: Main, stack: *mut c_void, flags: c_int, argument: *mut c_void, a: usize, b: usize, c: usize)
-    -> c_int = |real| {
-        type Function = unsafe extern "C" fn(Main, *mut c_void, c_int, *mut c_void, usize, usize, usize) -> c_int;
+    fn [clone](
+        main: Main, stack: *mut c_void, flags: c_int, argument: *mut c_void,
+        a: usize, b: usize, c: usize
+    ) -> c_int = |real| {
+        type Function = unsafe extern "C" fn(
+            Main, *mut c_void, c_int, *mut c_void, usize, usize, usize
+        ) -> c_int;
         static HIDDEN: Next = Next::new("clone\0");
         if flags & libc::CLONE_VM != 0 || main.is_none() {
             return real();
@@ -152,9 +165,12 @@ fn register_first() {
 }
 
 extern "C" fn prepare() {
-    let (Some(settings), true) = (settings::get(), state::is_own()) else {
+    let Some(settings) = settings::get() else {
         return;
     };
+    if !state::is_own() {
+        return;
+    }
     let call = OwnCall::begin();
     // The C library takes this lock next. Its holder may wait for a stream whose thread allocates a
     // large block.
@@ -175,24 +191,23 @@ extern "C" fn prepare() {
     // early.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
     let mut has_copy = false;
-    let parent = state
-        .link
-        .as_ref()
-        .map(|link| link.user)
-        .filter(|_| signals.is_some());
+    let parent = match &state.link {
+        Some(link) if signals.is_some() => Some(link.user),
+        _ => None,
+    };
     let child_connection = link::connect().and_then(|channel| {
         let Some(parent) = parent else {
             return Ok((channel, None));
         };
         channel.call::<()>(&Request::InheritObjects(parent))?;
-        has_copy = copies
-            && channel
-                .call::<()>(&Request::InheritHeap(parent))
-                .map_err(explain_copy)
-                .is_ok();
-        channel
-            .call(&Request::User(None))
-            .map(|user| (channel, Some(user)))
+        if copies {
+            match channel.call::<()>(&Request::InheritHeap(parent)) {
+                Ok(()) => has_copy = true,
+                Err(error) => explain_copy(error),
+            }
+        }
+        let user = channel.call(&Request::User(None))?;
+        Ok((channel, Some(user)))
     });
     let protections = if parent.is_some() {
         protections(&state)
@@ -228,7 +243,9 @@ extern "C" fn begin_in_child() {
     threads::note_first();
     fill_holes();
     fork.state.link = None;
-    fork.state.heap.iter_mut().for_each(heap::Heap::lose);
+    if let Some(heap) = &mut fork.state.heap {
+        heap.lose();
+    }
     FORK.set(Some(fork));
     if malloc::is_of_glibc() {
         end_in_child();
@@ -238,10 +255,11 @@ extern "C" fn begin_in_child() {
 /// Keeps other memory away from the addresses at which the parent has cluster memory. It takes no
 /// lock.
 fn fill_holes() {
-    let views = std::iter::successors(views::overlapping(&(0..usize::MAX)), |view| {
-        views::overlapping(&(view.pages.end..usize::MAX))
-    });
-    views.for_each(|view| pages::fill_hole(&view.pages));
+    let mut start = 0;
+    while let Some(view) = views::overlapping(&(start..usize::MAX)) {
+        pages::fill_hole(&view.pages);
+        start = view.pages.end;
+    }
     if let Some(pages) = heap::addresses() {
         pages::fill_hole(&pages);
         explain_faults();
@@ -266,9 +284,15 @@ extern "C" fn end_in_child() {
         .and_then(|(_, user)| Link::open(*user));
     // SAFETY: the first handler has reserved the pages.
     unsafe { shared.renew(opened.as_ref()) };
-    if let (Some(heap), Ok(link), true) = (heap.as_mut(), &opened, fork.has_copy) {
+    if fork.has_copy
+        && let Some(heap) = heap.as_mut()
+        && let Ok(link) = &opened
+    {
         // SAFETY: as above.
-        unsafe { heap.renew(link) }.map_or_else(explain_copy, |()| stop_explaining_faults());
+        match unsafe { heap.renew(link) } {
+            Ok(()) => stop_explaining_faults(),
+            Err(error) => explain_copy(error),
+        }
     }
     let has_heap = heap.as_ref().is_some_and(heap::Heap::is_mapped);
     let is_mapped = |pages: &Range<usize>| {
@@ -289,18 +313,18 @@ extern "C" fn end_in_child() {
     *link = opened.ok();
 }
 
-fn explain_copy(refusal: KeeperError) {
+fn explain_copy(error: KeeperError) {
     say(format_args!(
-        "cannot copy the heap for the child of a fork: {refusal}"
+        "cannot copy the heap for the child of a fork: {error}"
     ));
 }
 
 /// Reads the effects of mprotect(2) from proc_pid_maps(5).
 fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
     let parse = |line: &str| {
-        let ((start, end), rights) = line
-            .split_once(' ')
-            .and_then(|(pages, rest)| Some((pages.split_once('-')?, rest.get(..4)?)))?;
+        let (addresses, rest) = line.split_once(' ')?;
+        let (start, end) = addresses.split_once('-')?;
+        let rights = rest.get(..4)?;
         let pages = usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
         let bits = [
             ('r', libc::PROT_READ),
@@ -335,7 +359,7 @@ fn explain_faults() {
             let address = (*info).si_addr();
             let is_raw = !state::is_own();
             if (*info).si_code > 0
-                && (heap::contains(address) || is_raw && views::at(address).is_some())
+                && (heap::contains(address) || (is_raw && views::at(address).is_some()))
             {
                 say_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
                 libc::signal(signal, libc::SIG_DFL);
@@ -353,10 +377,9 @@ fn explain_faults() {
         action.sa_sigaction = (on_fault as *const ()).addr();
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         libc::sigaction(libc::SIGSEGV, &raw const action, &raw mut earlier);
-        if let (true, Ok(mut kept)) = (
-            earlier.sa_sigaction != action.sa_sigaction,
-            EARLIER_ACTION.try_lock(),
-        ) {
+        if earlier.sa_sigaction != action.sa_sigaction
+            && let Ok(mut kept) = EARLIER_ACTION.try_lock()
+        {
             *kept = Some(earlier);
         }
     }

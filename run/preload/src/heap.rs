@@ -37,9 +37,8 @@ static START: AtomicUsize = AtomicUsize::new(0);
 static END: AtomicUsize = AtomicUsize::new(0);
 
 pub(crate) fn addresses() -> Option<Range<usize>> {
-    Some(END.load(Acquire))
-        .filter(|end| *end != 0)
-        .map(|end| START.load(Relaxed)..end)
+    let end = END.load(Acquire);
+    (end != 0).then(|| START.load(Relaxed)..end)
 }
 
 /// Whether one of these addresses belongs to the heap.
@@ -76,7 +75,7 @@ impl Heap {
         let guarded =
             unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
         let guarded = guarded.map_err(|errno| {
-            KeeperError::new(errno, "there are too few addresses: see `ulimit -v`")
+            KeeperError::new(errno, "not enough address space: see `ulimit -v`")
         })?;
         let pages = guarded.start + PAGE..guarded.end - PAGE;
         // SAFETY: the pages were just reserved for it, and the program has not got them.
@@ -87,15 +86,14 @@ impl Heap {
         }?;
         START.store(pages.start, Relaxed);
         END.store(pages.end, Release);
-        let (free, clean, areas, stacks) = Default::default();
         Ok(Heap {
             pages,
             memory: Some(memory),
-            free,
-            clean,
+            free: RangeSet::new(),
+            clean: RangeSet::new(),
             blocks: BTreeMap::new(),
-            areas,
-            stacks,
+            areas: RangeSet::new(),
+            stacks: RangeSet::new(),
         })
     }
 
@@ -136,10 +134,11 @@ impl Heap {
         align: usize,
         zeroes: bool,
     ) -> Result<Option<usize>, KeeperError> {
-        let block = self.take(link, len, align.max(PAGE), zeroes)?;
-        Ok(block
-            .inspect(|block| _ = self.blocks.insert(block.start, block.len()))
-            .map(|block| block.start))
+        let Some(block) = self.take(link, len, align.max(PAGE), zeroes)? else {
+            return Ok(None);
+        };
+        self.blocks.insert(block.start, block.len());
+        Ok(Some(block.start))
     }
 
     pub(crate) fn block_len(&self, start: usize) -> Option<usize> {
@@ -148,10 +147,11 @@ impl Heap {
 
     /// Returns whether there was such a block.
     pub(crate) fn free_block(&mut self, link: Option<&Link>, start: usize) -> bool {
-        self.blocks
-            .remove(&start)
-            .map(|len| self.give(link, start..start + len))
-            .is_some()
+        let Some(len) = self.blocks.remove(&start) else {
+            return false;
+        };
+        self.release_pages(link, start..start + len);
+        true
     }
 
     /// Changes the length of a block without a move, and returns whether that was possible.
@@ -161,14 +161,12 @@ impl Heap {
         start: usize,
         len: usize,
     ) -> Result<bool, KeeperError> {
-        let (old_end, end) = (
-            start + self.block_len(start).ok_or(Errno::INVAL)?,
-            pages::covering(pages::pointer(start), len).end,
-        );
+        let old_end = start + self.block_len(start).ok_or(Errno::INVAL)?;
+        let end = pages::covering(pages::pointer(start), len).end;
         if end > old_end && !self.take_exactly(link, old_end..end, false)? {
             return Ok(false);
         }
-        self.give(Some(link), end..old_end);
+        self.release_pages(Some(link), end..old_end);
         self.blocks.insert(start, end - start);
         Ok(true)
     }
@@ -179,10 +177,11 @@ impl Heap {
         link: &Link,
         len: usize,
     ) -> Result<Option<usize>, KeeperError> {
-        let area = self.take(link, len, PAGE, true)?;
-        Ok(area
-            .inspect(|area| self.areas.insert(area.clone()))
-            .map(|area| area.start))
+        let Some(area) = self.take(link, len, PAGE, true)? else {
+            return Ok(None);
+        };
+        self.areas.insert(area.clone());
+        Ok(Some(area.start))
     }
 
     /// Adds these pages to the areas, and returns whether they were free.
@@ -201,7 +200,7 @@ impl Heap {
     pub(crate) fn unmap_areas(&mut self, link: Option<&Link>, pages: &Range<usize>) {
         for area in common(&self.areas, pages) {
             self.areas.remove(area.clone());
-            self.give(link, area);
+            self.release_pages(link, area);
         }
     }
 
@@ -253,17 +252,13 @@ impl Heap {
                 .filter(|start| start + len <= free.end)
         };
         let room = len.saturating_add(align - PAGE);
-        if self.free.iter().find_map(place).is_none()
-            && !self.fetch(
-                link,
-                room.max(BATCH_BYTES.min(self.kept_bytes())),
-                None,
-                false,
-            )?
-        {
-            // The keeper joins the free pages of all processes.
-            self.trim(link, 0);
-            self.fetch(link, room, None, true)?;
+        if self.free.iter().find_map(place).is_none() {
+            let batch = room.max(BATCH_BYTES.min(self.kept_bytes()));
+            if !self.fetch(link, batch, None, false)? {
+                // The keeper joins the free pages of all processes.
+                self.trim(link, 0);
+                self.fetch(link, room, None, true)?;
+            }
         }
         let Some(start) = self.free.iter().find_map(place) else {
             return Ok(None);
@@ -294,9 +289,9 @@ impl Heap {
         zeroes: bool,
     ) -> Result<(), KeeperError> {
         if zeroes {
-            self.clean
-                .gaps(&pages)
-                .try_for_each(|used| self.zero(link, &used))?;
+            for used in self.clean.gaps(&pages) {
+                self.zero(link, &used)?;
+            }
         }
         self.clean.remove(pages.clone());
         self.free.remove(pages);
@@ -312,12 +307,12 @@ impl Heap {
         is_last_attempt: bool,
     ) -> Result<bool, KeeperError> {
         let at = at.map(|at| (at - self.pages.start) as u64);
-        let Some(offset) = link.call::<Option<u64>>(Request::Take {
+        let request = Request::Take {
             len: len as u64,
             at,
             is_last_attempt,
-        })?
-        else {
+        };
+        let Some(offset) = link.call::<Option<u64>>(request)? else {
             return Ok(false);
         };
         let start = self.pages.start + offset as usize;
@@ -326,14 +321,16 @@ impl Heap {
         Ok(true)
     }
 
-    fn give(&mut self, link: Option<&Link>, pages: Range<usize>) {
+    fn release_pages(&mut self, link: Option<&Link>, pages: Range<usize>) {
         if pages.is_empty() {
             return;
         }
         self.stacks.remove(pages.clone());
         // The program may have protected the pages. They are lost if that cannot be undone.
-        let is_usable = || self.is_mapped() && pages::protect(&pages, READ_WRITE).is_ok();
-        if let Some(link) = link.filter(|_| is_usable()) {
+        if let Some(link) = link
+            && self.is_mapped()
+            && pages::protect(&pages, READ_WRITE).is_ok()
+        {
             self.free.insert(pages);
             self.trim(link, self.kept_bytes());
         }

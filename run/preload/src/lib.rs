@@ -10,7 +10,7 @@
 //! | module | content |
 //! |---|---|
 //! | `start`, `settings` | the start before `main`, and the environment |
-//! | `real`, `own_allocator`, `refusal`, `threads` | the functions of the C library, errors, and the threads of the program |
+//! | `real`, `own_allocator`, `failure`, `threads` | the functions of the C library, errors, and the threads of the program |
 //! | `link`, `pages`, `state`, `fork` | the connection to the keeper, mappings of its memory, the one lock of this library, and the child of a fork |
 //! | `views`, `shared`, `names`, `files` | `--share`: mappings of objects, their names, and their descriptors |
 //! | `heap`, `malloc` | `--heap` |
@@ -30,6 +30,7 @@ mod real;
 mod areas;
 mod children;
 mod escapes;
+mod failure;
 mod files;
 mod filter;
 mod fork;
@@ -39,7 +40,6 @@ mod malloc;
 mod names;
 mod own_allocator;
 mod pages;
-mod refusal;
 mod settings;
 mod shared;
 mod start;

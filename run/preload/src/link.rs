@@ -38,7 +38,9 @@ pub(crate) fn call<T: DeserializeOwned>(request: &Request) -> Result<T, KeeperEr
 /// Sends a request that has no reply. A failure is reported by the first call that needs the
 /// keeper.
 pub(crate) fn tell(request: &Request) {
-    connect().iter().for_each(|channel| channel.tell(request));
+    if let Ok(channel) = connect() {
+        channel.tell(request);
+    }
 }
 
 impl Link {
@@ -67,12 +69,11 @@ impl Link {
         let reply = Slot::new();
         let sent = Arc::clone(&reply);
         let call = move |channel: &Result<Channel, KeeperError>| {
-            sent.put(
-                channel
-                    .as_ref()
-                    .map_err(KeeperError::clone)
-                    .and_then(|channel| channel.call(&request)),
-            );
+            let result = match channel {
+                Ok(channel) => channel.call(&request),
+                Err(error) => Err(error.clone()),
+            };
+            sent.put(result);
         };
         self.jobs.put(Some(Box::new(call)));
         reply.take()

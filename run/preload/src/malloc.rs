@@ -8,20 +8,22 @@ use std::ptr;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::failure::{OwnCall, answer, say};
 use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::own_allocator::is_malloc_of_glibc;
 use crate::pages::{PAGE, pointer};
 use crate::real::{Next, is_first};
-use crate::refusal::{OwnCall, answer, say};
 use crate::state;
 
 /// Relaxed: it is set once, at the start.
 static IS_OF_GLIBC: AtomicBool = AtomicBool::new(false);
 
 replace! {
-    fn [malloc, valloc, pvalloc](len: usize) -> *mut c_void = |real| allocate(len, PAGE, false).unwrap_or_else(real);
-    fn [calloc](count: usize, each: usize) -> *mut c_void =
-        |real| count.checked_mul(each).and_then(|len| allocate(len, PAGE, true)).unwrap_or_else(real);
+    fn [malloc, valloc, pvalloc](len: usize) -> *mut c_void =
+        |real| allocate(len, PAGE, false).unwrap_or_else(real);
+    fn [calloc](count: usize, each: usize) -> *mut c_void = |real| {
+        count.checked_mul(each).and_then(|len| allocate(len, PAGE, true)).unwrap_or_else(real)
+    };
     fn [memalign, aligned_alloc](align: usize, len: usize) -> *mut c_void =
         |real| allocate(len, align, false).unwrap_or_else(real);
     fn [posix_memalign](result: *mut *mut c_void, align: usize, len: usize) -> c_int = |real| {
@@ -35,7 +37,8 @@ replace! {
             }
         }
     };
-    fn [free](block: *mut c_void) -> () = |real| if is_ours(block) { free_block(block) } else { real() };
+    fn [free](block: *mut c_void) -> () =
+        |real| if is_ours(block) { free_block(block) } else { real() };
     fn [malloc_usable_size](block: *mut c_void) -> usize =
         |real| if is_ours(block) { block_len(block) } else { real() };
     fn [realloc](block: *mut c_void, len: usize) -> *mut c_void = |real| {
@@ -96,10 +99,11 @@ fn free_block(block: *mut c_void) {
     // The child of vfork(2) leaves the block to its parent.
     let Ok(mut state) = state::lock() else { return };
     let state::State { heap, link, .. } = &mut *state;
-    if !heap
-        .as_mut()
-        .is_some_and(|heap| heap.free_block(link.as_ref(), block.addr()))
-    {
+    let was_allocated = match heap {
+        Some(heap) => heap.free_block(link.as_ref(), block.addr()),
+        None => false,
+    };
+    if !was_allocated {
         invalid_pointer(block);
     }
 }
@@ -115,15 +119,16 @@ fn block_len(block: *mut c_void) -> usize {
 /// `block` is null, or comes from one of these functions.
 #[inline]
 unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
-    let moved = match is_ours(block) {
-        false => allocate(len, PAGE, false)?,
-        true if len == 0 => {
-            free_block(block);
-            return Some(ptr::null_mut());
-        }
-        true if resize_in_place(block, len) => return Some(block),
+    let moved = if !is_ours(block) {
+        allocate(len, PAGE, false)?
+    } else if len == 0 {
+        free_block(block);
+        return Some(ptr::null_mut());
+    } else if resize_in_place(block, len) {
+        return Some(block);
+    } else {
         // SAFETY: it has no preconditions.
-        true => unsafe { libc::malloc(len) },
+        unsafe { libc::malloc(len) }
     };
     if !block.is_null() && !moved.is_null() {
         // SAFETY: both are blocks with at least this length, and the caller gives up the old one.
@@ -148,7 +153,7 @@ fn resize_in_place(block: *mut c_void, len: usize) -> bool {
 /// Ends the program, as the C library does.
 fn invalid_pointer(block: *mut c_void) -> ! {
     say(format_args!(
-        "{block:p} is no block of the heap: the program has freed it already, or has never \
+        "invalid pointer {block:p} into the heap: the program has already freed it, or never \
          allocated it"
     ));
     std::process::abort();

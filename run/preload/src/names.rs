@@ -8,9 +8,9 @@ use mcomp_keeper::{Creation, KeeperError, Opening, Request};
 use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
 
+use crate::failure::{Failure, OwnCall, answer, reject};
 use crate::pages::pointer;
 use crate::real::Text;
-use crate::refusal::{Failure, OwnCall, answer, refuse};
 use crate::start::start;
 use crate::{link, settings, state, views};
 
@@ -22,34 +22,48 @@ const NAME_MAX: usize = 255;
 const HERE: c_int = libc::AT_FDCWD;
 
 replace! {
-    fn [shm_open](name: Text, flags: c_int, mode: c_uint) -> c_int = |real| match shared_name(MEMORY, name) {
-        Some(name) => answer(|| Ok(open(name?, flags, Vec::new())?.1.into_raw_fd())),
-        None => real(),
+    fn [shm_open](name: Text, flags: c_int, mode: c_uint) -> c_int = |real| {
+        let Some(name) = shared_name(MEMORY, name) else {
+            return real();
+        };
+        answer(|| {
+            let (_object, file) = open(name?, flags, Vec::new())?;
+            Ok(file.into_raw_fd())
+        })
     };
-    fn [shm_unlink](name: Text) -> c_int = |real| shared_name(MEMORY, name).map_or_else(real, remove_object);
-    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t =
-        |real| shared_name(SEMAPHORE, name).map_or_else(real, |name| answer(|| open_semaphore(name?, flags, value)));
-    fn [sem_unlink](name: Text) -> c_int = |real| shared_name(SEMAPHORE, name).map_or_else(real, remove_object);
+    fn [shm_unlink](name: Text) -> c_int =
+        |real| shared_name(MEMORY, name).map_or_else(real, remove_object);
+    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t = |real| {
+        match shared_name(SEMAPHORE, name) {
+            Some(name) => answer(|| open_semaphore(name?, flags, value)),
+            None => real(),
+        }
+    };
+    fn [sem_unlink](name: Text) -> c_int =
+        |real| shared_name(SEMAPHORE, name).map_or_else(real, remove_object);
     fn [sem_close](semaphore: *mut sem_t) -> c_int =
         |real| views::at(semaphore).map_or_else(real, |_| close_semaphore(semaphore));
 
-    fn [unlink, remove](path: Text) -> c_int = |real| refuse_path(HERE, path).unwrap_or_else(real);
+    fn [unlink, remove](path: Text) -> c_int = |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [unlinkat](folder: c_int, path: Text, flags: c_int) -> c_int =
-        |real| refuse_path(folder, path).unwrap_or_else(real);
-    fn [rename, link](old: Text, path: Text) -> c_int = |real| refuse_path(HERE, path).unwrap_or_else(real);
-    fn [renameat, renameat2, linkat](old_folder: c_int, old: Text, folder: c_int, path: Text, flags: c_int) -> c_int =
-        |real| refuse_path(folder, path).unwrap_or_else(real);
+        |real| reject_path(folder, path).unwrap_or_else(real);
+    fn [rename, link](old: Text, path: Text) -> c_int =
+        |real| reject_path(HERE, path).unwrap_or_else(real);
+    fn [renameat, renameat2, linkat](
+        old_folder: c_int, old: Text, folder: c_int, path: Text, flags: c_int
+    ) -> c_int = |real| reject_path(folder, path).unwrap_or_else(real);
     fn [open, open64](path: Text, flags: c_int, mode: c_uint) -> c_int =
-        |real| refuse_path(HERE, path).unwrap_or_else(real);
+        |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [__open_2, __open64_2, creat, creat64](path: Text, flags_or_mode: c_int) -> c_int =
-        |real| refuse_path(HERE, path).unwrap_or_else(real);
+        |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [openat, openat64](folder: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int =
-        |real| refuse_path(folder, path).unwrap_or_else(real);
+        |real| reject_path(folder, path).unwrap_or_else(real);
     fn [__openat_2, __openat64_2](folder: c_int, path: Text, flags: c_int) -> c_int =
-        |real| refuse_path(folder, path).unwrap_or_else(real);
-    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void = |real| refuse_path(HERE, path).unwrap_or_else(real);
+        |real| reject_path(folder, path).unwrap_or_else(real);
+    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void =
+        |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [freopen, freopen64](path: Text, mode: Text, stream: *mut c_void) -> *mut c_void =
-        |real| refuse_path(HERE, path).unwrap_or_else(real);
+        |real| reject_path(HERE, path).unwrap_or_else(real);
 }
 
 /// The name of the allocation, if a pattern matches. The C library rejects a name with a further
@@ -61,9 +75,9 @@ fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> 
     let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
     let allocation = format!("{prefix}{}", name.to_string_lossy());
     if !settings::is_shared(name) {
-        settings
-            .is_verbose
-            .then(|| link::tell(&Request::NoteLocal(allocation)));
+        if settings.is_verbose {
+            link::tell(&Request::NoteLocal(allocation));
+        }
         return None;
     }
     Some(match name.to_str() {
@@ -82,7 +96,9 @@ fn without_slashes(name: &CStr) -> Option<&CStr> {
         .iter()
         .take_while(|byte| **byte == b'/')
         .count();
-    Some(&name[slashes..]).filter(|name| !name.is_empty() && !name.to_bytes().contains(&b'/'))
+    let rest = &name[slashes..];
+    let is_valid = !rest.is_empty() && !rest.to_bytes().contains(&b'/');
+    is_valid.then_some(rest)
 }
 
 /// Returns the id of the object, and a descriptor.
@@ -133,7 +149,7 @@ fn close_semaphore(semaphore: *mut sem_t) -> c_int {
 }
 
 /// A file with the name of a shared object would be another memory on each machine.
-fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
+fn reject_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     const SEMAPHORE_FILE: &[u8] = b"sem.";
     let path = path.get()?;
     if path.to_bytes().starts_with(b"/dev/shm/") {
@@ -144,7 +160,10 @@ fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
         .iter()
         .rposition(|byte| *byte == b'/')
         .map_or(0, |slash| slash + 1);
-    let name = Some(&path[name_at..]).filter(|name| ![c"", c".", c".."].contains(name))?;
+    let name = &path[name_at..];
+    if [c"", c".", c".."].contains(&name) {
+        return None;
+    }
     let semaphore = name
         .to_bytes()
         .starts_with(SEMAPHORE_FILE)
@@ -156,7 +175,7 @@ fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
         && matches(settings::is_shared);
     let remedy = "use shm_open, or another pattern";
     is_shared.then(|| {
-        refuse(
+        reject(
             Errno::NOTSUP,
             format_args!(
                 "{name:?} matches --share, but files in /dev/shm are not shared: {remedy}"
@@ -173,10 +192,10 @@ fn is_dev_shm(folder: c_int, path: &[u8]) -> bool {
             .ok()
             .map(|found| (found.st_dev, found.st_ino))
     };
-    // SAFETY: the kernel checks the number, and nothing keeps it.
     let folder = if folder < 0 {
         CWD
     } else {
+        // SAFETY: the kernel checks the number, and nothing keeps it.
         unsafe { BorrowedFd::borrow_raw(folder) }
     };
     path.len() <= NAME_MAX

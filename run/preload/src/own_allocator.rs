@@ -28,9 +28,12 @@ fn glibc() -> &'static Glibc {
     GLIBC.get_or_init(|| unsafe {
         let library = libc::dlopen(c"libc.so.6".as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD);
         let find = |name: &CStr| {
-            Some(libc::dlsym(library, name.as_ptr())).filter(|found| !found.is_null())
+            let address = libc::dlsym(library, name.as_ptr());
+            if address.is_null() {
+                libc::abort();
+            }
+            address
         };
-        let find = |name| find(name).unwrap_or_else(|| libc::abort());
         Glibc {
             malloc: find(c"malloc").addr(),
             memalign: transmute::<*mut c_void, unsafe extern "C" fn(usize, usize) -> *mut u8>(

@@ -11,8 +11,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, MprotectFlags, ProtFlags};
 
+use crate::failure::say;
 use crate::link::Link;
-use crate::refusal::say;
 
 pub(crate) const PAGE: usize = 4096;
 pub(crate) const READ_WRITE: c_int = libc::PROT_READ | libc::PROT_WRITE;
@@ -54,9 +54,8 @@ pub(crate) unsafe fn reserve(
             MapFlags::PRIVATE | MapFlags::NORESERVE | flags,
         )
     };
-    start
-        .map(|start| start.expose_provenance())
-        .map(|start| start..start + len)
+    let start = start?.expose_provenance();
+    Ok(start..start + len)
 }
 
 /// Reserves pages that the child of a fork lacks. They are those of an empty file, so mprotect(2)
@@ -140,7 +139,8 @@ impl Target {
                 Err(error @ MapError::NoPager(_))
                     if began.elapsed() < WAIT_MAX && crate::link::connect().is_ok() =>
                 {
-                    if began.elapsed() >= NOTICE_TIME && !std::mem::replace(&mut has_said, true) {
+                    if began.elapsed() >= NOTICE_TIME && !has_said {
+                        has_said = true;
                         say(format_args!("a new mapping waits: {error}"));
                     }
                     std::thread::sleep(RETRY_DELAY);
@@ -152,9 +152,9 @@ impl Target {
 
     fn sources(&self, link: &Link) -> Result<Vec<Source>, KeeperError> {
         let mut sources: Vec<Source> = link.call(Request::Map(self.id, self.bytes.clone()))?;
-        sources
-            .iter_mut()
-            .for_each(|source| source.spec.tag = self.tag);
+        for source in &mut sources {
+            source.spec.tag = self.tag;
+        }
         Ok(sources)
     }
 }

@@ -19,7 +19,8 @@ macro_rules! replace {
     };
     (@one $name:ident ($($argument:ident: $type:ty),*) $result:ty, $real:pat, $body:expr) => {
         const _: () = {
-            static NEXT: $crate::real::Next = $crate::real::Next::new(concat!(stringify!($name), "\0"));
+            static NEXT: $crate::real::Next =
+                $crate::real::Next::new(concat!(stringify!($name), "\0"));
 
             // A later lookup could wait for the lock of the dynamic linker, or run in a signal
             // handler.
@@ -40,10 +41,13 @@ macro_rules! replace {
                 let $real = || {
                     type Function = unsafe extern "C-unwind" fn($($type),*) -> $result;
                     // SAFETY: the address is null, or that of a function of this type.
-                    match unsafe { std::mem::transmute::<*mut std::ffi::c_void, Option<Function>>(NEXT.get()) } {
+                    let next = unsafe {
+                        std::mem::transmute::<*mut std::ffi::c_void, Option<Function>>(NEXT.get())
+                    };
+                    match next {
                         // SAFETY: the caller keeps its contract.
                         Some(next) => unsafe { next($($argument),*) },
-                        None => $crate::refusal::fail(rustix::io::Errno::NOSYS),
+                        None => $crate::failure::fail(rustix::io::Errno::NOSYS),
                     }
                 };
                 $body
@@ -135,9 +139,9 @@ impl Next {
             .unwrap_or_else(|| find(self.name));
         self.address.store(address, Relaxed);
         if self.name == c"malloc" {
-            EARLY
-                .iter()
-                .for_each(|(name, address)| address.store(find(name), Relaxed));
+            for (name, address) in &EARLY {
+                address.store(find(name), Relaxed);
+            }
         }
         address
     }

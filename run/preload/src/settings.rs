@@ -45,8 +45,10 @@ pub(crate) fn may_be_shared(name: &CStr) -> bool {
 
 /// Whether a pattern matches this name, which has no slash.
 pub(crate) fn is_shared(name: &CStr) -> bool {
-    // SAFETY: both are C strings.
-    let matches = |pattern: &CString| unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), FNM_EXTMATCH) } == 0;
+    let matches = |pattern: &CString| {
+        // SAFETY: both are C strings.
+        unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), FNM_EXTMATCH) == 0 }
+    };
     SETTINGS
         .get()
         .is_some_and(|(_, patterns)| patterns.iter().any(matches))

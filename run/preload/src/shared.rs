@@ -9,9 +9,9 @@ use mcomp_pager::MappedMemory;
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
+use crate::failure::say;
 use crate::link::Link;
 use crate::pages::{self, PAGE, Target};
-use crate::refusal::say;
 use crate::views::{self, VIEWS_MAX, View};
 
 /// Bits of a tag. A thread id has 22, and one bit is left for a flag.
@@ -86,10 +86,8 @@ impl Shared {
         };
         target_of(&view).measure(link)?;
         // SAFETY: the caller's promise.
-        let view = View {
-            pages: unsafe { pages::reserve(pages.start, pages.len(), flags) }?,
-            ..view
-        };
+        let pages = unsafe { pages::reserve(pages.start, pages.len(), flags) }?;
+        let view = View { pages, ..view };
         // SAFETY: the pages were just reserved for it.
         let memory = unsafe { target_of(&view).map(link, &view.pages) };
         let memory =
@@ -147,23 +145,24 @@ impl Shared {
             protection: pages::READ_WRITE,
             flags: MapFlags::empty(),
         };
-        // SAFETY: there is no `MAP_FIXED`.
-        let start = known.map_or_else(|| unsafe { self.map(link, &anywhere) }, Ok)?;
-        self.0
-            .entry(start)
-            .and_modify(|mapped| mapped.semaphore_count += 1);
+        let start = match known {
+            Some(start) => start,
+            // SAFETY: there is no `MAP_FIXED`.
+            None => unsafe { self.map(link, &anywhere) }?,
+        };
+        if let Some(mapped) = self.0.get_mut(&start) {
+            mapped.semaphore_count += 1;
+        }
         Ok(start)
     }
 
     pub(crate) fn close_semaphore(&mut self, link: &Link, start: usize) -> Result<(), KeeperError> {
-        let count = self
-            .0
-            .get_mut(&start)
-            .map(|mapped| &mut mapped.semaphore_count)
-            .filter(|count| **count > 0);
-        let count = count.ok_or(Errno::INVAL)?;
-        *count -= 1;
-        if *count == 0 {
+        let mapped = self.0.get_mut(&start).ok_or(Errno::INVAL)?;
+        if mapped.semaphore_count == 0 {
+            return Err(Errno::INVAL.into());
+        }
+        mapped.semaphore_count -= 1;
+        if mapped.semaphore_count == 0 {
             self.remove(link, &(start..start + PAGE))?;
             // SAFETY: the program has closed the semaphore.
             unsafe { pages::release(&(start..start + PAGE)) };
@@ -191,16 +190,17 @@ impl Shared {
                     ..view
                 };
                 // SAFETY: the caller's promise.
+                let memory = unsafe { target_of(&view).map(link, &view.pages) }?;
                 Ok(Mapped {
-                    memory: unsafe { target_of(&view).map(link, &view.pages) }?,
+                    memory,
                     view,
                     semaphore_count,
                 })
             });
             match renewed {
                 Ok(mapped) => self.insert(mapped),
-                Err(refusal) => say(format_args!(
-                    "the child of a fork lacks a shared object: {refusal}"
+                Err(error) => say(format_args!(
+                    "the child of a fork lacks a shared object: {error}"
                 )),
             }
         }
@@ -218,12 +218,11 @@ impl Shared {
     /// All mappings of an object have one tag, so a lock may be taken through one and released
     /// through another. A tag that has ended never returns, so an owner that is dead stays dead.
     fn tag_for(&self, object: u64) -> Result<u64, KeeperError> {
-        match self.0.values().find(|mapped| mapped.view.object == object) {
-            Some(mapped) => Ok(mapped.view.tag),
-            None => Ok(
-                (getrandom::u64().map_err(std::io::Error::from)? >> (u64::BITS - TAG_BITS)).max(1),
-            ),
+        if let Some(mapped) = self.0.values().find(|mapped| mapped.view.object == object) {
+            return Ok(mapped.view.tag);
         }
+        let random = getrandom::u64().map_err(std::io::Error::from)?;
+        Ok((random >> (u64::BITS - TAG_BITS)).max(1))
     }
 
     fn release_unless_mapped(&self, link: &Link, object: u64) {
@@ -234,14 +233,13 @@ impl Shared {
     }
 }
 
-fn target_of(
-    View {
+fn target_of(view: &View) -> Target {
+    let View {
         pages,
         object,
         offset,
         tag,
-    }: &View,
-) -> Target {
+    } = view;
     Target {
         id: MemoryId::Object(*object),
         bytes: Some(*offset..offset.saturating_add(pages.len() as u64)),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use mcomp_keeper::Request;
 
-use crate::refusal::OwnCall;
+use crate::failure::OwnCall;
 use crate::{children, escapes, filter, fork, link, malloc, real, settings, state, threads};
 
 /// The dynamic linker calls this before `main`, but after the constructors of most other libraries.
@@ -31,7 +31,7 @@ pub(crate) extern "C" fn start() {
     state::note_process();
     threads::note_first();
     link::tell(&Request::Hello);
-    filter::refuse_pinning_calls();
+    filter::forbid_pinning_calls();
     if let Some(library) = real::own_library() {
         children::start(settings, library);
         escapes::start(library);

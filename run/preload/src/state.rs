@@ -10,9 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
+use crate::failure::say;
 use crate::heap::Heap;
 use crate::link::Link;
-use crate::refusal::say;
 use crate::shared::Shared;
 use crate::threads;
 
@@ -78,7 +78,10 @@ pub(crate) fn take_from_heap(
 ) -> Option<Result<usize, KeeperError>> {
     // A thread of the library may call an allocator of the program while another thread waits for
     // it.
-    let mut state = (!threads::is_own()).then(lock)?.ok()?;
+    if threads::is_own() {
+        return None;
+    }
+    let mut state = lock().ok()?;
     state.map_heap();
     let (heap, link) = state.mapped_heap()?;
     let size = heap.pages.len();
@@ -91,14 +94,14 @@ pub(crate) fn take_from_heap(
         KeeperError::new(Errno::NOMEM, message)
     };
     let taken = take(heap, link)
-        .map_err(|refusal| refusal.during("use the heap"))
+        .map_err(|error| error.during("use the heap"))
         .and_then(|start| start.ok_or_else(full));
     // Programs repeat a call that has failed, so each sentence comes once in a row.
     Some(taken.map_err(|KeeperError { errno, message }| {
         let is_new = state.last_errno.replace(errno) != Some(errno);
         KeeperError {
             errno: libc::ENOMEM,
-            message: message.filter(|_| is_new),
+            message: if is_new { message } else { None },
         }
     }))
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use crate::areas::{self, MapCall};
+use crate::failure::{fail, reject};
 use crate::pages::{covering, pointer};
-use crate::refusal::{fail, refuse};
 use crate::sync::wait::{Object, Time, Wait};
 use crate::{filter, fork, views};
 
@@ -43,7 +43,9 @@ struct Waiter {
 }
 
 replace! {
-    fn [syscall](number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long = |real| {
+    fn [syscall](
+        number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize
+    ) -> c_long = |real| {
         // SAFETY: these are the arguments of the call.
         unsafe { catch(number, [a, b, c, d, e, f], real) }.unwrap_or_else(real)
     };
@@ -62,13 +64,13 @@ unsafe fn catch(
     let address = |pointer: *mut std::ffi::c_void| pointer.expose_provenance() as c_long;
     match number {
         libc::SYS_futex => futex(a, b as c_int, c as u32, Time(pointer(d).cast()), e),
-        SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(refuse_futex),
-        // SAFETY: the caller's promise.
+        SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(reject_futex),
         libc::SYS_futex_waitv => {
-            unsafe { has_shared_waiter(a, b as u32 as usize) }.then(refuse_futex)
+            // SAFETY: the caller's promise.
+            unsafe { has_shared_waiter(a, b as u32 as usize) }.then(reject_futex)
         }
         // SAFETY: the caller's promise.
-        SYS_FUTEX_REQUEUE => unsafe { has_shared_waiter(a, 2) }.then(refuse_futex),
+        SYS_FUTEX_REQUEUE => unsafe { has_shared_waiter(a, 2) }.then(reject_futex),
         libc::SYS_mmap => {
             let call = MapCall {
                 start: pointer(a),
@@ -84,8 +86,8 @@ unsafe fn catch(
             }))
         }
         libc::SYS_munmap => areas::unmap(&covering(pointer(a), b)).map(c_long::from),
-        // SAFETY: the caller's promise.
         libc::SYS_mremap => {
+            // SAFETY: the caller's promise.
             unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address)
         }
         libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
@@ -102,8 +104,13 @@ unsafe fn catch(
 }
 
 fn start_child(flags: u64, real: impl FnOnce() -> c_long) -> Option<c_long> {
-    let pid = (flags & libc::CLONE_VM as u64 == 0).then(real)?;
-    (pid == 0).then(fork::begin_without_handlers);
+    if flags & libc::CLONE_VM as u64 != 0 {
+        return None;
+    }
+    let pid = real();
+    if pid == 0 {
+        fork::begin_without_handlers();
+    }
     Some(pid)
 }
 
@@ -134,9 +141,9 @@ fn futex(
     second_word: usize,
 ) -> Option<c_long> {
     let operation = flags & libc::FUTEX_CMD_MASK;
-    if !(is_shared(word, flags)
-        || WITH_SECOND_WORD.contains(&operation) && is_shared(second_word, flags))
-    {
+    let uses_shared_word = is_shared(word, flags)
+        || (WITH_SECOND_WORD.contains(&operation) && is_shared(second_word, flags));
+    if !uses_shared_word {
         return None;
     }
     let clock = if flags & libc::FUTEX_CLOCK_REALTIME == 0 {
@@ -149,7 +156,7 @@ fn futex(
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => return Some(0),
         libc::FUTEX_WAIT => time.relative(),
         libc::FUTEX_WAIT_BITSET => time.on(clock),
-        _ => return Some(refuse_futex()),
+        _ => return Some(reject_futex()),
     };
     let waited = Object(pointer(word).cast())
         .if_shared(|word, _| wait_for_change(word, expected, Wait::new(limit)))?;
@@ -161,12 +168,12 @@ fn wait_for_change(word: &AtomicU32, expected: u32, wait: Wait) -> Result<(), c_
         return Err(libc::EAGAIN);
     }
     wait.until_interrupted(|wait, _| {
-        word.load(SeqCst) != expected || !wait.has_limit() && wait.elapsed() >= SPURIOUS_WAKE_TIME
+        word.load(SeqCst) != expected || (!wait.has_limit() && wait.elapsed() >= SPURIOUS_WAKE_TIME)
     })
 }
 
-fn refuse_futex() -> c_long {
-    refuse(
+fn reject_futex() -> c_long {
+    reject(
         Errno::NOSYS,
         "this futex operation does not work across machines: use FUTEX_WAIT and FUTEX_WAKE",
     )

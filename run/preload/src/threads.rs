@@ -8,7 +8,7 @@ use std::time::Duration;
 use mcomp_process::thread;
 use rustix::fs::{Dir, Mode, OFlags};
 
-use crate::refusal::OwnCall;
+use crate::failure::OwnCall;
 
 const LAST: &CStr = c"mcomp-last";
 const OWN_NAMES: [&CStr; 4] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", LAST];
@@ -50,9 +50,9 @@ impl AtEnd {
         // SAFETY: the first call writes only the key. The library is never unloaded.
         unsafe {
             let create = || (libc::pthread_key_create(&raw mut key, Some(run)) == 0).then_some(key);
-            self.key
-                .get_or_init(create)
-                .inspect(|key| _ = libc::pthread_setspecific(*key, value));
+            if let Some(key) = self.key.get_or_init(create) {
+                libc::pthread_setspecific(*key, value);
+            }
         }
     }
 }

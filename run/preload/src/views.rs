@@ -95,20 +95,17 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
     let version = VERSION.load(Relaxed) + 1;
     let table = &TABLES[version % 2];
     table.len.store(views.len(), Release);
-    for (
-        row,
-        View {
-            pages,
-            object,
-            offset,
-            tag,
-        },
-    ) in table.rows.iter().zip(views)
-    {
-        let values = [pages.start as u64, pages.end as u64, *object, *offset, *tag];
-        row.iter()
-            .zip(values)
-            .for_each(|(field, value)| field.store(value, Release));
+    for (row, view) in table.rows.iter().zip(views) {
+        let values = [
+            view.pages.start as u64,
+            view.pages.end as u64,
+            view.object,
+            view.offset,
+            view.tag,
+        ];
+        for (field, value) in row.iter().zip(values) {
+            field.store(value, Release);
+        }
     }
     VERSION.store(version, Release);
 }

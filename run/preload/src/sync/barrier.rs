@@ -15,7 +15,9 @@ struct Barrier {
 }
 
 replace! {
-    fn [pthread_barrier_init](barrier: Object<Barrier>, attributes: *const c_void, parties: c_uint) -> c_int =
+    fn [pthread_barrier_init](
+        barrier: Object<Barrier>, attributes: *const c_void, parties: c_uint
+    ) -> c_int =
         |real| barrier.if_shared(|barrier, _| barrier.initialize(parties)).unwrap_or_else(real);
     fn [pthread_barrier_wait](barrier: Object<Barrier>) -> c_int =
         |real| barrier.if_shared(|barrier, _| barrier.wait()).unwrap_or_else(real);

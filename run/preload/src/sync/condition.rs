@@ -33,10 +33,13 @@ struct Condition {
 replace! {
     fn [pthread_cond_wait](condition: Object<Condition>, mutex: *mut pthread_mutex_t) -> c_int =
         |real| condition.wait(mutex, |_| Limit::Never).unwrap_or_else(real);
-    fn [pthread_cond_timedwait](condition: Object<Condition>, mutex: *mut pthread_mutex_t, time: Time) -> c_int =
+    fn [pthread_cond_timedwait](
+        condition: Object<Condition>, mutex: *mut pthread_mutex_t, time: Time
+    ) -> c_int =
         |real| condition.wait(mutex, |condition| time.on(condition.clock())).unwrap_or_else(real);
-    fn [pthread_cond_clockwait](condition: Object<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time)
-    -> c_int = |real| condition.wait(mutex, |_| time.on(clock)).unwrap_or_else(real);
+    fn [pthread_cond_clockwait](
+        condition: Object<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time
+    ) -> c_int = |real| condition.wait(mutex, |_| time.on(clock)).unwrap_or_else(real);
     fn [pthread_cond_signal, pthread_cond_broadcast](condition: Object<Condition>) -> c_int =
         |real| condition.if_shared(|condition, _| condition.signal()).unwrap_or_else(real);
     fn [pthread_cond_destroy](condition: Object<Condition>) -> c_int =
@@ -50,10 +53,11 @@ impl Object<Condition> {
         mutex: *mut pthread_mutex_t,
         limit: impl FnOnce(&Condition) -> Limit,
     ) -> Option<c_int> {
-        (views::at(self.0).is_some() || views::at(mutex).is_some()).then(|| {
-            // SAFETY: the caller has passed a variable and its mutex.
-            unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) }
-        })
+        if views::at(self.0).is_none() && views::at(mutex).is_none() {
+            return None;
+        }
+        // SAFETY: the caller has passed a variable and its mutex.
+        Some(unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) })
     }
 
     /// # Safety
@@ -63,8 +67,11 @@ impl Object<Condition> {
             return libc::EINVAL;
         }
         let round = self.if_shared(Condition::enter);
-        let leave =
-            || _ = round.map(|round| self.if_still_shared(|condition| condition.leave(round)));
+        let leave = || {
+            if let Some(round) = round {
+                self.if_still_shared(|condition| condition.leave(round));
+            }
+        };
         // SAFETY: the caller's promise.
         let unlocked = unsafe { libc::pthread_mutex_unlock(mutex) };
         if unlocked != 0 {
@@ -78,17 +85,24 @@ impl Object<Condition> {
         };
         let is_over = |round| self.if_still_shared(|condition| condition.has(round)) != Some(true);
         let result = loop {
-            allow_cancellation(&|| _ = resume());
-            if round.map_or_else(|| wait.elapsed() >= LOCAL_WAIT, is_over) {
+            allow_cancellation(&|| {
+                resume();
+            });
+            let is_woken = match round {
+                Some(round) => is_over(round),
+                None => wait.elapsed() >= LOCAL_WAIT,
+            };
+            if is_woken {
                 break 0;
             }
             if let Err(code) = wait.sleep() {
                 break code;
             }
         };
-        Some(resume())
-            .filter(|locked| *locked != 0)
-            .unwrap_or(result)
+        match resume() {
+            0 => result,
+            lock_error => lock_error,
+        }
     }
 
     fn if_still_shared<R>(self, work: impl FnOnce(&Condition) -> R) -> Option<R> {
@@ -99,8 +113,8 @@ impl Object<Condition> {
 impl Condition {
     /// Counts a waiter, and returns its round.
     fn enter(&self, view: &View) -> u64 {
-        let new_round = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits()) & !WAITERS
-            | (WAITERS + 1);
+        let random = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits());
+        let new_round = (random & !WAITERS) | (WAITERS + 1);
         let entered = |state: u64| {
             if state & WAITERS == 0 {
                 new_round + 1

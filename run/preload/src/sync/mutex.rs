@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use libc::{CLOCK_REALTIME, clockid_t, pthread_mutexattr_t};
-use mcomp_keeper::{KeeperError, Request};
+use mcomp_keeper::Request;
 
-use crate::refusal::{OwnCall, say};
+use crate::failure::{OwnCall, say};
 use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
 use crate::threads::AtEnd;
 use crate::views::View;
@@ -53,16 +53,23 @@ pub(crate) struct Mutex {
 thread_local! {
     /// The robust mutexes that this thread holds. Destructors of the program may still change the
     /// list, so it has none itself.
-    static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> =
+        const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
 static THREAD_END: AtEnd = AtEnd::new(mark_held);
 
 replace! {
-    fn [pthread_mutex_init](mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t) -> c_int =
-        |real| Some(real()).filter(|code| *code != 0).unwrap_or_else(|| mutex.check_new());
-    fn [pthread_mutex_lock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Never).unwrap_or_else(real);
-    fn [pthread_mutex_trylock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Now).unwrap_or_else(real);
+    fn [pthread_mutex_init](
+        mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t
+    ) -> c_int = |real| match real() {
+        0 => mutex.check_new(),
+        error => error,
+    };
+    fn [pthread_mutex_lock](mutex: Object<Mutex>) -> c_int =
+        |real| mutex.lock(|| Limit::Never).unwrap_or_else(real);
+    fn [pthread_mutex_trylock](mutex: Object<Mutex>) -> c_int =
+        |real| mutex.lock(|| Limit::Now).unwrap_or_else(real);
     fn [pthread_mutex_timedlock](mutex: Object<Mutex>, time: Time) -> c_int =
         |real| mutex.lock(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
     fn [pthread_mutex_clocklock](mutex: Object<Mutex>, clock: clockid_t, time: Time) -> c_int =
@@ -105,13 +112,9 @@ impl Mutex {
         if self.owner.load(Relaxed) == me {
             match (kind & TYPE).cast_signed() {
                 libc::PTHREAD_MUTEX_RECURSIVE => {
-                    self.depth.store(
-                        self.depth
-                            .load(Relaxed)
-                            .checked_add(1)
-                            .ok_or(libc::EAGAIN)?,
-                        Relaxed,
-                    );
+                    let depth = self.depth.load(Relaxed);
+                    self.depth
+                        .store(depth.checked_add(1).ok_or(libc::EAGAIN)?, Relaxed);
                     return Ok(0);
                 }
                 libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(limit, Limit::Now) => {
@@ -138,17 +141,19 @@ impl Mutex {
             };
             if seen != FREE && !is_dead {
                 wait.sleep()?;
-            } else if self
+                continue;
+            }
+            if self
                 .owner
                 .compare_exchange(seen, me, Acquire, Relaxed)
-                .is_ok()
+                .is_err()
             {
-                return Ok(if kind & ROBUST == 0 {
-                    0
-                } else {
-                    self.begin_to_hold(is_dead)
-                });
+                continue;
             }
+            if kind & ROBUST != 0 {
+                return Ok(self.begin_to_hold(is_dead));
+            }
+            return Ok(0);
         }
     }
 
@@ -169,14 +174,9 @@ impl Mutex {
         if kind & ROBUST != 0 {
             HELD.with(|held| held.borrow_mut().retain(|other| !ptr::eq(other.0, self)));
         }
-        self.owner.store(
-            if self.is_inconsistent.load(Relaxed) == 0 {
-                FREE
-            } else {
-                NOT_RECOVERABLE
-            },
-            Release,
-        );
+        let is_consistent = self.is_inconsistent.load(Relaxed) == 0;
+        let next_owner = if is_consistent { FREE } else { NOT_RECOVERABLE };
+        self.owner.store(next_owner, Release);
         0
     }
 
@@ -225,21 +225,21 @@ impl Mutex {
             return false;
         }
         static HAS_SAID: AtomicBool = AtomicBool::new(false);
-        let explain = |refusal: &KeeperError| {
-            if !HAS_SAID.swap(true, Relaxed) {
-                say(refusal
-                    .clone()
-                    .during("find out whether the owner of a robust mutex lives"));
+        let keeper = match link::connect() {
+            Ok(keeper) => keeper,
+            Err(error) => {
+                if !HAS_SAID.swap(true, Relaxed) {
+                    say(error.during("find out whether the owner of a robust mutex is alive"));
+                }
+                return false;
             }
         };
-        let keeper = link::connect().inspect_err(explain);
-        keeper.and_then(|keeper| {
-            keeper.call(&Request::IsMapped {
-                object: view.object,
-                offset,
-                tag,
-            })
-        }) == Ok(false)
+        let request = Request::IsMapped {
+            object: view.object,
+            offset,
+            tag,
+        };
+        keeper.call(&request) == Ok(false)
     }
 }
 
@@ -250,7 +250,7 @@ fn mark_held() {
             .owner
             .compare_exchange(owner(view), DIED, Release, Relaxed)
     };
-    HELD.with(|held| held.take())
-        .into_iter()
-        .for_each(|mutex| _ = mutex.if_shared(mark));
+    for mutex in HELD.with(|held| held.take()) {
+        let _ = mutex.if_shared(mark);
+    }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use libc::{CLOCK_REALTIME, clockid_t};
 use rustix::io::Errno;
 
-use crate::refusal::fail;
+use crate::failure::fail;
 use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
 
 /// The value of a `sem_t`. It has the same place in glibc, so sem_init(3) and sem_getvalue(3) need
@@ -16,8 +16,10 @@ use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
 struct Semaphore(AtomicI32);
 
 replace! {
-    fn [sem_wait](semaphore: Object<Semaphore>) -> c_int = |real| semaphore.take(|| Limit::Never).unwrap_or_else(real);
-    fn [sem_trywait](semaphore: Object<Semaphore>) -> c_int = |real| semaphore.take(|| Limit::Now).unwrap_or_else(real);
+    fn [sem_wait](semaphore: Object<Semaphore>) -> c_int =
+        |real| semaphore.take(|| Limit::Never).unwrap_or_else(real);
+    fn [sem_trywait](semaphore: Object<Semaphore>) -> c_int =
+        |real| semaphore.take(|| Limit::Now).unwrap_or_else(real);
     fn [sem_timedwait](semaphore: Object<Semaphore>, time: Time) -> c_int =
         |real| semaphore.take(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
     fn [sem_clockwait](semaphore: Object<Semaphore>, clock: clockid_t, time: Time) -> c_int =

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use libc::{clockid_t, sigset_t, timespec};
 
-use crate::refusal::{errno, set_errno};
+use crate::failure::{errno, set_errno};
 use crate::views::{self, View};
 
 const SLEEP_MIN: Duration = Duration::from_micros(10);
@@ -76,7 +76,7 @@ pub(crate) fn owner(view: &View) -> u64 {
                 .cast_unsigned(),
         );
     }
-    view.tag << THREAD_BITS | u64::from(THREAD.get())
+    (view.tag << THREAD_BITS) | u64::from(THREAD.get())
 }
 
 /// The thread has another id in the child of a fork.
@@ -200,9 +200,9 @@ impl Wait {
         let earlier = interrupting_signals(self.has_limit())
             .map(|signals| set_mask(libc::SIG_BLOCK, &signals));
         let restore = || {
-            earlier
-                .iter()
-                .for_each(|mask| _ = set_mask(libc::SIG_SETMASK, mask))
+            if let Some(mask) = &earlier {
+                set_mask(libc::SIG_SETMASK, mask);
+            }
         };
         let result = loop {
             match self.sleep_with(earlier.as_ref()) {

@@ -80,15 +80,20 @@ pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, KeeperError>) 
 /// Like [`answer`], with `None` for a failure.
 pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Option<T> {
     let mut call = OwnCall::begin();
-    let report = |KeeperError { errno, message }| {
-        message.inspect(|message| say(message));
-        call.errno = errno;
-    };
-    work().map_err(report).ok()
+    match work() {
+        Ok(value) => Some(value),
+        Err(KeeperError { errno, message }) => {
+            if let Some(message) = message {
+                say(message);
+            }
+            call.errno = errno;
+            None
+        }
+    }
 }
 
 /// Fails with a sentence.
-pub(crate) fn refuse<T: Failure>(errno: Errno, message: impl Display) -> T {
+pub(crate) fn reject<T: Failure>(errno: Errno, message: impl Display) -> T {
     answer(|| Err(KeeperError::new(errno, message)))
 }
 
@@ -108,9 +113,9 @@ pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
     let mut line = [IoSlice::new(b""); PARTS_MAX];
     const { assert!(N + 2 <= PARTS_MAX) };
     let texts = ["mcomp run: "].into_iter().chain(parts).chain(["\n"]);
-    line.iter_mut()
-        .zip(texts)
-        .for_each(|(place, text)| *place = IoSlice::new(text.as_bytes()));
+    for (slot, text) in line.iter_mut().zip(texts) {
+        *slot = IoSlice::new(text.as_bytes());
+    }
     // A program may have no stderr.
     let _ = rustix::io::writev(std::io::stderr(), &line);
 }

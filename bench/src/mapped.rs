@@ -81,7 +81,7 @@ fn with_own_segment(
             Vec::new(),
             &mcomp_net::KeptListeners::default(),
         )?;
-        pager.set_check(|_| Ok(()));
+        pager.set_check(|_| Ok::<_, std::convert::Infallible>(()));
         let backing = Backing::Segment {
             id: CacheId {
                 server: 0,

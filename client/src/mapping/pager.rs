@@ -66,11 +66,7 @@ impl Cluster {
     pub fn pager_named(&self, name: String) -> io::Result<MachinePager> {
         let options = self.pool(0).options();
         let cluster = self.clone();
-        let connect = move |server, timeout| {
-            cluster
-                .connect_pager(server, timeout)
-                .map_err(|error| error.to_string())
-        };
+        let connect = move |server, timeout| Ok(cluster.connect_pager(server, timeout)?);
         let cluster = self.clone();
         let close_session = move |id| cluster.close_session_of_ended(Uuid::from_u128(id));
         MachinePager::bind(PagerSettings {

@@ -54,7 +54,7 @@ impl Channel {
     /// Like [`Channel::send`], with descriptors.
     pub(crate) fn send_with(&self, message: &impl Serialize, files: &[BorrowedFd<'_>]) {
         let body = control::encode(message);
-        let len = u16::try_from(body.len()).expect("a message has at most one sentence");
+        let len = u16::try_from(body.len()).expect("the text in a message is truncated to fit");
         let bytes = [&len.to_le_bytes(), &body[..]].concat();
         let mut unsent = self.unsent();
         if !unsent.is_empty() || !self.try_send(&bytes, files) {
@@ -128,8 +128,10 @@ impl Channel {
     /// Ends the connection, also if the child of a fork has a copy of the socket. Messages that
     /// have arrived can still be read.
     pub(crate) fn close(&self) {
-        // An error means that the connection has ended.
-        let _ = self.is_own().then(|| self.stream.shutdown(Shutdown::Both));
+        if self.is_own() {
+            // An error means that the connection has ended.
+            let _ = self.stream.shutdown(Shutdown::Both);
+        }
     }
 
     /// Whether the program has left the descriptor open.
@@ -180,7 +182,9 @@ mod tests {
         let near = Channel::new(near);
         let far = Channel::new(far);
         let file = std::fs::File::open("/dev/null").unwrap();
-        (0..20_000).for_each(|number: u32| near.send(&number));
+        for number in 0..20_000u32 {
+            near.send(&number);
+        }
         near.send_with(&20_000u32, &[file.as_fd()]);
         assert!(!near.flush());
         for expected in 0..=20_000 {

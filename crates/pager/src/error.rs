@@ -1,9 +1,15 @@
 //! Errors of mappings.
 
 use std::io;
+use std::ops::Range;
+use std::sync::Arc;
 
 use mcomp_net::Cancelled;
 use mcomp_shm::ShmError;
+use mcomp_wire::limits::MAX_MAPPING_SPECS;
+
+/// An error returned by a callback. The pager only displays it.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Failure to map memory, or a mapping that has ended.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +43,7 @@ pub enum MapError {
     )]
     PagerStart(String),
     /// The server or the pager has rejected the mapping.
-    #[error("the mapping was refused: {0}")]
+    #[error("the mapping was rejected: {0}")]
     Rejected(String),
     /// The mapping has ended, and its memory is not accessible any more.
     #[error("the mapping has ended: {0}")]
@@ -54,8 +60,8 @@ pub enum MapError {
     Cancelled(#[from] Cancelled),
     /// Pages were not pinned all the time.
     #[error(
-        "the pages have not stayed with this program: {0}; try again with fewer bytes, and unpin \
-         them sooner"
+        "the pages could not be kept pinned: {0}; try again with fewer bytes, and unpin them \
+         sooner"
     )]
     NotPinned(&'static str),
     /// The place is outside of the mapping, or not aligned.
@@ -81,4 +87,70 @@ impl MapError {
     pub(crate) fn io(action: &'static str) -> impl Fn(io::Error) -> MapError {
         move |source| MapError::Io { action, source }
     }
+}
+
+/// The server needs blocks that another machine's pager has not returned.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NotReturned {
+    /// The pager on the named machine has a valid lease, but did not answer the recall in time.
+    #[error("the pager of machine {0:?} has not returned mapped memory: try again")]
+    Late(Arc<str>),
+    /// The pager on the named machine let its lease expire, and may hold dirty copies of the
+    /// blocks.
+    #[error(
+        "the pager of machine {0:?} is expired, and has not returned mapped memory: wait for that \
+         machine, or discard its unsent stores with `mcomp map accept-loss`"
+    )]
+    Expired(Arc<str>),
+}
+
+/// Why a server or a pager rejects a program or a mapping. The program receives only the text.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error("too many processes map this server's memory (the limit is {max}): stop some of them")]
+    TooManyPrograms { max: usize },
+    #[error("too many mappings of this server in one process (the limit is {max}): unmap some")]
+    TooManyMappings { max: usize },
+    #[error(
+        "too many different ranges of this server are mapped (the limit is {MAX_MAPPING_SPECS}): \
+         unmap some"
+    )]
+    TooManyRanges,
+    #[error("bytes {} to {} cannot be mapped at {base:#x}", .bytes.start, .bytes.end)]
+    BadPlacement { bytes: Range<u64>, base: u64 },
+    #[error("bytes {0:?} are outside of the server's memory")]
+    BytesOutside(Range<u64>),
+    #[error("blocks {0:?} are outside of the server's memory")]
+    BlocksOutside(Range<u64>),
+    #[error("the segment has no mapping {0}")]
+    UnknownMapping(u32),
+    #[error("a restore is in progress")]
+    Restoring,
+    #[error("its server is moving to another machine")]
+    Moving,
+    #[error(
+        "the memory is mapped with a fence, and this program has no userfaultfd: see `mcomp doctor`"
+    )]
+    FenceNeedsUserfault,
+    #[error(
+        "another machine or user maps the memory, and this program has no userfaultfd: see `mcomp \
+         doctor`"
+    )]
+    SharingNeedsUserfault,
+    #[error(
+        "a program on the server's machine maps it without userfaultfd: `mcomp map ls` lists it"
+    )]
+    MappedPlain,
+    #[error("the block at {addr} is lost, and `mcomp health` names the remedy")]
+    LostBlock { addr: u64 },
+    /// The mapping was revoked earlier. The server's caller supplied this reason at that time.
+    #[error("{reason}")]
+    Revoked { reason: String },
+    /// The callback of [`Pager::set_check`](crate::Pager::set_check) vetoed the mapping.
+    #[error("{0}")]
+    Check(BoxError),
+    #[error(transparent)]
+    NotReturned(#[from] NotReturned),
+    #[error(transparent)]
+    Segment(#[from] ShmError),
 }

@@ -81,8 +81,8 @@ pub use application::reservation::{is_mapped_read_only, is_mapped_split, mapped_
 pub use application::view::{Element, View};
 pub use cache::machine::MachinePager;
 pub use cache::uplink::{Connector, PagerSettings};
-pub use error::MapError;
-pub use home::directory::{LeaseRules, LinkError, NotReturned, PagerLink, Pin};
+pub use error::{BoxError, MapError, NotReturned};
+pub use home::directory::{LeaseRules, LinkError, PagerLink, Pin};
 pub use home::pager::{NotRevoked, Pager, host_name, written_runs};
 pub use mcomp_coherence::Need;
 pub use message::{CacheId, Traffic};

@@ -38,7 +38,7 @@ pub struct CacheId {
 pub(crate) struct Registration {
     pub(crate) base: u64,
     /// Number of a mapping of the segment itself, see [`mcomp_shm::DataFile`].
-    pub(crate) number: u32,
+    pub(crate) mapping_id: u32,
     pub(crate) spec: MappingSpec,
     /// Session to close when the process ends.
     pub(crate) session: Option<u128>,
@@ -109,13 +109,13 @@ pub(crate) enum ProgramMessage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PagerMessage {
     /// That of `mcomp pager` carries a timer, which has expired while programs must not use the
-    /// cache. `patience` is the time for which the end of a mapping waits without progress.
-    Welcome { patience: Duration },
+    /// cache. `flush_timeout` is the time for which the end of a mapping waits without progress.
+    Welcome { flush_timeout: Duration },
     /// Carries the file. `offset` is the position of block 0, and `number` is for the registration.
     File {
         base: u64,
         offset: u64,
-        number: u32,
+        mapping_id: u32,
         cache_bytes: Option<u64>,
     },
     /// The pager serves the faults of the mapping.

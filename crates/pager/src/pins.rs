@@ -26,7 +26,7 @@ pub(crate) struct Pins {
 
 #[derive(Debug)]
 struct PinnedBlocks {
-    number: u64,
+    id: u64,
     /// Base of its mapping.
     base: u64,
     blocks: Range<u64>,
@@ -34,19 +34,20 @@ struct PinnedBlocks {
 }
 
 impl Pins {
-    pub(crate) fn add(&self, number: u64, base: u64, blocks: Range<u64>, time: Duration) {
-        let (mut pins, now) = (self.pins.lock(), Instant::now());
+    pub(crate) fn add(&self, id: u64, base: u64, blocks: Range<u64>, time: Duration) {
+        let mut pins = self.pins.lock();
+        let now = Instant::now();
         pins.retain(|pin| now < pin.end);
         pins.push(PinnedBlocks {
-            number,
+            id,
             base,
             blocks,
             end: now + time,
         });
     }
 
-    pub(crate) fn remove(&self, number: u64) {
-        self.keep(|pin| pin.number != number);
+    pub(crate) fn remove(&self, id: u64) {
+        self.keep(|pin| pin.id != id);
     }
 
     pub(crate) fn remove_of_mapping(&self, base: u64) {
@@ -59,7 +60,8 @@ impl Pins {
 
     /// Blocks and end of each pin that has not ended.
     pub(crate) fn list(&self) -> Vec<(Range<u64>, Instant)> {
-        let (pins, now) = (self.pins.lock(), Instant::now());
+        let pins = self.pins.lock();
+        let now = Instant::now();
         pins.iter()
             .filter(|pin| now < pin.end)
             .map(|pin| (pin.blocks.clone(), pin.end))

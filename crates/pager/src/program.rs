@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 
 use crate::channel::Channel;
+use crate::error::Rejection;
 use crate::event;
 use crate::message::{CacheId, PagerMessage, ProgramMessage, Registration, Traffic};
 use crate::pins::Pins;
@@ -83,7 +84,7 @@ pub(crate) struct PageTable {
     /// In place: faults that the server has served.
     pub(crate) faults: AtomicU64,
     /// In place: blocks that the last fault has asked for. A leaf lock.
-    pub(crate) last_run: Mutex<Range<u64>>,
+    pub(crate) last_range: Mutex<Range<u64>>,
     /// In a cache: traffic for its blocks since the registration. A leaf lock.
     pub(crate) traffic: Mutex<Traffic>,
 }
@@ -114,32 +115,27 @@ impl Program {
             return Err(message.out_of_order());
         };
         let mut files = files.into_iter();
-        let userfault = (userfault_level != UserfaultLevel::Plain).then(|| {
-            files
+        let userfault = if userfault_level == UserfaultLevel::Plain {
+            None
+        } else {
+            let file = files
                 .next()
-                .ok_or(io::Error::from_raw_os_error(libc::EMFILE))
-        });
-        let userfault = userfault
-            .transpose()?
-            .map(Userfault::of_program)
-            .map(Arc::new);
-        let process = files.next().map(Arc::new);
-        let (pins, forked_at, pinged_at, has_overrun) = Default::default();
-        Ok((
-            Program {
-                channel,
-                userfault,
-                process,
-                pid,
-                local_pid,
-                userfault_level,
-                pins,
-                forked_at,
-                pinged_at,
-                has_overrun,
-            },
-            cache,
-        ))
+                .ok_or(io::Error::from_raw_os_error(libc::EMFILE))?;
+            Some(Arc::new(Userfault::of_program(file)))
+        };
+        let program = Program {
+            channel,
+            userfault,
+            process: files.next().map(Arc::new),
+            pid,
+            local_pid,
+            userfault_level,
+            pins: Pins::default(),
+            forked_at: Mutex::new(None),
+            pinged_at: Mutex::new(None),
+            has_overrun: Mutex::new(false),
+        };
+        Ok((program, cache))
     }
 
     pub(crate) fn is_plain(&self) -> bool {
@@ -238,34 +234,30 @@ impl Mappings {
         program: &Arc<Program>,
         registration: Registration,
         k_bytes: u64,
-    ) -> Result<Arc<PageTable>, String> {
+    ) -> Result<Arc<PageTable>, Rejection> {
         let Range { start, end } = registration.spec.bytes.clone();
         let base = registration.base;
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
         if !fits || !base.is_multiple_of(BLOCK_SIZE) || self.0.contains_key(&base) {
-            return Err(format!(
-                "bytes {start} to {end} cannot be mapped at {base:#x}"
-            ));
+            return Err(Rejection::BadPlacement {
+                bytes: start..end,
+                base,
+            });
         }
         if self.0.len() >= MAPPINGS_MAX {
-            return Err(format!(
-                "this process has {MAPPINGS_MAX} mappings of the server already: end some"
-            ));
+            return Err(Rejection::TooManyMappings { max: MAPPINGS_MAX });
         }
-        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run, traffic) =
-            Default::default();
-        let (program, blocks) = (Arc::clone(program), registration.spec.blocks());
         let mapping = PageTable {
-            program,
+            program: Arc::clone(program),
+            blocks: registration.spec.blocks(),
             registration,
-            blocks,
-            is_admitted,
-            is_gone,
-            revoked_at,
-            keeps_at_home,
-            faults,
-            last_run,
-            traffic,
+            is_admitted: AtomicBool::new(false),
+            is_gone: AtomicBool::new(false),
+            revoked_at: Mutex::new(None),
+            keeps_at_home: AtomicBool::new(false),
+            faults: AtomicU64::new(0),
+            last_range: Mutex::default(),
+            traffic: Mutex::default(),
         };
         Ok(Arc::clone(self.0.entry(base).or_insert(Arc::new(mapping))))
     }
@@ -348,8 +340,10 @@ impl PageTable {
     /// Protects those of the blocks that the program maps.
     pub(crate) fn protect(&self, blocks: &Range<u64>) {
         let own = common(blocks, &self.blocks);
-        let is_needed = !own.is_empty() && !self.is_gone.load(Relaxed);
-        let Some(userfault) = self.program.userfault.as_ref().filter(|_| is_needed) else {
+        if own.is_empty() || self.is_gone.load(Relaxed) {
+            return;
+        }
+        let Some(userfault) = &self.program.userfault else {
             return;
         };
         let (start, len) = self.pages(&own);
@@ -357,7 +351,9 @@ impl PageTable {
             // A part of the range has other memory. The kernel stops there, and the rest may still
             // be writable.
             Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
-                own.for_each(|block| self.protect(&(block..block + 1)));
+                for block in own {
+                    self.protect(&(block..block + 1));
+                }
             }
             // Otherwise the memory or the program does not exist any more.
             _ => {}
@@ -376,12 +372,10 @@ impl PageTable {
         mode: Mode,
         are_present: bool,
     ) -> io::Result<()> {
-        let Some(userfault) = self
-            .program
-            .userfault
-            .as_ref()
-            .filter(|_| !blocks.is_empty())
-        else {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let Some(userfault) = &self.program.userfault else {
             return Ok(());
         };
         let (start, len) = self.pages(blocks);
@@ -417,7 +411,7 @@ impl PageTable {
 
 /// Reason for the end of a mapping whose program has accessed the lost block at `addr`.
 pub(crate) fn lost_reason(addr: u64) -> String {
-    format!("the block at {addr} is lost, and `mcomp health` names the remedy")
+    Rejection::LostBlock { addr }.to_string()
 }
 
 /// Reason for the end of a mapping whose fault has failed.

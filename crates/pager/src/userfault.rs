@@ -25,7 +25,7 @@ const POISON: u64 = 0xc020_aa08;
 const UFFD_API: u64 = 0xaa;
 /// Faults of pages that are in shared memory and not in the page table; exact addresses; write
 /// protection of shared memory.
-const FEATURES: u64 = 1 << 10 | 1 << 11 | 1 << 12;
+const FEATURES: u64 = (1 << 10) | (1 << 11) | (1 << 12);
 /// Modes of a registration: missing pages, protected pages, and pages that are only missing in the
 /// page table.
 const MODES: u64 = 1 | 2 | 4;
@@ -139,16 +139,19 @@ impl Userfault {
             std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd()))
                 .unwrap_or_default();
         let total = info.lines().find_map(|line| line.strip_prefix("total:"));
-        total.map_or_else(|| event::is_readable(self), |total| total.trim() != "0")
+        match total {
+            Some(total) => total.trim() != "0",
+            None => event::is_readable(self),
+        }
     }
 
     /// Whether the memory of the process still exists. The request is for a page that no program
     /// registers.
     pub(crate) fn has_address_space(&self) -> bool {
-        self.protect(1 << 20, BLOCK_SIZE)
-            .err()
-            .and_then(|error| error.raw_os_error())
-            != Some(libc::ESRCH)
+        match self.protect(1 << 20, BLOCK_SIZE) {
+            Ok(()) => true,
+            Err(error) => error.raw_os_error() != Some(libc::ESRCH),
+        }
     }
 
     /// Reports faults in this range of this process's memory from now on.

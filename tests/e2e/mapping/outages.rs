@@ -280,7 +280,7 @@ fn the_cluster_can_accept_each_loss_by_itself() {
         machines
             .cluster
             .log("server", 0)
-            .contains("have their last write-back")
+            .contains("to their last write-back")
     });
 }
 

@@ -1,8 +1,8 @@
 //! The *agent*: one thread in each program, which speaks to the pagers for all mappings.
 //!
-//! Callers leave it an [`Order`], and wait at their [`Part`]. It starts with the first order, and
-//! ends with its last connection. It never waits for one pager, so a server that is stopped delays
-//! no mapping of another one.
+//! Callers leave it an [`AgentTask`], and wait at their [`Part`]. It starts with the first order,
+//! and ends with its last connection. It never waits for one pager, so a server that is stopped
+//! delays no mapping of another one.
 //!
 //! All its descriptors are in a [`DescriptorTable`], so the mappings continue when the child of a
 //! fork closes its own.
@@ -46,7 +46,7 @@ static IS_HIDDEN: AtomicBool = AtomicBool::new(false);
 static AT_EXIT: extern "C" fn() = leave;
 
 /// A task for the thread.
-pub(crate) enum Order {
+pub(crate) enum AgentTask {
     /// Maps and registers the part, and sets its `started`.
     Map(Arc<Part>),
     /// Sends a message to the pager of the part, unless the mapping has ended.
@@ -67,7 +67,7 @@ struct Agent {
 }
 
 struct Mailbox {
-    orders: Vec<Order>,
+    tasks: Vec<AgentTask>,
     waker: Arc<Waker>,
     table: DescriptorTable,
 }
@@ -77,7 +77,7 @@ struct AgentThread {
     agent: &'static Agent,
     waker: Arc<Waker>,
     links: Vec<Link>,
-    last_link: u64,
+    last_link_id: u64,
     /// The thread that exits waits for this.
     leaving: Option<Sender<()>>,
     /// Time at which the exit has taken too long.
@@ -95,34 +95,37 @@ pub fn hide_from_program() {
 }
 
 /// Leaves an order for the thread, and starts that if necessary.
-pub(crate) fn order(order: Order) -> io::Result<()> {
+pub(crate) fn submit(task: AgentTask) -> io::Result<()> {
     let agent = Agent::of_process().unwrap_or_else(Agent::create);
     let mut mailbox = agent.lock();
     let mailbox = match &mut *mailbox {
         Some(mailbox) => mailbox,
         None => mailbox.insert(agent.start()?),
     };
-    mailbox.post(order);
+    mailbox.post(task);
     Ok(())
 }
 
 /// Waits until the servers have the stores of this process. Its pager may be killed as soon as it
 /// has ended, as in a container.
 extern "C" fn leave() {
-    order_from_handler(Order::Leave);
+    submit_from_handler(AgentTask::Leave);
 }
 
 /// The parent may end right after the fork. Its session must then stay until the child has
 /// references of its own.
 extern "C" fn note_fork() {
-    order_from_handler(Order::NoteFork);
+    submit_from_handler(AgentTask::NoteFork);
 }
 
 /// Leaves an order for the thread if that runs, and waits for the end of the sender.
-fn order_from_handler(order: fn(Sender<()>) -> Order) {
-    let Some(agent) = Agent::of_process().filter(|_| !IS_HIDDEN.load(Relaxed)) else {
+fn submit_from_handler(task: fn(Sender<()>) -> AgentTask) {
+    let Some(agent) = Agent::of_process() else {
         return;
     };
+    if IS_HIDDEN.load(Relaxed) {
+        return;
+    }
     let deadline = Instant::now() + EXIT_TIME;
     let (sender, left) = channel();
     // This thread has the lock itself if a signal handler has called exit or fork.
@@ -136,7 +139,7 @@ fn order_from_handler(order: fn(Sender<()>) -> Order) {
     let Some(posted) = mailbox.as_mut() else {
         return;
     };
-    posted.post(order(sender));
+    posted.post(task(sender));
     drop(mailbox);
     // The agent is expired if it waits for another lock of this thread.
     while left.recv_timeout(5 * TICK).is_ok() {}
@@ -181,20 +184,18 @@ impl Agent {
         }?;
         let waker = table.run(move || {
             let waker = Arc::new(Waker::new()?);
-            let links = Vec::new();
-            let own = Arc::clone(&waker);
             let main = AgentThread {
                 agent: self,
-                waker: own,
-                links,
-                last_link: 0,
+                waker: Arc::clone(&waker),
+                links: Vec::new(),
+                last_link_id: 0,
                 leaving: None,
                 exit_due: None,
             };
             thread::spawn(c"mcomp-map", move || main.run()).map(|_| waker)
         })?;
         Ok(Mailbox {
-            orders: Vec::new(),
+            tasks: Vec::new(),
             waker,
             table,
         })
@@ -202,24 +203,34 @@ impl Agent {
 }
 
 impl Mailbox {
-    fn post(&mut self, order: Order) {
-        self.orders.push(order);
+    fn post(&mut self, task: AgentTask) {
+        self.tasks.push(task);
         let waker = Arc::clone(&self.waker);
         // If the program has closed it, the thread finds the order at its next tick.
-        self.table.run(move || waker.is_own().then(|| waker.wake()));
+        self.table.run(move || {
+            if waker.is_own() {
+                waker.wake();
+            }
+        });
     }
 }
 
 impl AgentThread {
     fn run(mut self) {
-        while let Some(orders) = self.take_orders() {
-            orders.into_iter().for_each(|order| self.handle(order));
-            self.links.iter_mut().for_each(Link::keep_time);
+        while let Some(tasks) = self.take_tasks() {
+            for task in tasks {
+                self.handle(task);
+            }
+            for link in &mut self.links {
+                link.handle_deadlines();
+            }
             self.follow_exit();
             if self.links.iter().any(Link::is_stale) {
-                let reason = "this machine did not run until the lease of its pager had ended, \
-                              and others have gone on";
-                self.links.iter_mut().for_each(|link| link.end(reason));
+                let reason = "this machine did not run until its pager's lease had expired, and \
+                              other machines have since taken over its blocks";
+                for link in &mut self.links {
+                    link.end(reason);
+                }
             }
             self.links.retain(Link::is_needed);
             self.share_timers();
@@ -230,10 +241,10 @@ impl AgentThread {
     }
 
     /// `None`: the thread ends.
-    fn take_orders(&mut self) -> Option<Vec<Order>> {
+    fn take_tasks(&mut self) -> Option<Vec<AgentTask>> {
         let mut mailbox = self.agent.lock();
         let open = mailbox.as_mut()?;
-        if open.orders.is_empty() && self.links.is_empty() {
+        if open.tasks.is_empty() && self.links.is_empty() {
             *mailbox = None;
             return None;
         }
@@ -243,31 +254,35 @@ impl AgentThread {
             open.waker = Arc::clone(&waker);
             self.waker = waker;
         }
-        Some(std::mem::take(&mut open.orders))
+        Some(std::mem::take(&mut open.tasks))
     }
 
-    fn handle(&mut self, order: Order) {
-        match order {
-            Order::Map(part) => match self.link_for(&part) {
+    fn handle(&mut self, task: AgentTask) {
+        match task {
+            AgentTask::Map(part) => match self.link_for(&part) {
                 Ok(link) => link.map(part),
-                Err(error) => part.change(|state| state.started = Some(Err(error))),
+                Err(error) => part.finish_start(Err(error)),
             },
-            Order::Send(part, message) => self
-                .link_of(&part)
-                .into_iter()
-                .for_each(|link| link.send(&part, &message)),
-            Order::Unmap(part) => match self.link_of(&part) {
+            AgentTask::Send(part, message) => {
+                if let Some(link) = self.link_of(&part) {
+                    link.send(&part, &message);
+                }
+            }
+            AgentTask::Unmap(part) => match self.link_of(&part) {
                 Some(link) => link.unmap(&part),
-                None => part.change(|state| state.is_released = true),
+                None => part.release(),
             },
-            Order::Leave(sender) => {
-                self.links.iter_mut().for_each(Link::leave);
+            AgentTask::Leave(sender) => {
+                for link in &mut self.links {
+                    link.leave();
+                }
                 self.leaving = Some(sender);
             }
-            Order::NoteFork(_sender) => self
-                .links
-                .iter()
-                .for_each(|link| link.tell(&ProgramMessage::Forked)),
+            AgentTask::NoteFork(_sender) => {
+                for link in &self.links {
+                    link.tell(&ProgramMessage::Forked);
+                }
+            }
         }
     }
 
@@ -279,8 +294,8 @@ impl AgentThread {
     fn link_for(&mut self, part: &Part) -> Result<&mut Link, MapError> {
         let backing = &part.source.backing;
         if !self.links.iter().any(|link| link.serves(backing)) {
-            self.last_link += 1;
-            self.links.push(Link::new(self.last_link, backing)?);
+            self.last_link_id += 1;
+            self.links.push(Link::new(self.last_link_id, backing)?);
         }
         let link = self
             .links
@@ -294,21 +309,19 @@ impl AgentThread {
     /// Lets the exit continue. If the process is still there a second later, one of its last steps
     /// waits for a page.
     fn follow_exit(&mut self) {
-        // After an error the exit has gone on.
-        self.leaving.iter().for_each(|sender| _ = sender.send(()));
-        if self.leaving.is_some() && !self.links.iter().any(Link::delays_exit) {
-            self.leaving = None;
-            self.exit_due = Some(Instant::now() + EXIT_TIME);
+        if let Some(sender) = &self.leaving {
+            // After an error the exit has gone on.
+            let _ = sender.send(());
+            if !self.links.iter().any(Link::delays_exit) {
+                self.leaving = None;
+                self.exit_due = Some(Instant::now() + EXIT_TIME);
+            }
         }
-        if self
-            .exit_due
-            .take_if(|due| Instant::now() >= *due)
-            .is_some()
-        {
-            self.links
-                .iter_mut()
-                .filter(|link| link.is_leaving())
-                .for_each(|link| link.end("the process exits"));
+        if self.exit_due.is_some_and(|due| Instant::now() >= due) {
+            self.exit_due = None;
+            for link in self.links.iter_mut().filter(|link| link.is_leaving()) {
+                link.end("the process is exiting");
+            }
         }
     }
 
@@ -317,9 +330,9 @@ impl AgentThread {
         self.links.sort_by_key(Link::is_cached);
         let count = self.links.partition_point(|link| !link.is_cached());
         let (in_place, cached) = self.links.split_at_mut(count);
-        in_place
-            .iter_mut()
-            .for_each(|link| link.share_timers(cached));
+        for link in in_place {
+            link.share_timers(cached);
+        }
     }
 
     /// Waits for an order, a message or a time. Then it takes the messages of each pager.
@@ -334,15 +347,13 @@ impl AgentThread {
             due.saturating_duration_since(Instant::now()).min(TICK)
         });
         let waker = self.waker.is_own().then(|| event::readable(&*self.waker));
-        if event::wait(
-            self.links.iter().flat_map(Link::events).chain(waker),
-            Some(timeout),
-        )
-        .is_err()
-        {
+        let events = self.links.iter().flat_map(Link::events).chain(waker);
+        if event::wait(events, Some(timeout)).is_err() {
             // The kernel has no memory, or the program has lowered its limit of descriptors.
             std::thread::sleep(timeout.min(Duration::from_millis(10)));
         }
-        self.links.iter_mut().for_each(Link::receive);
+        for link in &mut self.links {
+            link.receive();
+        }
     }
 }

@@ -70,12 +70,15 @@ impl Backing {
                 connect_to_user(&message::server_socket(*file), *owner)
             }
             Backing::Cache(names, _) => {
-                let connect =
-                    |name| connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
-                let none = Err(MapError::NoPager(ErrorKind::NotFound.into()));
-                names
-                    .iter()
-                    .fold(none, |found, name| found.or_else(|_| connect(name)))
+                let mut connected = Err(MapError::NoPager(ErrorKind::NotFound.into()));
+                for name in names {
+                    connected =
+                        connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
+                    if connected.is_ok() {
+                        break;
+                    }
+                }
+                connected
             }
         }
     }
@@ -85,10 +88,10 @@ impl Backing {
         let Backing::Segment { path, .. } = self else {
             return false;
         };
-        path.metadata().map_or_else(
-            |error| error.kind() == ErrorKind::NotFound,
-            |file| file.ino() != inode,
-        )
+        match path.metadata() {
+            Ok(file) => file.ino() != inode,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        }
     }
 }
 

@@ -89,7 +89,8 @@ impl MappedMemory {
             })?)
         });
         let reply = part.lock().calls.remove(&call).flatten();
-        waited.and_then(|()| part.check())?;
+        waited?;
+        part.check()?;
         reply.ok_or_else(|| MapError::NoPager(io::ErrorKind::TimedOut.into()))
     }
 }

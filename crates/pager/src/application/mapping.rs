@@ -12,7 +12,7 @@ use mcomp_net::Cancellation;
 use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::UserfaultLevel;
 
-use crate::application::agent::{self, Order};
+use crate::application::agent::{self, AgentTask};
 use crate::application::backing::Source;
 use crate::application::pages::PartPages;
 use crate::application::part::{MapOptions, Part};
@@ -91,8 +91,8 @@ impl MappedMemory {
         sources: &[Source],
         options: MapOptions,
     ) -> Result<MappedMemory, MapError> {
-        // SAFETY: the caller's promise.
         MappedMemory::place(sources, options, |len| {
+            // SAFETY: the caller's promise.
             Ok(Arc::new(unsafe { Reservation::lent(start, len) }))
         })
     }
@@ -156,41 +156,44 @@ impl MappedMemory {
                 PartPages::new(&mapping.pages, at..end),
                 &mapping.options,
             ));
-            agent::order(Order::Map(Arc::clone(&part))).map_err(MapError::io("start a thread"))?;
+            agent::submit(AgentTask::Map(Arc::clone(&part)))
+                .map_err(MapError::io("start a thread"))?;
             mapping.parts.push(part);
             at = end;
         }
-        // A mapping that has not started has no stores, so its drop need not wait for the pager.
-        let release = |_: &MapError| {
-            mapping
-                .parts
-                .iter()
-                .for_each(|part| part.lock().is_released = true)
-        };
-        mapping.userfault_level = mapping.await_start().inspect_err(release)?;
-        Ok(mapping)
+        match mapping.await_start() {
+            Ok(level) => {
+                mapping.userfault_level = level;
+                Ok(mapping)
+            }
+            Err(error) => {
+                // A mapping that has not started has no stores, so its drop need not wait for the
+                // pager.
+                for part in &mapping.parts {
+                    part.lock().is_released = true;
+                }
+                Err(error)
+            }
+        }
     }
 
     /// Waits until all parts are registered, and returns the lowest userfault level.
     fn await_start(&self) -> Result<UserfaultLevel, MapError> {
         let deadline = Instant::now() + START_TIMEOUT;
-        self.parts
-            .iter()
-            .try_fold(UserfaultLevel::Full, |lowest, part| {
-                part.wait_while(&self.options.cancellation, |state| {
-                    state.started.is_none() && Instant::now() < deadline
-                })?;
-                let userfault_level = part
-                    .lock()
-                    .started
-                    .take()
-                    .unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
-                Ok(if userfault_level == UserfaultLevel::Full {
-                    lowest
-                } else {
-                    userfault_level
-                })
-            })
+        let mut lowest = UserfaultLevel::Full;
+        for part in &self.parts {
+            part.wait_while(&self.options.cancellation, |state| {
+                state.started.is_none() && Instant::now() < deadline
+            })?;
+            let Some(started) = part.lock().started.take() else {
+                return Err(MapError::NoPager(io::ErrorKind::TimedOut.into()));
+            };
+            let level = started?;
+            if level != UserfaultLevel::Full {
+                lowest = level;
+            }
+        }
+        Ok(lowest)
     }
 
     /// Notes the address of the first byte in the cluster, for
@@ -259,10 +262,11 @@ impl MappedMemory {
     pub fn allow_stores(&self) -> Result<(), MapError> {
         self.check()?;
         if self.is_read_only() {
-            self.parts
-                .iter()
-                .try_for_each(|part| part.pages.allow(false))
-                .map_err(MapError::io("allow stores"))?;
+            for part in &self.parts {
+                part.pages
+                    .allow(false)
+                    .map_err(MapError::io("allow stores"))?;
+            }
             self.pages.set_read_only(false);
         }
         Ok(())
@@ -271,10 +275,10 @@ impl MappedMemory {
     /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping
     /// that other machines have.
     pub fn exceeded_cache(&self) -> Option<u64> {
-        let cached = self
-            .parts
-            .iter()
-            .filter(|part| part.is_cached() && self.pages.is_own());
+        if !self.pages.is_own() {
+            return None;
+        }
+        let cached = self.parts.iter().filter(|part| part.is_cached());
         let needed: u64 = cached.clone().map(|part| part.pages.len()).sum();
         cached
             .filter_map(|part| part.lock().cache_bytes)
@@ -293,7 +297,7 @@ impl MappedMemory {
         self.check()?;
         let mut syncs = Vec::new();
         for part in self.parts.iter().filter(|part| part.is_cached()) {
-            let number = part.change(|state| {
+            let sync_count = part.change(|state| {
                 state.syncs_begun += 1;
                 state.syncs_begun
             });
@@ -303,11 +307,11 @@ impl MappedMemory {
                     base: part.pages.base(),
                 },
             )?;
-            syncs.push((part, number));
+            syncs.push((part, sync_count));
         }
-        for (part, number) in syncs {
+        for (part, sync_count) in syncs {
             part.wait_while(&self.options.cancellation, |state| {
-                state.syncs_done < number && state.revoked.is_none()
+                state.syncs_done < sync_count && state.revoked.is_none()
             })?;
         }
         self.check()
@@ -327,12 +331,12 @@ impl MappedMemory {
     }
 
     pub(crate) fn check_writable(&self) -> Result<(), MapError> {
-        match self.is_read_only() {
-            true => Err(MapError::Place(
+        if self.is_read_only() {
+            return Err(MapError::Place(
                 "the mapping is read-only: map the memory for writing".to_owned(),
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 }
 
@@ -346,7 +350,8 @@ fn await_release(pages: &Arc<Reservation>) {
 
 /// Sends a message to the pager of a part.
 pub(crate) fn send(part: &Arc<Part>, message: ProgramMessage) -> Result<(), MapError> {
-    agent::order(Order::Send(Arc::clone(part), message)).map_err(MapError::io("start a thread"))
+    agent::submit(AgentTask::Send(Arc::clone(part), message))
+        .map_err(MapError::io("start a thread"))
 }
 
 impl Drop for MappedMemory {
@@ -359,13 +364,13 @@ impl Drop for MappedMemory {
         self.parts.retain(|part| {
             part.lock().is_dropped = true;
             // After an error the pager must keep the mapping, because its pages are still there.
-            part.pages.remove().is_ok() && agent::order(Order::Unmap(Arc::clone(part))).is_ok()
+            part.pages.remove().is_ok() && agent::submit(AgentTask::Unmap(Arc::clone(part))).is_ok()
         });
-        // The pager may end together with this program, as in a container. Without a cancellation,
-        // there is no error.
-        let _ = self.parts.iter().try_for_each(|part| {
-            part.wait_while(&Cancellation::default(), |state| !state.is_released)
-        });
+        for part in &self.parts {
+            // The pager may end together with this program, as in a container. Without a
+            // cancellation, there is no error.
+            let _ = part.wait_while(&Cancellation::default(), |state| !state.is_released);
+        }
         if self.options.start.is_some() {
             self.parts.clear();
             await_release(&self.pages);

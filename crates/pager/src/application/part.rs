@@ -100,17 +100,18 @@ impl Part {
 
     /// Blocks that have these addresses of the part.
     pub(crate) fn blocks_at(&self, addresses: &Range<u64>) -> Range<u64> {
-        let (first, base) = (self.source.spec.blocks().start, self.pages.base());
+        let first = self.source.spec.blocks().start;
+        let base = self.pages.base();
         first + (addresses.start - base) / BLOCK_SIZE
             ..first + (addresses.end - base).div_ceil(BLOCK_SIZE)
     }
 
     /// Fails if the mapping has ended.
     pub(crate) fn check(&self) -> Result<(), MapError> {
-        self.lock()
-            .revoked
-            .clone()
-            .map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
+        match &self.lock().revoked {
+            Some(reason) => Err(MapError::Ended(reason.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Ignores poison, because each field is valid by itself.
@@ -125,6 +126,25 @@ impl Part {
         result
     }
 
+    /// Hands the outcome of setting up the mapping to the thread that is waiting for it.
+    pub(crate) fn finish_start(&self, result: Result<UserfaultLevel, MapError>) {
+        self.change(|state| {
+            state.started = Some(result);
+        });
+    }
+
+    /// Wakes all waiting threads, after changes that were made directly through [`Part::lock`].
+    pub(crate) fn wake_waiters(&self) {
+        self.change(|_| ());
+    }
+
+    /// Unblocks the thread that is dropping this part.
+    pub(crate) fn release(&self) {
+        self.change(|state| {
+            state.is_released = true;
+        });
+    }
+
     /// Checks `is_waiting` after each change, and at least every [`WAIT_STEP`].
     pub(crate) fn wait_while(
         &self,
@@ -132,12 +152,12 @@ impl Part {
         is_waiting: impl Fn(&mut PartState) -> bool,
     ) -> Result<(), Cancelled> {
         loop {
-            let waited = self.changed.wait_timeout_while(
-                self.lock(),
-                cancellation.step(WAIT_STEP),
-                &is_waiting,
-            );
-            if !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
+            let (state, waited) = self
+                .changed
+                .wait_timeout_while(self.lock(), cancellation.step(WAIT_STEP), &is_waiting)
+                .unwrap_or_else(PoisonError::into_inner);
+            drop(state);
+            if !waited.timed_out() {
                 return Ok(());
             }
             cancellation.check()?;

@@ -78,7 +78,8 @@ impl MappedMemory {
                 }
                 Err(_) => {}
             }
-            if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT);
+            if Instant::now() >= deadline {
                 return Err(MapError::NotPinned(
                     "others need them all the time, or they exceed the cache",
                 ));
@@ -94,11 +95,10 @@ impl MappedMemory {
             end: None,
             process: process_number(),
         };
-        for part in self
-            .parts
-            .iter()
-            .filter(|_| self.userfault_level() != UserfaultLevel::Plain)
-        {
+        if self.userfault_level() == UserfaultLevel::Plain {
+            return Ok(pinned);
+        }
+        for part in &self.parts {
             let own = addresses.start.max(part.addresses().start)
                 ..addresses.end.min(part.addresses().end);
             if own.is_empty() {
@@ -123,16 +123,12 @@ impl MappedMemory {
     /// Silence counts as a rejection, and so does a cancellation. Call [`unpin`] in any case.
     fn ask_for_pin(&self, part: &Arc<Part>, pin: u64, addresses: &Range<u64>) -> PinReply {
         part.lock().pins.insert(pin, None);
-        if send(
-            part,
-            ProgramMessage::Pin {
-                base: part.pages.base(),
-                pin,
-                blocks: part.blocks_at(addresses),
-            },
-        )
-        .is_ok()
-        {
+        let request = ProgramMessage::Pin {
+            base: part.pages.base(),
+            pin,
+            blocks: part.blocks_at(addresses),
+        };
+        if send(part, request).is_ok() {
             let deadline = Instant::now() + PIN_TIMEOUT;
             let is_waiting = |state: &mut PartState| {
                 state.pins.get(&pin) == Some(&None)
@@ -164,12 +160,13 @@ impl PinnedPages {
     /// [`MapError::NotPinned`] if the pin has ended before. Repeat the input or output then.
     pub fn unpin(mut self) -> Result<(), MapError> {
         let has_expired = self.has_expired();
-        match self.end_pins() && !has_expired {
-            true => Ok(()),
-            false => Err(MapError::NotPinned(
+        let were_all_known = self.end_pins();
+        if has_expired || !were_all_known {
+            return Err(MapError::NotPinned(
                 "the pin has expired, or the server has restarted",
-            )),
+            ));
         }
+        Ok(())
     }
 
     fn has_expired(&self) -> bool {
@@ -182,11 +179,11 @@ impl PinnedPages {
         if self.process != process_number() {
             return false;
         }
-        self.pins
-            .drain(..)
-            .filter(|(part, pin)| !unpin(part, *pin))
-            .count()
-            == 0
+        let mut were_all_known = true;
+        for (part, pin) in self.pins.drain(..) {
+            were_all_known &= unpin(&part, pin);
+        }
+        were_all_known
     }
 }
 

@@ -278,17 +278,17 @@ impl MappedMemory {
     fn bad_place<T>(&self, at: usize, len: usize, is_inside: bool) -> MapError {
         let bytes = size_of::<T>();
         let size = self.len();
-        MapError::Place(match is_inside {
-            true => format!(
+        let message = if is_inside {
+            format!(
                 "byte {at} of the mapping is not aligned to {}",
                 align_of::<T>()
-            ),
-            false => {
-                format!(
-                    "{len} values of {bytes} bytes from byte {at} on are outside of the mapping, \
-                     which has {size} bytes"
-                )
-            }
-        })
+            )
+        } else {
+            format!(
+                "{len} values of {bytes} bytes starting at byte {at} are outside of the mapping, \
+                 which has {size} bytes"
+            )
+        };
+        MapError::Place(message)
     }
 }

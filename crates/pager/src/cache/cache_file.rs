@@ -59,14 +59,18 @@ impl CacheFile {
         fetch: &Fetch,
         granted: Option<&Range<u64>>,
     ) -> io::Result<()> {
+        if !is_reserved(fetch) {
+            return Ok(());
+        }
         let Range { start, end } = fetch.blocks;
-        let others = granted.map_or([start..end, end..end], |granted| {
-            [start..granted.start, granted.end..end]
-        });
-        others
-            .iter()
-            .filter(|blocks| is_reserved(fetch) && !blocks.is_empty())
-            .try_for_each(|blocks| self.discard(blocks))
+        let unused = match granted {
+            Some(granted) => [start..granted.start, granted.end..end],
+            None => [start..end, end..end],
+        };
+        for blocks in unused.iter().filter(|blocks| !blocks.is_empty()) {
+            self.discard(blocks)?;
+        }
+        Ok(())
     }
 
     /// Fills holes with `bytes`, or with zeros if there are none. Programs see the pages only after
@@ -114,8 +118,9 @@ impl Pages for CacheFile {
     type Error = io::Error;
 
     fn protect(&mut self, blocks: &Range<u64>) {
-        self.mappings_of(blocks)
-            .for_each(|mapping| mapping.protect(blocks));
+        for mapping in self.mappings_of(blocks) {
+            mapping.protect(blocks);
+        }
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> io::Result<()> {

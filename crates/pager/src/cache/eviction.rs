@@ -78,18 +78,20 @@ impl CacheSizes {
     /// Notes the blocks of a cache. If another one has to evict, this wakes it.
     pub(crate) fn report(&self, token: u64, blocks: u64, waker: &Arc<Waker>) -> Excess {
         let mut state = self.lock();
-        state
+        let (reported, _) = state
             .caches
             .entry(token)
-            .or_insert_with(|| (0, Arc::clone(waker)))
-            .0 = blocks;
+            .or_insert_with(|| (0, Arc::clone(waker)));
+        *reported = blocks;
         let excess = state.blocks().saturating_sub(state.max_blocks);
         let larger = state
             .caches
             .values()
             .filter(|(other, _)| excess > 0 && *other > blocks);
         let largest = larger.max_by_key(|(blocks, _)| *blocks);
-        largest.iter().for_each(|(_, waker)| waker.wake());
+        if let Some((_, waker)) = largest {
+            waker.wake();
+        }
         Excess {
             blocks: excess,
             is_largest: largest.is_none(),
@@ -144,8 +146,11 @@ pub(crate) struct Eviction {
 
 impl Eviction {
     pub(crate) fn note_grant(&mut self, blocks: &Range<u64>) {
-        self.areas
-            .extend(areas_of(blocks).filter(|area| self.listed.insert(*area)));
+        for area in areas_of(blocks) {
+            if self.listed.insert(area) {
+                self.areas.push(area);
+            }
+        }
         self.recent.push_front(blocks.clone());
         self.recent.truncate(RECENT_GRANTS);
     }
@@ -191,7 +196,8 @@ impl Eviction {
                 cache.return_blocks(&mut blocks.clone(), Mode::None, pages)?;
             }
             if !cache.holds_any(&blocks, Mode::Read) {
-                self.listed.remove(&self.areas.swap_remove(at));
+                let area = self.areas.swap_remove(at);
+                self.listed.remove(&area);
             }
         }
         Ok(())

@@ -26,7 +26,7 @@ pub(crate) const HEARTBEATS: u32 = 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lease {
     renew_at: Duration,
-    stop_at: Duration,
+    suspend_at: Duration,
     end: Duration,
 }
 
@@ -52,7 +52,7 @@ impl Lease {
     pub(crate) fn new(sent: Duration, length: Duration) -> Lease {
         Lease {
             renew_at: sent + length / HEARTBEATS,
-            stop_at: sent + time_to_stop(length),
+            suspend_at: sent + time_to_suspend(length),
             end: sent + length,
         }
     }
@@ -70,12 +70,12 @@ impl Lease {
 
     /// Time for which programs may still use their pages.
     pub(crate) fn left(&self) -> Duration {
-        self.stop_at.saturating_sub(boot_time())
+        self.suspend_at.saturating_sub(boot_time())
     }
 }
 
 /// Time from the beginning of a lease to the stop.
-pub(crate) fn time_to_stop(lease: Duration) -> Duration {
+pub(crate) fn time_to_suspend(lease: Duration) -> Duration {
     lease - lease / 5
 }
 
@@ -128,14 +128,15 @@ impl Leases {
     /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the
     /// timer.
     fn change<T>(&self, change: impl FnOnce(&mut LeasesState) -> T) -> T {
-        let (mut state, now) = (self.state.lock(), boot_time());
+        let mut state = self.state.lock();
+        let now = boot_time();
         if state.live.values().any(|lease| lease.end <= now) {
             state.begin_overrun();
         }
         let result = change(&mut state);
-        let next_stop = state.live.values().map(|lease| lease.stop_at).min();
+        let next_suspend = state.live.values().map(|lease| lease.suspend_at).min();
         let expiry = if state.overrun.may_exchange() {
-            next_stop
+            next_suspend
         } else {
             Some(now)
         };

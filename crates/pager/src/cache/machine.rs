@@ -59,23 +59,21 @@ impl MachinePager {
         }
         let leases = Leases::new()?;
         let sizes = CacheSizes::new(settings.cache_bytes);
-        let (is_draining, is_stopping, has_lost_stores) = Default::default();
         let uplinks = Arc::new(Uplinks {
             settings,
             leases,
             sizes,
-            is_draining,
-            is_stopping,
-            has_lost_stores,
+            is_draining: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            has_lost_stores: AtomicBool::new(false),
         });
-        let (uplink_handles, threads, changed, is_ending) = Default::default();
         Ok(MachinePager {
             listener,
             uplinks,
-            uplink_handles,
-            threads,
-            changed,
-            is_ending,
+            uplink_handles: Mutex::default(),
+            threads: Mutex::new(0),
+            changed: Condvar::new(),
+            is_ending: AtomicBool::new(false),
         })
     }
 
@@ -107,15 +105,17 @@ impl MachinePager {
             self.listener.close();
             io::Result::Ok(())
         })?;
-        match (self.uplinks.has_lost_stores.load(Relaxed), self.is_stale()) {
-            (true, _) => Err(io::Error::other(
+        if self.uplinks.has_lost_stores.load(Relaxed) {
+            return Err(io::Error::other(
                 "stores of programs have not reached their server: run `mcomp health`",
-            )),
-            (_, true) => Err(io::Error::other(
-                "the pager was suspended for longer than mapping.lease: start it again",
-            )),
-            _ => Ok(()),
+            ));
         }
+        if self.is_stale() {
+            return Err(io::Error::other(
+                "the pager was suspended for longer than mapping.lease: start it again",
+            ));
+        }
+        Ok(())
     }
 
     /// Sends all stores to the servers. [`MachinePager::run`] serves the programs on, and returns
@@ -133,10 +133,9 @@ impl MachinePager {
     fn announce(&self, flag: &AtomicBool) {
         flag.store(true, Relaxed);
         let slots: Vec<_> = self.uplink_handles.lock().values().cloned().collect();
-        slots
-            .iter()
-            .filter_map(|slot| slot.lock().upgrade())
-            .for_each(|uplink_handle| uplink_handle.waker.wake());
+        for uplink_handle in slots.iter().filter_map(|slot| slot.lock().upgrade()) {
+            uplink_handle.waker.wake();
+        }
         let _threads = self.threads.lock();
         self.changed.notify_all();
     }
@@ -152,18 +151,18 @@ impl MachinePager {
             ..
         } = &*self.uplinks;
         let mut threads = self.threads.lock();
-        while !(is_stopping.load(Relaxed)
-            || is_draining.load(Relaxed) && *threads == 0
-            || self.is_stale())
-        {
-            match idle {
-                Some(idle)
-                    if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 =>
-                {
-                    break;
-                }
-                Some(_) => {}
-                None => self.changed.wait(&mut threads),
+        loop {
+            let is_drained = is_draining.load(Relaxed) && *threads == 0;
+            if is_stopping.load(Relaxed) || is_drained || self.is_stale() {
+                break;
+            }
+            let Some(idle) = idle else {
+                self.changed.wait(&mut threads);
+                continue;
+            };
+            let timed_out = self.changed.wait_for(&mut threads, idle).timed_out();
+            if timed_out && *threads == 0 {
+                break;
             }
         }
         self.is_ending.store(true, Relaxed);
@@ -199,18 +198,20 @@ impl MachinePager {
     /// Passes a program to the uplink of the server that it asks for.
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
         let (program, cache) = Program::greet(stream)?;
-        let id = cache.filter(|_| !program.is_plain());
-        let id = id.ok_or_else(|| {
-            io::Error::other("a program needs the id of a cache, and userfaultfd")
-        })?;
+        let id = match cache {
+            Some(id) if !program.is_plain() => id,
+            _ => {
+                return Err(io::Error::other(
+                    "the program sent no cache ID or no userfaultfd",
+                ));
+            }
+        };
         match self.uplink_handle(scope, id) {
             Ok(uplink_handle) => {
-                uplink_handle
-                    .programs
-                    .lock()
-                    .iter_mut()
-                    .zip([program])
-                    .for_each(|(programs, new)| programs.push(new));
+                // If the uplink has closed meanwhile, dropping the program closes its connection.
+                if let Some(programs) = &mut *uplink_handle.programs.lock() {
+                    programs.push(program);
+                }
                 uplink_handle.waker.wake();
             }
             Err(error) => program.end(&error.to_string()),
@@ -226,16 +227,15 @@ impl MachinePager {
     ) -> io::Result<Arc<UplinkHandle>> {
         let slot = Arc::clone(self.uplink_handles.lock().entry(id).or_default());
         let mut slot = slot.lock();
-        if let Some(uplink_handle) = slot
-            .upgrade()
-            .filter(|uplink_handle| uplink_handle.programs.lock().is_some())
+        if let Some(uplink_handle) = slot.upgrade()
+            && uplink_handle.programs.lock().is_some()
         {
             return Ok(uplink_handle);
         }
         let uplink = Uplink::open(&self.uplinks, id)?;
         let uplink_handle = Arc::clone(&uplink.uplink_handle);
         self.spawn(scope, "pager-uplink", move || {
-            uplink.run(|departure| self.see_off(scope, departure))
+            uplink.run(|departure| self.finish_departure(scope, departure))
         })?;
         *slot = Arc::downgrade(&uplink_handle);
         Ok(uplink_handle)
@@ -243,7 +243,7 @@ impl MachinePager {
 
     /// Closes the sessions of a process that has ended, so that its allocations can be reused at
     /// once. Keeps its pages protected.
-    fn see_off<'a>(&'a self, scope: &'a Scope<'a, '_>, departure: Departure) {
+    fn finish_departure<'a>(&'a self, scope: &'a Scope<'a, '_>, departure: Departure) {
         let Departure {
             program,
             sessions,
@@ -254,15 +254,15 @@ impl MachinePager {
             // Without a thread, the sessions expire.
             let _ = self.spawn(scope, "pager-session", move || {
                 if !sessions.is_empty() && (is_announced || program.await_exit()) {
-                    sessions
-                        .into_iter()
-                        .for_each(&self.uplinks.settings.close_session);
+                    for session in sessions {
+                        (self.uplinks.settings.close_session)(session);
+                    }
                 }
                 // An announced exit waits for this drop.
                 drop(program);
-                remains
-                    .into_iter()
-                    .for_each(|remains| remains.outlast(|| self.is_ending.load(Relaxed)));
+                if let Some(remains) = remains {
+                    remains.outlast(|| self.is_ending.load(Relaxed));
+                }
             });
         }
     }

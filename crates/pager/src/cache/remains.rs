@@ -54,11 +54,9 @@ impl Remains {
         let mut unanswered_since = None;
         while !is_stopping() && self.userfault.has_address_space() {
             if self.exiting.as_deref().is_none_or(event::is_readable) {
-                self.userfault
-                    .faults()
-                    .iter()
-                    .flatten()
-                    .for_each(|fault| _ = self.userfault.poison(*fault));
+                for fault in self.userfault.faults().unwrap_or_default() {
+                    let _ = self.userfault.poison(fault);
+                }
                 let since = unanswered_since.unwrap_or_else(Instant::now);
                 unanswered_since = self.userfault.has_waiting_threads().then_some(since);
                 if since.elapsed() >= FAULT_TIME || began.elapsed() >= DYING_TIME {

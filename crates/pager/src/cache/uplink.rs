@@ -30,6 +30,7 @@ use crate::cache::eviction::{CacheSizes, Eviction, Excess};
 use crate::cache::lease::{Lease, Leases};
 use crate::cache::remains::Remains;
 use crate::cache::write_back::WriteBack;
+use crate::error::BoxError;
 use crate::event::{self, Waker};
 use crate::message::{CacheId, PagerMessage};
 use crate::program::{PageTable, Program};
@@ -57,7 +58,7 @@ const DISCARD_TIME: Duration = Duration::from_millis(20);
 const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
 
 /// Opens a connection to the server with this id, within this time. The error is a sentence.
-pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, String> + Send + Sync>;
+pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, BoxError> + Send + Sync>;
 
 /// Settings of a [`MachinePager`](crate::MachinePager).
 pub struct PagerSettings {
@@ -132,8 +133,8 @@ pub(crate) struct Uplink {
     excess: Excess,
     users: Vec<CacheUser>,
     /// Number of each claim in `pages`.
-    numbers: HashMap<MappingSpec, u32>,
-    last_number: u32,
+    spec_ids: HashMap<MappingSpec, u32>,
+    last_spec_id: u32,
     faults: Vec<WaitingFault>,
     /// Blocks that have just arrived for a fault, each with the time until which it stays. Without
     /// that, two machines could pass a block back and forth before either program runs.
@@ -198,8 +199,8 @@ impl Uplink {
             eviction: Eviction::default(),
             excess: Excess::default(),
             users: Vec::new(),
-            numbers: HashMap::new(),
-            last_number: 0,
+            spec_ids: HashMap::new(),
+            last_spec_id: 0,
             faults: Vec::new(),
             fresh: Vec::new(),
             flushes: VecDeque::new(),
@@ -211,7 +212,7 @@ impl Uplink {
             is_closed: false,
             is_detached: false,
         };
-        uplink.stop()?;
+        uplink.suspend()?;
         uplink.connection = Some(uplink.connect_first().map_err(io::Error::other)?);
         uplink.used_at = Instant::now();
         Ok(uplink)
@@ -230,31 +231,41 @@ impl Uplink {
         if let Err(error) = served {
             let is_stale = self.shared.leases.overrun(LeaseOverrun::is_stale);
             if is_stale {
-                self.users
-                    .iter()
-                    .for_each(|user| user.program.notify(&PagerMessage::Stale));
+                for user in &self.users {
+                    user.program.notify(&PagerMessage::Stale);
+                }
             }
             self.close(&error.to_string());
             let has_lost_stores = self.cache.has_changes();
             self.shared
                 .has_lost_stores
                 .fetch_or(has_lost_stores, Relaxed);
-            tracing::error!(server = self.id.server, %error, has_lost_stores, "the cache of a server was given up");
+            tracing::error!(
+                server = self.id.server,
+                %error,
+                has_lost_stores,
+                "abandoning the cache for this server"
+            );
             self.abandon();
         }
-        self.departures.into_iter().for_each(depart);
+        for departure in self.departures {
+            depart(departure);
+        }
     }
 
     fn serve(&mut self, depart: impl Fn(Departure)) -> io::Result<()> {
         while !self.is_detached {
             if self.shared.leases.overrun(LeaseOverrun::is_stale) {
                 return Err(io::Error::other(
-                    "the pager did not run until its lease had ended, and others have gone on",
+                    "the pager did not run until its lease had expired, and other machines have \
+                     since taken over its blocks",
                 ));
             }
             self.close_if_due();
-            self.departures.drain(..).for_each(&depart);
-            self.stop_if_due()?;
+            for departure in self.departures.drain(..) {
+                depart(departure);
+            }
+            self.suspend_if_due()?;
             if let Some(end) = self.hiding_until {
                 self.wait(end.saturating_duration_since(Instant::now()))?;
                 continue;
@@ -267,7 +278,7 @@ impl Uplink {
             let is_busy = self.communicate()?;
             self.finish_flushes();
             let has_work =
-                self.is_detached || !self.discards.is_empty() || is_busy && self.has_work();
+                self.is_detached || !self.discards.is_empty() || (is_busy && self.has_work());
             let timeout = if has_work {
                 Duration::ZERO
             } else {
@@ -309,9 +320,9 @@ impl Uplink {
     /// Ends all mappings for a reason.
     fn close(&mut self, reason: &str) {
         for user in std::mem::take(&mut self.users) {
-            user.mappings
-                .iter()
-                .for_each(|mapping| self.end_mapping(mapping, None));
+            for mapping in user.mappings.iter() {
+                self.end_mapping(mapping, None);
+            }
             user.program.end(reason);
         }
         self.close_unused();
@@ -325,13 +336,13 @@ impl Uplink {
         self.is_closed = true;
     }
 
-    fn stop_if_due(&mut self) -> io::Result<()> {
+    fn suspend_if_due(&mut self) -> io::Result<()> {
         let Some(lease) = self.lease else {
             return Ok(());
         };
         if self.hiding_until.is_none() {
             if lease.left().is_zero() || self.must_suspend() {
-                self.begin_stop();
+                self.begin_suspend();
             } else if !self.is_closed || !self.flushes.is_empty() {
                 return Ok(());
             } else if self.cache.has_fetches() || !self.cache.exchange().0.is_empty() {
@@ -343,16 +354,16 @@ impl Uplink {
             return Ok(());
         }
         if !are_pages_hidden {
-            return self.stop_beside_stopped_programs();
+            return self.suspend_despite_stopped_programs();
         }
         self.end_lease();
-        self.stop()
+        self.suspend()
     }
 
     /// Stops while some programs may still have pages. If that outlasts the lease, the pager is in
     /// doubt. But programs that have not run meanwhile have loaded nothing, so it does not matter
     /// then what this server has taken.
-    fn stop_beside_stopped_programs(&mut self) -> io::Result<()> {
+    fn suspend_despite_stopped_programs(&mut self) -> io::Result<()> {
         let times = |users: &[CacheUser]| -> Option<Vec<Duration>> {
             users
                 .iter()
@@ -360,9 +371,10 @@ impl Uplink {
                 .map(|user| user.program.processor_time())
                 .collect()
         };
-        let before = times(&self.users).filter(|_| !self.must_suspend());
-        self.stop()?;
-        if before.is_some() && !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
+        let before = times(&self.users);
+        let is_comparable = before.is_some() && !self.must_suspend();
+        self.suspend()?;
+        if is_comparable && !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             std::thread::sleep(ACCOUNTING_TIME);
             if times(&self.users) == before {
                 self.shared
@@ -376,7 +388,7 @@ impl Uplink {
     /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide
     /// their pages much faster. A small cache does not wait for that, because a program may be
     /// stopped.
-    fn begin_stop(&mut self) {
+    fn begin_suspend(&mut self) {
         tracing::warn!(
             server = self.id.server,
             "the lease was not renewed, so programs wait for this server"
@@ -397,14 +409,12 @@ impl Uplink {
     }
 
     /// Takes all pages from the programs, and keeps their changes for the server.
-    fn stop(&mut self) -> io::Result<()> {
+    fn suspend(&mut self) -> io::Result<()> {
         self.cache.suspend(&mut self.pages)?;
-        (
-            self.lease,
-            self.hiding_until,
-            self.write_back,
-            self.eviction,
-        ) = Default::default();
+        self.lease = None;
+        self.hiding_until = None;
+        self.write_back = WriteBack::default();
+        self.eviction = Eviction::default();
         self.report_size();
         self.end_lease();
         Ok(())
@@ -428,35 +438,34 @@ impl Uplink {
             .leases
             .overrun(|overrun| overrun.awaits(self.attach.token));
         let is_needed = holds_up_others || self.cache.may_be_writer();
-        let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
-            true if holds_up_others => self.expel_after,
-            true => self.expel_after.max(KEEP_TIME),
-            false => self.lease_time,
+        let time = if !is_needed || self.shared.is_stopping.load(Relaxed) {
+            self.lease_time
+        } else if holds_up_others {
+            self.expel_after
+        } else {
+            self.expel_after.max(KEEP_TIME)
         };
-        match (
-            self.replied_at.max(self.used_at).elapsed() >= time,
-            is_needed,
-        ) {
-            (true, true) => Err(io::Error::other(format!(
+        let has_timed_out = self.replied_at.max(self.used_at).elapsed() >= time;
+        if has_timed_out && is_needed {
+            return Err(io::Error::other(format!(
                 "server {} has not replied for {time:?}",
                 self.id.server
-            ))),
-            (has_passed, _) => Ok(has_passed),
+            )));
         }
+        Ok(has_timed_out)
     }
 
     fn continue_discards(&mut self) -> io::Result<()> {
-        let mut end = None;
-        while let Some(Discard {
-            blocks,
-            mapping,
-            call,
-        }) = self.discards.front_mut()
-            && Instant::now() < *end.get_or_insert_with(|| Instant::now() + DISCARD_TIME)
+        if self.discards.is_empty() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + DISCARD_TIME;
+        while let Some(discard) = self.discards.front_mut()
+            && Instant::now() < deadline
         {
-            self.cache.discard(blocks, &mut self.pages)?;
-            if blocks.is_empty() {
-                mapping.reply(*call);
+            self.cache.discard(&mut discard.blocks, &mut self.pages)?;
+            if discard.blocks.is_empty() {
+                discard.mapping.reply(discard.call);
                 self.discards.pop_front();
             }
         }
@@ -507,10 +516,9 @@ impl Uplink {
             ..
         } in &self.faults
         {
-            let number = self.numbers.get(&mapping.registration.spec);
-            if number.is_some_and(|number| pages.specs[number].is_allowed)
-                && cache.may_fetch(*block, fault.mode())
-            {
+            let spec_id = self.spec_ids.get(&mapping.registration.spec);
+            let is_allowed = spec_id.is_some_and(|spec_id| pages.specs[spec_id].is_allowed);
+            if is_allowed && cache.may_fetch(*block, fault.mode()) {
                 let ahead = if self.excess.is_large() {
                     *block..block + 1
                 } else {
@@ -572,11 +580,11 @@ impl Uplink {
             .flushes
             .pop_front_if(|flush| flush.blocks.is_empty() || self.lease.is_none())
         {
-            flush
-                .program
-                .zip(flush.done)
-                .iter()
-                .for_each(|(program, message)| program.notify(message));
+            if let Some(program) = &flush.program
+                && let Some(message) = &flush.done
+            {
+                program.notify(message);
+            }
         }
     }
 
@@ -601,11 +609,12 @@ impl Uplink {
         if self.is_closed && self.flushes.is_empty() {
             return Duration::ZERO;
         }
-        let kept = self
-            .kept()
-            .into_iter()
-            .map(|(_, end)| end)
-            .filter(|_| self.cache.has_recalls());
+        let mut kept = self.kept();
+        if !self.cache.has_recalls() {
+            // No recall is waiting for these blocks, so their release needs no wakeup.
+            kept.clear();
+        }
+        let kept = kept.into_iter().map(|(_, end)| end);
         let pins = self.pinned().into_iter().map(|(_, end)| end);
         let ends = kept.chain(pins).chain(self.write_back.due());
         ends.map(|end| end.saturating_duration_since(Instant::now()))
@@ -639,7 +648,7 @@ impl Uplink {
             self.uplink_handle.waker.reset();
             self.admit_programs();
         }
-        if !self.last_programs.is_empty() && self.numbers.is_empty() {
+        if !self.last_programs.is_empty() && self.spec_ids.is_empty() {
             self.close_unused();
         } else if !self.is_closed {
             self.last_programs.clear();

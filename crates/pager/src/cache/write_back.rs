@@ -43,9 +43,9 @@ struct Area {
 impl WriteBack {
     /// Notes that programs may store to these blocks from now on.
     pub(crate) fn note_stores(&mut self, blocks: &Range<u64>, now: Instant) {
-        for number in areas_of(blocks) {
-            let area = self.areas.entry(number).or_insert_with(|| {
-                self.visits.insert((now + INTERVAL_MIN, number));
+        for area_id in areas_of(blocks) {
+            let area = self.areas.entry(area_id).or_insert_with(|| {
+                self.visits.insert((now + INTERVAL_MIN, area_id));
                 Area::default()
             });
             area.changed_at.get_or_insert(now);
@@ -54,11 +54,10 @@ impl WriteBack {
 
     /// Time of the next visit.
     pub(crate) fn due(&self) -> Option<Instant> {
-        let next = self
-            .in_progress
-            .as_ref()
-            .map(|_| Instant::now())
-            .or(self.visits.first().map(|(due, _)| *due))?;
+        let next = match self.in_progress {
+            Some(_) => Instant::now(),
+            None => self.visits.first()?.0,
+        };
         Some(self.paused_until.map_or(next, |end| end.max(next)))
     }
 
@@ -74,31 +73,30 @@ impl WriteBack {
         let room = cache.room();
         while self.paused_until.is_none_or(|end| now >= end)
             && cache.room() > 0
-            && let Some((number, mut rest)) = self
+            && let Some((area_id, mut rest)) = self
                 .in_progress
                 .take()
                 .or_else(|| self.begin_visit(now, cache))
         {
             if is_pinned(&rest) {
                 self.areas
-                    .entry(number)
+                    .entry(area_id)
                     .or_default()
                     .changed_at
                     .get_or_insert(now);
             } else {
                 cache.write_back(&mut rest, pages)?;
                 if !rest.is_empty() {
-                    self.in_progress = Some((number, rest));
+                    self.in_progress = Some((area_id, rest));
                     break;
                 }
             }
-            match self
-                .areas
-                .get(&number)
-                .filter(|_| cache.holds_any(&blocks_of(number), Mode::Write))
+            if let Some(area) = self.areas.get(&area_id)
+                && cache.holds_any(&blocks_of(area_id), Mode::Write)
             {
-                Some(area) => _ = self.visits.insert((now + area.interval, number)),
-                None => _ = self.areas.remove(&number),
+                self.visits.insert((now + area.interval, area_id));
+            } else {
+                self.areas.remove(&area_id);
             }
         }
         Ok(cache.room() < room)
@@ -111,19 +109,23 @@ impl WriteBack {
 
     /// Time of the oldest store that no exchange has.
     pub(crate) fn oldest_store(&mut self, cache: &Cache) -> Option<Instant> {
-        for (number, area) in &mut self.areas {
+        for (area_id, area) in &mut self.areas {
             // A recall or a sync may have taken the stores.
-            area.changed_at
-                .take_if(|_| !cache.is_any_dirty(&blocks_of(*number)));
+            if area.changed_at.is_some() && !cache.is_any_dirty(&blocks_of(*area_id)) {
+                area.changed_at = None;
+            }
         }
         self.areas.values().filter_map(|area| area.changed_at).min()
     }
 
     fn begin_visit(&mut self, now: Instant, cache: &Cache) -> Option<(u64, Range<u64>)> {
-        self.visits.first().filter(|(due, _)| *due <= now)?;
-        let (_, number) = self.visits.pop_first()?;
-        let area = self.areas.entry(number).or_default();
-        let factor = if cache.is_any_dirty(&blocks_of(number)) {
+        let (due, _) = self.visits.first()?;
+        if *due > now {
+            return None;
+        }
+        let (_, area_id) = self.visits.pop_first()?;
+        let area = self.areas.entry(area_id).or_default();
+        let factor = if cache.is_any_dirty(&blocks_of(area_id)) {
             2
         } else {
             1
@@ -132,7 +134,7 @@ impl WriteBack {
             interval: (area.interval * factor).clamp(INTERVAL_MIN, INTERVAL_MAX),
             changed_at: None,
         };
-        Some((number, blocks_of(number)))
+        Some((area_id, blocks_of(area_id)))
     }
 }
 

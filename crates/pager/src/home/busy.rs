@@ -34,16 +34,14 @@ impl BusyBlocks {
     pub(crate) fn count(&mut self, machine: &Arc<str>, offset: u64) {
         let now = Instant::now();
         let access = (Arc::clone(machine), offset);
-        if let Some(moves) = self
-            .0
-            .get_mut(&(offset / BLOCK_SIZE))
-            .filter(|moves| now - moves.last < MEMORY)
+        if let Some(moves) = self.0.get_mut(&(offset / BLOCK_SIZE))
+            && now - moves.last < MEMORY
         {
             let before = std::mem::replace(&mut moves.access, access);
             if before.0 != *machine {
                 moves.conflicting_holder = Some(before);
             }
-            moves.count = moves.count + 1;
+            moves.count += 1;
             moves.last = now;
             return;
         }

@@ -22,6 +22,7 @@ use mcomp_wire::mapping::{
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::areas::{self, AREA_BLOCKS};
+use crate::error::{BoxError, NotReturned, Rejection};
 use crate::event::Waker;
 use crate::home::busy::BusyBlocks;
 use crate::home::programs::Programs;
@@ -43,24 +44,10 @@ const CUT_AREAS: usize = 4;
 const CUT_BLOCKS_MAX: usize = 1024;
 
 /// Token of a pager while it is given up. No pager can attach with it.
-const REVOKED_TOKEN: u64 = u64::MAX;
+const EXPELLED_TOKEN: u64 = u64::MAX;
 
 /// Returns the reason if a program may not map memory.
-pub(crate) type Check = Box<dyn Fn(&MappingSpec) -> Result<(), String> + Send + Sync>;
-
-/// Blocks have not come back.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum NotReturned {
-    /// A live pager has not replied in time.
-    #[error("the pager of machine {0:?} has not returned mapped memory: try again")]
-    Late(Arc<str>),
-    /// An expired pager may have changed a block.
-    #[error(
-        "the pager of machine {0:?} is expired, and has not returned mapped memory: wait for that \
-         machine, or give up its last stores with `mcomp map accept-loss`"
-    )]
-    Expired(Arc<str>),
-}
+pub(crate) type MappingCheck = Box<dyn Fn(&MappingSpec) -> Result<(), BoxError> + Send + Sync>;
 
 /// The pagers of one server, and their blocks.
 pub(crate) struct Directory {
@@ -70,7 +57,7 @@ pub(crate) struct Directory {
     rules: LeaseRules,
     /// Name of this machine.
     machine: Arc<str>,
-    pub(crate) check: OnceLock<Check>,
+    pub(crate) check: OnceLock<MappingCheck>,
     /// Faults that were served, in place and for pagers.
     pub(crate) faults: AtomicU64,
     /// SeqCst: a request either sees it, or the first pager waits for that request.
@@ -276,7 +263,9 @@ impl Directory {
         self.change(|DirectoryState { home, pagers, .. }| {
             for (id, pager) in pagers {
                 home.disconnect(*id);
-                pager.waker.take().iter().for_each(|waker| waker.wake());
+                if let Some(waker) = pager.waker.take() {
+                    waker.wake();
+                }
             }
         });
     }
@@ -301,17 +290,17 @@ impl Directory {
     }
 
     /// Returns the reason if a program may not map memory.
-    pub(crate) fn check(&self, spec: &MappingSpec) -> Result<(), String> {
-        self.check.wait()(spec)
+    pub(crate) fn check(&self, spec: &MappingSpec) -> Result<(), Rejection> {
+        self.check.wait()(spec).map_err(Rejection::Check)
     }
 
     /// Recalls blocks for an access of this machine.
-    pub(crate) fn pin(&self, runs: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
+    pub(crate) fn pin(&self, ranges: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         let mut state = self.state.lock();
-        let pin = self.add_pin(&mut state, runs);
-        let mut patience = Patience::new(state.returns, self.lease());
+        let pin = self.add_pin(&mut state, ranges);
+        let mut timeout = RecallTimeout::new(state.returns, self.lease());
         while state.pin_state(pin.id) == PinState::Waiting && !state.is_stopping {
-            let Some(deadline) = patience.deadline(state.returns) else {
+            let Some(deadline) = timeout.deadline(state.returns) else {
                 break;
             };
             self.changed.wait_until(&mut state, deadline);
@@ -337,18 +326,18 @@ impl Directory {
     }
 
     /// Like [`Directory::pin`], without a wait. `waker` announces each change of [`Pin::state`].
-    pub(crate) fn pin_for_fault(&self, run: (Range<u64>, Need), waker: &Arc<Waker>) -> Pin<'_> {
+    pub(crate) fn pin_for_fault(&self, range: (Range<u64>, Need), waker: &Arc<Waker>) -> Pin<'_> {
         let mut state = self.state.lock();
-        let pin = self.add_pin(&mut state, vec![run]);
+        let pin = self.add_pin(&mut state, vec![range]);
         if let first @ (PinState::Waiting | PinState::Blocked(_)) = state.pin_state(pin.id) {
             state.fault_pins.insert(pin.id, (Arc::clone(waker), first));
         }
         pin
     }
 
-    fn add_pin(&self, state: &mut DirectoryState, runs: Vec<(Range<u64>, Need)>) -> Pin<'_> {
+    fn add_pin(&self, state: &mut DirectoryState, ranges: Vec<(Range<u64>, Need)>) -> Pin<'_> {
         state.last_pin += 1;
-        state.home.pin(state.last_pin, runs);
+        state.home.pin(state.last_pin, ranges);
         self.advance(state, None);
         Pin {
             directory: self,
@@ -361,17 +350,16 @@ impl Directory {
     pub(crate) fn drain(&self) -> Result<(), NotReturned> {
         self.recall_writers(u128::MAX)?;
         let state = self.state.lock();
-        let is_busy = |(id, pager): &(&PagerId, &RemotePager)| {
-            pager
-                .writable(**id, &self.segment)
+        let mut busy = 0;
+        for (id, pager) in &state.pagers {
+            if pager
+                .writable(*id, &self.segment)
                 .nth(CUT_BLOCKS_MAX)
                 .is_some()
-        };
-        let busy = state
-            .pagers
-            .iter()
-            .filter(is_busy)
-            .fold(0, |bits, (id, _)| bits | 1 << id);
+            {
+                busy |= 1 << id;
+            }
+        }
         drop(state);
         self.pause(busy)
     }
@@ -401,25 +389,27 @@ impl Directory {
             .flat_map(|pager| &pager.areas)
             .copied()
             .collect();
-        let runs = areas
+        let ranges = areas
             .into_iter()
             .map(|area| (blocks_of(&self.segment, area), Need::Save));
-        let exclusive: Vec<_> = runs
-            .filter(|(run, _)| {
-                run.clone()
+        let exclusive: Vec<_> = ranges
+            .filter(|(range, _)| {
+                range
+                    .clone()
                     .any(|block| is_writer(&self.segment, pagers, block))
             })
             .collect();
-        exclusive
-            .chunks(CUT_AREAS)
-            .try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
+        for ranges in exclusive.chunks(CUT_AREAS) {
+            drop(self.pin(ranges.to_vec())?);
+        }
+        Ok(())
     }
 
     /// Waits until each pager of an earlier server that may map these blocks has announced its
     /// mappings, or is given up.
     pub(crate) fn await_mappings(&self, blocks: &Range<u64>) {
-        let reason =
-            "its mappings are unknown since the start of this server, and some may have to end";
+        let reason = "it has not announced its mappings since this server started, and some of \
+                      them may have to be revoked";
         self.await_pagers(self.state.lock(), reason, |id, pager| {
             self.may_map_unknown(id, pager, blocks)
         });
@@ -484,10 +474,10 @@ impl Directory {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
         for (id, pager) in pagers {
-            for (number, mapping) in &mut pager.mappings {
+            for (spec_id, mapping) in &mut pager.mappings {
                 if mapping.revoked.is_none() && ends(&mapping.info.spec) {
                     mapping.revoked = Some(reason.to_owned());
-                    home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
+                    home.send(*id, ToPager::Revoke(*spec_id, reason.to_owned()));
                 }
             }
         }
@@ -516,11 +506,11 @@ impl Directory {
             return false;
         }
         for (id, pager) in pagers {
-            for (number, mapping) in &mut pager.mappings {
+            for (spec_id, mapping) in &mut pager.mappings {
                 if mapping.revoked_lazily.is_none() && ends(&mapping.info.spec) {
                     mapping.revoked_lazily = Some(reason.to_owned());
                     self.segment.set_uninformed(*id, true);
-                    home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
+                    home.send(*id, ToPager::Revoke(*spec_id, reason.to_owned()));
                 }
             }
         }
@@ -546,7 +536,9 @@ impl Directory {
                 .into_iter()
                 .find(|id| is_awaited(*id, &state.pagers[id]))
             {
-                Some(id) => _ = self.expel(&mut state, id, reason, self.rules.accepts_loss),
+                Some(id) => {
+                    self.expel(&mut state, id, reason, self.rules.accepts_loss);
+                }
                 None => self.changed.wait(&mut state),
             }
         }
@@ -565,14 +557,12 @@ impl Directory {
     }
 
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
-        let report = |machine: &str,
-                      MappingInfo {
-                          pid,
-                          userfault_level,
-                          spec,
-                      }: MappingInfo,
-                      is_in_place,
-                      faults| {
+        let report = |machine: &str, info: MappingInfo, is_in_place, faults| {
+            let MappingInfo {
+                pid,
+                userfault_level,
+                spec,
+            } = info;
             let addr = first_addr + spec.bytes.start;
             let len = spec.bytes.end - spec.bytes.start;
             MappingReport {
@@ -664,7 +654,9 @@ impl Directory {
     pub(crate) fn stop(&self) {
         // After a failed start, programs go on and register with the next server.
         self.check.get_or_init(|| Box::new(|_| Ok(())));
-        self.change(|state| state.is_stopping = true);
+        self.change(|state| {
+            state.is_stopping = true;
+        });
         self.stopping.notify_all();
     }
 
@@ -682,20 +674,24 @@ impl Directory {
     /// pager of this thread.
     fn advance(&self, state: &mut DirectoryState, own: Option<PagerId>) {
         state.home.advance(&mut self.blocks());
-        let has_messages = |id: PagerId| Some(id) != own && state.home.unsent(id) > 0;
-        let waiting = state.pagers.iter().filter(|(id, _)| has_messages(**id));
-        waiting
-            .filter_map(|(_, pager)| pager.waker.as_deref())
-            .for_each(Waker::wake);
-        for (id, (waker, known)) in &mut state.fault_pins {
-            if let Some(present) = state.home.pin_state(*id).filter(|present| present != known) {
-                *known = present;
+        for (id, pager) in &state.pagers {
+            let has_messages = Some(*id) != own && state.home.unsent(*id) > 0;
+            if has_messages && let Some(waker) = &pager.waker {
+                waker.wake();
+            }
+        }
+        for (id, (waker, last_seen)) in &mut state.fault_pins {
+            if let Some(current) = state.home.pin_state(*id)
+                && current != *last_seen
+            {
+                *last_seen = current;
                 waker.wake();
             }
         }
         // Each request reads this word, so it is written only if it changes.
-        if self.has_pagers() == state.pagers.is_empty() {
-            self.has_pagers.store(!state.pagers.is_empty(), SeqCst);
+        let has_pagers = !state.pagers.is_empty();
+        if self.has_pagers() != has_pagers {
+            self.has_pagers.store(has_pagers, SeqCst);
         }
         self.changed.notify_all();
     }
@@ -710,16 +706,16 @@ impl Directory {
 
 /// Deadline of a pin. It moves while pagers return blocks, because many blocks take long on a slow
 /// network.
-struct Patience {
+struct RecallTimeout {
     returns: u64,
     deadline: Instant,
     limit: Instant,
 }
 
-impl Patience {
-    fn new(returns: u64, lease: Duration) -> Patience {
+impl RecallTimeout {
+    fn new(returns: u64, lease: Duration) -> RecallTimeout {
         let now = Instant::now();
-        Patience {
+        RecallTimeout {
             returns,
             deadline: now + RECALL_TIMEOUT,
             limit: now + lease.max(RECALL_TIMEOUT),
@@ -729,7 +725,8 @@ impl Patience {
     /// The deadline, unless it has passed.
     fn deadline(&mut self, returns: u64) -> Option<Instant> {
         let now = Instant::now();
-        if std::mem::replace(&mut self.returns, returns) != returns {
+        if self.returns != returns {
+            self.returns = returns;
             self.deadline = self.limit.min(now + RECALL_TIMEOUT);
         }
         (now < self.deadline).then_some(self.deadline)
@@ -738,30 +735,27 @@ impl Patience {
 
 /// The pagers that have a token in the segment.
 fn pagers_in(segment: &Segment) -> BTreeMap<PagerId, RemotePager> {
-    let earlier = (0..)
-        .zip(segment.pager_tokens())
-        .filter(|(_, token)| *token != 0);
-    let mut pagers: BTreeMap<_, _> = earlier
-        .map(|(id, token)| {
-            (
-                id,
-                RemotePager {
-                    token,
-                    machine: "unknown".into(),
-                    ..RemotePager::default()
-                },
-            )
-        })
-        .collect();
-    let areas = if pagers.is_empty() {
-        0
-    } else {
-        segment.blocks().div_ceil(AREA_BLOCKS)
-    };
-    for area in 0..areas {
+    let mut pagers = BTreeMap::new();
+    for (id, token) in (0..).zip(segment.pager_tokens()) {
+        if token != 0 {
+            let pager = RemotePager {
+                token,
+                machine: "unknown".into(),
+                ..RemotePager::default()
+            };
+            pagers.insert(id, pager);
+        }
+    }
+    if pagers.is_empty() {
+        return pagers;
+    }
+    for area in 0..segment.blocks().div_ceil(AREA_BLOCKS) {
         let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
-        let holding = pagers.iter_mut().filter(|(id, _)| holders >> **id & 1 == 1);
-        holding.for_each(|(_, pager)| _ = pager.areas.insert(area));
+        for (id, pager) in &mut pagers {
+            if (holders >> *id) & 1 == 1 {
+                pager.areas.insert(area);
+            }
+        }
     }
     pagers
 }
@@ -787,12 +781,12 @@ impl Blocks for SegmentBlocks<'_> {
     }
 
     fn holders(&self, block: u64) -> Holders {
-        match self.has_pagers {
-            true => Holders {
-                pagers: self.segment.holders(block),
-                is_exclusive: self.segment.is_exclusive(block),
-            },
-            false => Holders::default(),
+        if !self.has_pagers {
+            return Holders::default();
+        }
+        Holders {
+            pagers: self.segment.holders(block),
+            is_exclusive: self.segment.is_exclusive(block),
         }
     }
 
@@ -809,7 +803,7 @@ impl Blocks for SegmentBlocks<'_> {
         // Only an exported block can fail. That one has never left, so no correct pager has bytes
         // of it.
         if let Err(error) = self.segment.write(span, bytes) {
-            tracing::warn!(%error, "a block of a pager was not taken");
+            tracing::warn!(%error, "cannot store a block that a pager returned");
         }
     }
 

@@ -18,7 +18,8 @@ use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, MappingSpec, MappingsReport, PagerReport};
 use parking_lot::Mutex;
 
-use crate::home::directory::{Directory, LeaseRules, LinkError, NotReturned, PagerLink, Pin};
+use crate::error::{BoxError, NotReturned};
+use crate::home::directory::{Directory, LeaseRules, LinkError, PagerLink, Pin};
 use crate::home::programs::Programs;
 use crate::home::timers::Timers;
 use crate::{event, message};
@@ -80,12 +81,12 @@ pub fn written_runs(bytes: Range<u64>) -> impl Iterator<Item = (Range<u64>, Need
     let end = bytes.end.div_ceil(BLOCK_SIZE);
     let inner_start = bytes.start.div_ceil(BLOCK_SIZE);
     let inner_end = inner_start.max(bytes.end / BLOCK_SIZE);
-    let runs = [
+    let ranges = [
         (start..inner_start, Need::Write),
         (inner_start..inner_end, Need::Overwrite),
         (inner_end..end, Need::Write),
     ];
-    runs.into_iter().filter(|(run, _)| !run.is_empty())
+    ranges.into_iter().filter(|(range, _)| !range.is_empty())
 }
 
 impl std::fmt::Debug for Context {
@@ -164,10 +165,11 @@ impl Pager {
     ///
     /// # Panics
     /// If it is set already.
-    pub fn set_check(
+    pub fn set_check<E: Into<BoxError>>(
         &self,
-        check: impl Fn(&MappingSpec) -> Result<(), String> + Send + Sync + 'static,
+        check: impl Fn(&MappingSpec) -> Result<(), E> + Send + Sync + 'static,
     ) {
+        let check = move |spec: &MappingSpec| check(spec).map_err(Into::into);
         assert!(
             self.context.directory.check.set(Box::new(check)).is_ok(),
             "a pager has one check"
@@ -226,8 +228,9 @@ impl Pager {
     /// # Errors
     /// Some mappings may remain.
     pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
-        self.revoke(reason, 0..u64::MAX, |_| true)
-            .inspect(|()| self.context.directory.expel_expired(reason))
+        self.revoke(reason, 0..u64::MAX, |_| true)?;
+        self.context.directory.expel_expired(reason);
+        Ok(())
     }
 
     /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these.
@@ -245,18 +248,19 @@ impl Pager {
         programs
             .await_missing(&(0..u64::MAX))
             .map_err(|_| NotRevoked::Unknown)?;
-        programs.find_expired().map_or(Ok(()), |mapping| {
-            Err(NotRevoked::Plain(mapping.program.pid))
-        })
+        match programs.find_unresponsive() {
+            Some(mapping) => Err(NotRevoked::Plain(mapping.program.pid)),
+            None => Ok(()),
+        }
     }
 
     /// A program for which requests, allocations or snapshots may wait without end.
     pub fn unresponsive_program(&self) -> Option<NotRevoked> {
         let programs = &self.context.programs;
-        programs
-            .find_unrevoked()
-            .map(|mapping| NotRevoked::Plain(mapping.program.pid))
-            .or(programs.has_overdue().then_some(NotRevoked::Unknown))
+        if let Some(mapping) = programs.find_unrevoked() {
+            return Some(NotRevoked::Plain(mapping.program.pid));
+        }
+        programs.has_overdue().then_some(NotRevoked::Unknown)
     }
 
     /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
@@ -319,8 +323,8 @@ impl Pager {
     ///
     /// # Errors
     /// At once if an expired pager may have changed a block that is needed.
-    pub fn pin(&self, runs: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
-        self.context.directory.pin(runs)
+    pub fn pin(&self, ranges: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
+        self.context.directory.pin(ranges)
     }
 
     /// Fetches the stores of other machines while they continue. Pagers that have changed much
@@ -365,10 +369,9 @@ impl Pager {
         } = &*self.context;
         is_cutting.store(false, SeqCst);
         directory.end_cut();
-        programs
-            .plain(&(0..u64::MAX))
-            .iter()
-            .for_each(|mapping| segment.mark_changed(mapping.blocks.clone()));
+        for mapping in programs.plain(&(0..u64::MAX)) {
+            segment.mark_changed(mapping.blocks.clone());
+        }
     }
 
     /// Processes that map the segment in place, in order. 0 stands for those that have not
@@ -446,7 +449,9 @@ impl Pager {
         }
         self.context.programs.stop();
         let threads = std::mem::take(&mut *self.context.threads.lock());
-        threads.into_iter().for_each(|thread| drop(thread.join()));
+        for thread in threads {
+            let _ = thread.join();
+        }
     }
 }
 

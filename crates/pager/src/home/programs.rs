@@ -11,6 +11,7 @@ use mcomp_shm::{LockedMapping, MissingProgram, PageTables, Segment};
 use mcomp_wire::mapping::MappingSpec;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use crate::error::Rejection;
 use crate::program::{PROGRAMS_MAX, PageTable, Program};
 
 /// Time for which a server waits for a mapping that is missing.
@@ -25,8 +26,8 @@ pub(crate) struct Programs {
     /// Weak, because the segment owns this.
     segment: Weak<Segment>,
     /// Taken after `missing`, and not held during system calls.
-    known: RwLock<Known>,
-    missing: Mutex<Missing>,
+    connected: RwLock<Connected>,
+    missing: Mutex<MissingMappings>,
     /// Signalled when a program has come, replied or left, and at the end.
     changed: Condvar,
     /// Blocks around all plain mappings since the last call of [`Programs::take_plain_blocks`].
@@ -35,7 +36,7 @@ pub(crate) struct Programs {
 }
 
 #[derive(Default)]
-struct Known {
+struct Connected {
     programs: Vec<Arc<Program>>,
     mappings: Vec<Arc<PageTable>>,
     /// Number of mappings of each claim.
@@ -44,7 +45,7 @@ struct Known {
 
 /// Mappings that exist, and whose program has no connection: they are from the time of an earlier
 /// server, or the connection has broken. The server cannot protect their pages.
-struct Missing {
+struct MissingMappings {
     mappings: Vec<LockedMapping>,
     /// Process of each whose connection has broken. After its end, a lock may still be with the
     /// child of a fork.
@@ -61,7 +62,7 @@ struct Missing {
 impl Programs {
     /// Programs of a segment that no server has served since it was opened.
     pub(crate) fn new(segment: &Arc<Segment>) -> Result<Arc<Programs>, mcomp_shm::ShmError> {
-        let missing = Missing {
+        let missing = MissingMappings {
             mappings: segment.mappings()?,
             programs: HashMap::new(),
             has_unknown_blocks: true,
@@ -71,7 +72,7 @@ impl Programs {
         };
         Ok(Arc::new(Programs {
             segment: Arc::downgrade(segment),
-            known: RwLock::default(),
+            connected: RwLock::default(),
             plain_blocks: Mutex::new(around_plain(&missing.mappings)),
             missing: Mutex::new(missing),
             changed: Condvar::new(),
@@ -79,19 +80,17 @@ impl Programs {
     }
 
     /// Adds a process, or returns the reason against it.
-    pub(crate) fn connect(&self, program: &Arc<Program>) -> Result<(), String> {
+    pub(crate) fn connect(&self, program: &Arc<Program>) -> Result<(), Rejection> {
         let missing = self.missing.lock();
         if missing.is_stopping {
             // It has missed `stop`, and tries the next server.
             program.channel.close();
         }
-        let mut known = self.known.write();
-        if known.programs.len() >= PROGRAMS_MAX {
-            return Err(format!(
-                "{PROGRAMS_MAX} processes map the memory of the server already: end some"
-            ));
+        let mut connected = self.connected.write();
+        if connected.programs.len() >= PROGRAMS_MAX {
+            return Err(Rejection::TooManyPrograms { max: PROGRAMS_MAX });
         }
-        known.programs.push(Arc::clone(program));
+        connected.programs.push(Arc::clone(program));
         Ok(())
     }
 
@@ -100,16 +99,15 @@ impl Programs {
     pub(crate) fn disconnect(&self, program: &Arc<Program>) {
         let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
         let mut left = self.mappings(is_own);
-        left.retain(|mapping| !self.is_stopping() && self.exists(mapping.registration.number));
+        left.retain(|mapping| !self.is_stopping() && self.exists(mapping.registration.mapping_id));
         let mut missing = self.missing.lock();
         for mapping in left {
-            let number = mapping.registration.number;
+            let number = mapping.registration.mapping_id;
             let is_plain = mapping.keeps_at_home.load(Relaxed);
             // The program may have registered it on a new connection.
-            if self
-                .mappings(|other| other.registration.number == number && !is_own(other))
-                .is_empty()
-            {
+            let newer =
+                self.mappings(|other| other.registration.mapping_id == number && !is_own(other));
+            if newer.is_empty() {
                 missing.mappings.push(LockedMapping {
                     number,
                     blocks: mapping.blocks.clone(),
@@ -119,15 +117,17 @@ impl Programs {
                 missing.wait_until = Instant::now() + RETURN_TIMEOUT;
             }
         }
-        let mut known = self.known.write();
-        known.programs.retain(|other| !Arc::ptr_eq(other, program));
-        known.remove(is_own);
+        let mut connected = self.connected.write();
+        connected
+            .programs
+            .retain(|other| !Arc::ptr_eq(other, program));
+        connected.remove(is_own);
         self.changed.notify_all();
     }
 
     /// Adds a mapping. If its claim is new, returns the number of distinct claims.
     pub(crate) fn add(&self, mapping: Arc<PageTable>) -> Option<usize> {
-        let number = mapping.registration.number;
+        let number = mapping.registration.mapping_id;
         let mut missing = self.missing.lock();
         let was_plain = missing
             .mappings
@@ -136,30 +136,29 @@ impl Programs {
         mapping.keeps_at_home.store(was_plain, Relaxed);
         missing.mappings.retain(|missing| missing.number != number);
         missing.programs.remove(&number);
-        let Known {
+        let Connected {
             mappings, specs, ..
-        } = &mut *self.known.write();
-        let count = *specs
-            .entry(mapping.registration.spec.clone())
-            .and_modify(|count| *count += 1)
-            .or_insert(1);
+        } = &mut *self.connected.write();
+        let count = specs.entry(mapping.registration.spec.clone()).or_insert(0);
+        *count += 1;
+        let is_new_spec = *count == 1;
         mappings.push(mapping);
         self.changed.notify_all();
-        (count == 1).then_some(specs.len())
+        is_new_spec.then_some(specs.len())
     }
 
     pub(crate) fn remove(&self, mapping: &PageTable) {
         // With this lock, a thread that waits for the end of the mapping cannot miss it.
         let _missing = self.missing.lock();
-        self.known
+        self.connected
             .write()
-            .remove(|known| std::ptr::eq(known, mapping));
+            .remove(|connected| std::ptr::eq(connected, mapping));
         self.changed.notify_all();
     }
 
     /// The known mappings for which `is_chosen` is true.
     pub(crate) fn mappings(&self, is_chosen: impl Fn(&PageTable) -> bool) -> Vec<Arc<PageTable>> {
-        self.known
+        self.connected
             .read()
             .mappings
             .iter()
@@ -170,10 +169,10 @@ impl Programs {
 
     /// Waits until no program has a pin.
     pub(crate) fn await_pins(&self) {
-        let programs = self.known.read().programs.clone();
-        programs
-            .iter()
-            .for_each(|program| program.pins.await_end(&(0..u64::MAX)));
+        let programs = self.connected.read().programs.clone();
+        for program in &programs {
+            program.pins.await_end(&(0..u64::MAX));
+        }
     }
 
     /// Plain mappings of any of these blocks.
@@ -184,32 +183,31 @@ impl Programs {
     /// Notes that a plain mapping is about to store to these blocks.
     pub(crate) fn note_plain(&self, blocks: &Range<u64>) {
         let mut around = self.plain_blocks.lock();
-        *around = around
-            .take()
-            .into_iter()
-            .chain([blocks.clone()])
-            .reduce(around_both);
+        *around = Some(match around.take() {
+            Some(earlier) => around_both(earlier, blocks.clone()),
+            None => blocks.clone(),
+        });
     }
 
     /// Blocks around those to which plain mappings may have stored since the last call.
     pub(crate) fn take_plain_blocks(&self, segment: &Segment) -> Option<Range<u64>> {
         let mut around = self.plain_blocks.lock();
-        let present = segment
-            .mappings()
-            .map_or(Some(0..segment.blocks()), |mappings| {
-                around_plain(&mappings)
-            });
-        std::mem::replace(&mut *around, present)
+        let current = match segment.mappings() {
+            Ok(mappings) => around_plain(&mappings),
+            Err(_) => Some(0..segment.blocks()),
+        };
+        std::mem::replace(&mut *around, current)
     }
 
     /// Process id of the mapping with this number, if it is known.
     pub(crate) fn pid_of(&self, number: u32) -> Option<u32> {
-        let known = self
-            .mappings(|mapping| mapping.registration.number == number)
+        let connected = self
+            .mappings(|mapping| mapping.registration.mapping_id == number)
             .pop();
-        known
-            .map(|mapping| mapping.program.pid)
-            .or_else(|| Some(self.missing.lock().programs.get(&number)?.pid))
+        match connected {
+            Some(mapping) => Some(mapping.program.pid),
+            None => Some(self.missing.lock().programs.get(&number)?.pid),
+        }
     }
 
     /// Whether a plain mapping keeps any of these blocks from other machines. It may be missing.
@@ -227,9 +225,10 @@ impl Programs {
 
     /// Blocks of the mappings that overlap `blocks`, also of missing ones.
     pub(crate) fn loadable(&self, blocks: &Range<u64>) -> Vec<Range<u64>> {
-        let (missing, known) = (self.missing.lock(), self.known.read());
+        let missing = self.missing.lock();
+        let connected = self.connected.read();
         let all = missing.mappings.iter().map(|mapping| &mapping.blocks);
-        let all = all.chain(known.mappings.iter().map(|mapping| &mapping.blocks));
+        let all = all.chain(connected.mappings.iter().map(|mapping| &mapping.blocks));
         merged(
             all.filter(|mapped| overlap(mapped, blocks))
                 .cloned()
@@ -243,7 +242,13 @@ impl Programs {
         self.forget_ended(&mut missing);
         // A server that stops forgets programs that continue.
         let is_unknown = missing.is_stopping || !missing.mappings.is_empty();
-        is_unknown || self.known.read().specs.keys().any(|spec| spec.tag == tag)
+        is_unknown
+            || self
+                .connected
+                .read()
+                .specs
+                .keys()
+                .any(|spec| spec.tag == tag)
     }
 
     /// Whether the server stops.
@@ -255,8 +260,10 @@ impl Programs {
     pub(crate) fn stop(&self) {
         self.missing.lock().is_stopping = true;
         self.changed.notify_all();
-        let programs = self.known.read().programs.clone();
-        programs.iter().for_each(|program| program.channel.close());
+        let programs = self.connected.read().programs.clone();
+        for program in &programs {
+            program.channel.close();
+        }
     }
 
     /// Whether a mapping is still missing after the time for its return.
@@ -281,20 +288,21 @@ impl Programs {
     /// ended, it takes all blocks back. After that, only blocks of known programs are exported.
     /// Calls `on_change` whenever fewer mappings may be missing.
     pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
-        let (mut missing, mut has_warned) = (self.missing.lock(), false);
+        let mut missing = self.missing.lock();
+        let mut has_warned = false;
         while !missing.is_stopping {
             self.forget_ended(&mut missing);
             let is_complete = missing.mappings.is_empty();
             let since = missing.wait_until;
             MutexGuard::unlocked(&mut missing, &on_change);
-            let has_unknown_blocks = missing.has_unknown_blocks;
-            if is_complete
-                && (!has_unknown_blocks
-                    || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
-            {
+            let mut is_settled = is_complete;
+            if is_complete && missing.has_unknown_blocks {
+                is_settled = MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok();
+            }
+            if is_settled {
                 missing.has_unknown_blocks = false;
                 has_warned = false;
-                let is_calm = |missing: &mut Missing| {
+                let is_calm = |missing: &mut MissingMappings| {
                     missing.mappings.is_empty() && missing.wait_until == since
                 };
                 self.changed.wait_while(&mut missing, |missing| {
@@ -302,7 +310,8 @@ impl Programs {
                 });
                 continue;
             }
-            if Instant::now() >= missing.wait_until && !std::mem::replace(&mut has_warned, true) {
+            if Instant::now() >= missing.wait_until && !has_warned {
+                has_warned = true;
                 tracing::warn!(
                     "a program that maps the memory has not connected to this server, so \
                      snapshots and other users of its blocks wait: continue or end it (`fuser {}` \
@@ -310,7 +319,7 @@ impl Programs {
                     segment.path().display()
                 );
             }
-            let is_waiting = |missing: &mut Missing| {
+            let is_waiting = |missing: &mut MissingMappings| {
                 !missing.is_stopping && (is_complete || !missing.mappings.is_empty())
             };
             self.changed
@@ -329,7 +338,10 @@ impl Programs {
         };
         let ending =
             self.mappings(|mapping| ends(&mapping.registration.spec) && !is_repeated(mapping));
-        let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else {
+        if ending.is_empty() {
+            return;
+        }
+        let Some(segment) = self.segment.upgrade() else {
             return;
         };
         for mapping in &ending {
@@ -348,9 +360,11 @@ impl Programs {
 
     /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a
     /// frozen container.
-    pub(crate) fn find_expired(&self) -> Option<Arc<PageTable>> {
+    pub(crate) fn find_unresponsive(&self) -> Option<Arc<PageTable>> {
         let plain = self.plain(&(0..u64::MAX));
-        plain.iter().for_each(|mapping| mapping.program.ping());
+        for mapping in &plain {
+            mapping.program.ping();
+        }
         self.await_all(&plain, |mapping| mapping.program.pinged_at.lock().is_none())
             .cloned()
     }
@@ -380,18 +394,19 @@ impl Programs {
         is_done: impl Fn(&PageTable) -> bool,
     ) -> Option<&'a Arc<PageTable>> {
         let wait_until = Instant::now() + REVOKE_TIMEOUT;
-        let is_known = |mapping| {
-            self.known
+        let is_connected = |mapping| {
+            self.connected
                 .read()
                 .mappings
                 .iter()
-                .any(|known| Arc::ptr_eq(known, mapping))
+                .any(|connected| Arc::ptr_eq(connected, mapping))
         };
         let mut missing = self.missing.lock();
         loop {
-            mappings = &mappings[mappings
+            let first_pending = mappings
                 .iter()
-                .position(|mapping| is_known(mapping) && !is_done(mapping))?..];
+                .position(|mapping| is_connected(mapping) && !is_done(mapping))?;
+            mappings = &mappings[first_pending..];
             if missing.is_stopping || Instant::now() >= wait_until {
                 return mappings.first();
             }
@@ -407,10 +422,10 @@ impl Programs {
 
     /// Forgets missing mappings that have ended. The kernel searches all locks for each, so this
     /// takes at most a fifth of the time.
-    fn forget_ended(&self, missing: &mut Missing) {
+    fn forget_ended(&self, missing: &mut MissingMappings) {
         let began = Instant::now();
         if began >= missing.check_due {
-            let Missing {
+            let MissingMappings {
                 mappings, programs, ..
             } = missing;
             let has_ended = |number| {
@@ -422,9 +437,9 @@ impl Programs {
             let ended: Vec<_> = mappings
                 .extract_if(.., |mapping| has_ended(mapping.number))
                 .collect();
-            ended
-                .iter()
-                .for_each(|mapping| _ = programs.remove(&mapping.number));
+            for mapping in ended {
+                programs.remove(&mapping.number);
+            }
             missing.check_due = began + 5 * began.elapsed();
         }
     }
@@ -432,7 +447,7 @@ impl Programs {
     /// Waits until no mapping of any of these blocks is missing, at most until the end of the time
     /// for that.
     pub(crate) fn await_missing(&self, blocks: &Range<u64>) -> Result<(), MissingProgram> {
-        let is_needed = |missing: &Missing| {
+        let is_needed = |missing: &MissingMappings| {
             missing
                 .mappings
                 .iter()
@@ -453,13 +468,15 @@ impl Programs {
     }
 }
 
-impl Known {
+impl Connected {
     fn remove(&mut self, is_chosen: impl Fn(&PageTable) -> bool) {
         for mapping in self.mappings.extract_if(.., |mapping| is_chosen(mapping)) {
             let spec = &mapping.registration.spec;
             match self.specs.get_mut(spec) {
                 Some(count @ 2..) => *count -= 1,
-                _ => _ = self.specs.remove(spec),
+                _ => {
+                    self.specs.remove(spec);
+                }
             }
         }
     }
@@ -468,8 +485,9 @@ impl Known {
 impl PageTables for Programs {
     fn protect(&self, number: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram> {
         self.await_missing(&blocks)?;
-        let is_meant =
-            |mapping: &PageTable| number.is_none_or(|number| mapping.registration.number == number);
+        let is_meant = |mapping: &PageTable| {
+            number.is_none_or(|number| mapping.registration.mapping_id == number)
+        };
         // The list is free during the system call, which may wait for the program's kernel.
         for mapping in
             self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping))
@@ -492,7 +510,7 @@ impl PageTables for Programs {
     }
 
     fn is_mapped(&self, block: u64) -> bool {
-        self.known
+        self.connected
             .read()
             .mappings
             .iter()
@@ -515,10 +533,15 @@ fn around_both(one: Range<u64>, other: Range<u64>) -> Range<u64> {
 /// The same blocks in ranges that do not overlap, in their order.
 fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|blocks| blocks.start);
-    ranges.dedup_by(|next, last| {
-        (next.start <= last.end)
-            .then(|| last.end = last.end.max(next.end))
-            .is_some()
-    });
-    ranges
+    let mut merged: Vec<Range<u64>> = Vec::new();
+    for range in ranges {
+        if let Some(last) = merged.last_mut()
+            && range.start <= last.end
+        {
+            last.end = last.end.max(range.end);
+        } else {
+            merged.push(range);
+        }
+    }
+    merged
 }

@@ -21,13 +21,13 @@ use parking_lot::Mutex;
 
 use crate::event;
 use crate::home::programs::Programs;
-use crate::program::Program;
+use crate::program::{PageTable, Program};
 
 /// Time for which a look is valid. A timer expires at least twice as long before its lease ends.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of timers of one process.
 const TIMERS_MAX: usize = 1024;
-/// Value of `next_look` without timers.
+/// Value of `next_poll` without timers.
 const NEVER: u64 = u64::MAX;
 
 pub(crate) struct Timers {
@@ -36,7 +36,7 @@ pub(crate) struct Timers {
     watched: Mutex<Vec<Watched>>,
     /// Milliseconds of [`boot_time`]. A thread that sees a time sees the protections of the look
     /// before it.
-    next_look: AtomicU64,
+    next_poll: AtomicU64,
 }
 
 struct Watched {
@@ -50,7 +50,7 @@ impl Timers {
         Timers {
             programs: Arc::clone(programs),
             watched: Mutex::default(),
-            next_look: NEVER.into(),
+            next_poll: NEVER.into(),
         }
     }
 
@@ -58,7 +58,7 @@ impl Timers {
     pub(crate) fn watch(
         &self,
         program: &Arc<Program>,
-        number: u64,
+        timer_id: u64,
         timer: OwnedFd,
     ) -> io::Result<()> {
         let mut watched = self.watched.lock();
@@ -78,21 +78,21 @@ impl Timers {
                 "a program has more than {TIMERS_MAX} timers"
             )));
         }
-        watched[at].timers.push((number, timer));
-        self.look(&mut watched);
+        watched[at].timers.push((timer_id, timer));
+        self.poll(&mut watched);
         Ok(())
     }
 
     /// Removes one timer of a program, or all.
-    pub(crate) fn forget(&self, program: &Arc<Program>, number: Option<u64>) {
+    pub(crate) fn forget(&self, program: &Arc<Program>, timer_id: Option<u64>) {
         let mut watched = self.watched.lock();
         if let Some(one) = watched
             .iter_mut()
             .find(|one| Arc::ptr_eq(&one.program, program))
         {
             one.timers
-                .retain(|(own, _)| number.is_some_and(|number| number != *own));
-            self.look(&mut watched);
+                .retain(|(own, _)| timer_id.is_some_and(|timer_id| timer_id != *own));
+            self.poll(&mut watched);
         }
     }
 
@@ -108,27 +108,26 @@ impl Timers {
     /// Looks at the timers, unless that was done a moment ago.
     #[inline]
     pub(crate) fn check(&self) {
-        if self.next_look.load(Acquire) != NEVER {
-            self.look_if_due();
+        if self.next_poll.load(Acquire) != NEVER {
+            self.poll_if_due();
         }
     }
 
     #[cold]
-    fn look_if_due(&self) {
-        let is_due = || boot_time().as_millis() as u64 >= self.next_look.load(Acquire);
+    fn poll_if_due(&self) {
+        let is_due = || boot_time().as_millis() as u64 >= self.next_poll.load(Acquire);
         // The wait has a bound, because a program with a locked address space delays the thread
         // that protects it.
-        if let Some(mut watched) = is_due()
-            .then(|| self.watched.try_lock_for(LOOK_INTERVAL))
-            .flatten()
+        if is_due()
+            && let Some(mut watched) = self.watched.try_lock_for(POLL_INTERVAL)
             && is_due()
         {
-            self.look(&mut watched);
+            self.poll(&mut watched);
         }
     }
 
-    fn look(&self, watched: &mut Vec<Watched>) {
-        let next_look = (boot_time() + LOOK_INTERVAL).as_millis() as u64;
+    fn poll(&self, watched: &mut Vec<Watched>) {
+        let next_poll = (boot_time() + POLL_INTERVAL).as_millis() as u64;
         for Watched {
             program,
             timers,
@@ -136,18 +135,20 @@ impl Timers {
         } in watched.iter_mut()
         {
             let has_overrun = timers.iter().any(|(_, timer)| event::is_readable(timer));
-            if std::mem::replace(has_expired, has_overrun) != has_overrun {
-                *program.has_overrun.lock() = has_overrun;
-                let mappings = self
-                    .programs
-                    .mappings(|mapping| has_overrun && Arc::ptr_eq(&mapping.program, program));
-                mappings
-                    .iter()
-                    .for_each(|mapping| mapping.protect(&mapping.blocks));
+            if *has_expired == has_overrun {
+                continue;
+            }
+            *has_expired = has_overrun;
+            *program.has_overrun.lock() = has_overrun;
+            if has_overrun {
+                let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
+                for mapping in self.programs.mappings(is_own) {
+                    mapping.protect(&mapping.blocks);
+                }
             }
         }
         watched.retain(|one| !one.timers.is_empty());
-        self.next_look
-            .store(if watched.is_empty() { NEVER } else { next_look }, Release);
+        self.next_poll
+            .store(if watched.is_empty() { NEVER } else { next_poll }, Release);
     }
 }

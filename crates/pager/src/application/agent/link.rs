@@ -41,7 +41,7 @@ const HIDE_INTERVAL: Duration = Duration::from_millis(250);
 const MESSAGES_MAX: usize = 256;
 
 pub(super) struct Link {
-    number: u64,
+    id: u64,
     backing: Backing,
     /// `None` for [`UserfaultLevel::Plain`].
     userfault: Option<Userfault>,
@@ -60,10 +60,10 @@ pub(super) struct Link {
     /// Numbers of the links whose timers this server has.
     shared_timers: BTreeSet<u64>,
     /// Time for which a drop or the exit waits without progress.
-    patience: Duration,
+    flush_timeout: Duration,
     /// Last progress, while the pager owes the reply to one of them.
     owed_since: Option<Instant>,
-    /// Whether the patience has ended since then.
+    /// Whether `flush_timeout` has elapsed since `owed_since`.
     is_overdue: bool,
     waits: Waits,
     is_leaving: bool,
@@ -72,13 +72,13 @@ pub(super) struct Link {
 
 struct LinkedPart {
     part: Arc<Part>,
-    stage: Stage,
+    stage: PartStage,
     /// Number for the registration.
-    number: u32,
+    mapping_id: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum PartStage {
     Starting,
     Mapped,
     /// The pages are gone, and the pager has not confirmed that.
@@ -87,17 +87,16 @@ enum Stage {
 
 impl Link {
     /// A link without a connection.
-    pub(super) fn new(number: u64, backing: &Backing) -> Result<Link, MapError> {
+    pub(super) fn new(id: u64, backing: &Backing) -> Result<Link, MapError> {
         let (userfault, userfault_level) = match Userfault::create() {
             Err(error) if error.is_no_userfault() && backing.cache().is_none() => {
                 (None, UserfaultLevel::Plain)
             }
-            created => {
-                created.map(|(userfault, userfault_level)| (Some(userfault), userfault_level))?
-            }
+            Err(error) => return Err(error),
+            Ok((userfault, level)) => (Some(userfault), level),
         };
         Ok(Link {
-            number,
+            id,
             backing: backing.clone(),
             userfault,
             userfault_level,
@@ -108,7 +107,7 @@ impl Link {
             timer: None,
             hide_due: None,
             shared_timers: BTreeSet::new(),
-            patience: Duration::ZERO,
+            flush_timeout: Duration::ZERO,
             owed_since: None,
             is_overdue: false,
             waits: Waits::new(),
@@ -137,7 +136,7 @@ impl Link {
     /// Whether the link must stay. `mcomp pager` ends an idle one itself, so that an exit soon
     /// after the last drop can wait for it.
     pub(super) fn is_needed(&self) -> bool {
-        !self.parts.is_empty() || self.is_cached() && self.channel.is_some()
+        !self.parts.is_empty() || (self.is_cached() && self.channel.is_some())
     }
 
     /// Whether the process may have loaded stale bytes through this link.
@@ -188,8 +187,8 @@ impl Link {
             base,
             LinkedPart {
                 part,
-                stage: Stage::Starting,
-                number: 0,
+                stage: PartStage::Starting,
+                mapping_id: 0,
             },
         );
     }
@@ -206,7 +205,7 @@ impl Link {
     pub(super) fn unmap(&mut self, part: &Part) {
         self.forget(part.pages.base());
         if self.is_overdue {
-            part.change(|state| state.is_released = true);
+            part.release();
         }
         if self.parts.contains_key(&part.pages.base()) {
             self.owed_since.get_or_insert_with(Instant::now);
@@ -231,78 +230,86 @@ impl Link {
     /// Lets this server know the timers of these links, and no others.
     pub(super) fn share_timers(&mut self, cached: &[Link]) {
         let Some(channel) = &self.channel else { return };
-        for Link { number, timer, .. } in cached {
+        for Link { id, timer, .. } in cached {
             if let Some(timer) = timer
-                .as_ref()
-                .filter(|_| self.shared_timers.insert(*number))
+                && self.shared_timers.insert(*id)
             {
-                channel.send_with(&ProgramMessage::Watch(*number), &[timer.as_fd()]);
+                channel.send_with(&ProgramMessage::Watch(*id), &[timer.as_fd()]);
             }
         }
-        let has_ended = |number: &u64| cached.iter().all(|link| link.number != *number);
-        self.shared_timers
-            .extract_if(.., has_ended)
-            .for_each(|number| channel.send(&ProgramMessage::Unwatch(number)));
+        let has_ended = |id: &u64| cached.iter().all(|link| link.id != *id);
+        for id in self.shared_timers.extract_if(.., has_ended) {
+            channel.send(&ProgramMessage::Unwatch(id));
+        }
     }
 
     /// Events for which the thread waits. A timer that has expired stays readable, so it is left
     /// out.
     pub(super) fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let timer = self
-            .timer
-            .as_ref()
-            .filter(|_| self.hide_due.is_none())
-            .map(event::readable);
+        let timer = match &self.timer {
+            Some(timer) if self.hide_due.is_none() => Some(event::readable(timer)),
+            _ => None,
+        };
         self.channel
             .iter()
             .map(|channel| channel.event(PollFlags::IN))
             .chain(timer)
     }
 
-    /// Next time at which [`Link::keep_time`] has work.
+    /// Next time at which [`Link::handle_deadlines`] has work.
     pub(super) fn due(&self) -> Option<Instant> {
-        let retry = self
-            .retry
-            .filter(|_| self.channel.is_none())
-            .map(|(at, _)| at);
-        let patience = self
-            .owed_since
-            .filter(|_| !self.is_overdue)
-            .map(|since| since + self.patience);
-        [retry, patience, self.hide_due, Some(self.waits.due())]
-            .into_iter()
-            .flatten()
-            .min()
+        let retry = match self.retry {
+            Some((at, _)) if self.channel.is_none() => Some(at),
+            _ => None,
+        };
+        [
+            retry,
+            self.flush_deadline(),
+            self.hide_due,
+            Some(self.waits.due()),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// When a pending unmap or exit stops waiting for the pager, unless it has already done so.
+    fn flush_deadline(&self) -> Option<Instant> {
+        if self.is_overdue {
+            return None;
+        }
+        Some(self.owed_since? + self.flush_timeout)
     }
 
     /// Does the work whose time has come.
-    pub(super) fn keep_time(&mut self) {
+    pub(super) fn handle_deadlines(&mut self) {
         let now = Instant::now();
         if self.hide_due.is_none_or(|due| now >= due) {
-            self.hide_due = self.has_timer_expired().then(|| now + HIDE_INTERVAL);
-            self.hide_due.iter().for_each(|_| self.hide_pages());
+            if self.has_timer_expired() {
+                self.hide_due = Some(now + HIDE_INTERVAL);
+                self.hide_pages();
+            } else {
+                self.hide_due = None;
+            }
         }
-        if let Some((_, delay)) = self
-            .retry
-            .filter(|(at, _)| self.channel.is_none() && now >= *at)
+        if let Some((at, delay)) = self.retry
+            && self.channel.is_none()
+            && now >= at
         {
             self.find_next_server(delay);
         }
-        if !self.is_overdue
-            && self
-                .owed_since
-                .is_some_and(|since| now >= since + self.patience)
+        if self
+            .flush_deadline()
+            .is_some_and(|deadline| now >= deadline)
         {
             self.is_overdue = true;
             self.warn_of_unsent_stores();
-            let ending = self
-                .parts
-                .values()
-                .filter(|linked| linked.stage == Stage::Ending);
-            ending.for_each(|linked| linked.part.change(|state| state.is_released = true));
+            for linked in self.parts_in(PartStage::Ending) {
+                linked.part.release();
+            }
         }
         if now >= self.waits.due() {
-            self.look_at_faults();
+            self.check_waiting_faults();
         }
     }
 
@@ -326,7 +333,7 @@ impl Link {
                     message @ (PagerMessage::Welcome { .. } | PagerMessage::Stale),
                     mut files,
                 ))) => {
-                    self.take(message, files.pop());
+                    self.handle_message(message, files.pop());
                     break;
                 }
                 Ok(Some((message, mut files))) => {
@@ -336,16 +343,18 @@ impl Link {
                     {
                         replied.insert(base);
                     }
-                    self.take(message, files.pop());
+                    self.handle_message(message, files.pop());
                 }
                 Ok(None) => break,
                 Err(error) => self.lose_connection(&error),
             }
         }
         // Once for all replies, because each wakes all threads that wait at the part.
-        replied
-            .into_iter()
-            .for_each(|base| self.with_part(base, |part| part.change(|_| ())));
+        for base in replied {
+            if let Some(part) = self.part_at(base) {
+                part.wake_waiters();
+            }
+        }
     }
 
     fn lose_connection(&mut self, error: &io::Error) {
@@ -356,7 +365,7 @@ impl Link {
         }
         if self.is_cached() {
             self.revoke(
-                &self.bases(|linked| linked.stage == Stage::Mapped),
+                &self.bases(|linked| linked.stage == PartStage::Mapped),
                 "the pager of this machine has ended",
             );
             // No pager is left to ask the servers.
@@ -365,66 +374,64 @@ impl Link {
         self.disconnect(error);
     }
 
-    fn take(&mut self, message: PagerMessage, file: Option<OwnedFd>) {
+    fn handle_message(&mut self, message: PagerMessage, file: Option<OwnedFd>) {
         match message {
             PagerMessage::Welcome { .. } if self.is_cached() && file.is_none() => {
                 self.end("this process has too many open files");
             }
-            PagerMessage::Welcome { patience } => {
-                self.patience = patience;
+            PagerMessage::Welcome { flush_timeout } => {
+                self.flush_timeout = flush_timeout;
                 self.timer = file.map(Descriptor::from);
                 self.retry = None;
-                let mapped = self
-                    .parts
-                    .values()
-                    .filter(|linked| linked.stage == Stage::Mapped);
-                mapped.for_each(|linked| self.tell(&linked.registration()));
+                for linked in self.parts_in(PartStage::Mapped) {
+                    self.tell(&linked.registration());
+                }
             }
             PagerMessage::File {
                 base,
                 offset,
-                number,
+                mapping_id,
                 cache_bytes,
             } => {
                 self.continue_start(base, |link, part| link.map_file(part, file, offset));
-                if let Some(linked) = self
-                    .parts
-                    .get_mut(&base)
-                    .filter(|linked| linked.stage == Stage::Starting)
+                if let Some(linked) = self.parts.get_mut(&base)
+                    && linked.stage == PartStage::Starting
                 {
                     linked.part.lock().cache_bytes = cache_bytes;
-                    linked.number = number;
-                    self.channel
-                        .iter()
-                        .for_each(|channel| channel.send(&linked.registration()));
+                    linked.mapping_id = mapping_id;
+                    if let Some(channel) = &self.channel {
+                        channel.send(&linked.registration());
+                    }
                 }
             }
             PagerMessage::Registered { base } => self.allow(base),
             PagerMessage::Synced { base } => {
-                self.with_part(base, |part| part.lock().syncs_done += 1)
+                if let Some(part) = self.part_at(base) {
+                    part.lock().syncs_done += 1;
+                }
             }
             PagerMessage::Done {
                 base,
                 call,
                 traffic,
-            } => self.with_part(base, |part| {
-                part.lock()
-                    .calls
-                    .entry(call)
-                    .and_modify(|known| *known = Some(traffic));
-            }),
-            PagerMessage::Pinned { base, pin, reply } => self.with_part(base, |part| {
-                part.lock()
-                    .pins
-                    .entry(pin)
-                    .and_modify(|known| *known = Some(reply));
-            }),
+            } => {
+                if let Some(part) = self.part_at(base)
+                    && let Some(slot) = part.lock().calls.get_mut(&call)
+                {
+                    *slot = Some(traffic);
+                }
+            }
+            PagerMessage::Pinned { base, pin, reply } => {
+                if let Some(part) = self.part_at(base)
+                    && let Some(slot) = part.lock().pins.get_mut(&pin)
+                {
+                    *slot = Some(reply);
+                }
+            }
             PagerMessage::Revoked { base, reason } => self.revoke(&[base], &reason),
             PagerMessage::Unmapped { base } => {
-                if self
-                    .parts
-                    .get(&base)
-                    .is_some_and(|linked| linked.stage == Stage::Ending)
+                if let Some(linked) = self.parts.get(&base)
+                    && linked.stage == PartStage::Ending
                 {
                     self.release(base);
                 }
@@ -448,20 +455,21 @@ impl Link {
         base: u64,
         step: impl FnOnce(&mut Link, &Part) -> Result<(), MapError>,
     ) {
-        let starting = self
-            .parts
-            .get(&base)
-            .filter(|linked| linked.stage == Stage::Starting);
-        let Some(part) = starting.map(|linked| Arc::clone(&linked.part)) else {
-            return;
+        let part = match self.parts.get(&base) {
+            Some(linked) if linked.stage == PartStage::Starting => Arc::clone(&linked.part),
+            _ => return,
         };
-        let is_done = part.change(|state| {
-            !state.is_dropped
-                && step(self, &part)
-                    .map_err(|error| state.started = Some(Err(error)))
-                    .is_ok()
+        let has_succeeded = part.change(|state| {
+            if state.is_dropped {
+                return false;
+            }
+            if let Err(error) = step(self, &part) {
+                state.started = Some(Err(error));
+                return false;
+            }
+            true
         });
-        if !is_done {
+        if !has_succeeded {
             self.forget(base);
         }
     }
@@ -483,12 +491,12 @@ impl Link {
         part.pages
             .map(file, offset)
             .map_err(MapError::io("map memory"))?;
-        let register =
-            |userfault: &Userfault| userfault.register(part.pages.base(), part.pages.len());
-        self.userfault
-            .iter()
-            .try_for_each(register)
-            .map_err(MapError::Kernel)
+        if let Some(userfault) = &self.userfault {
+            userfault
+                .register(part.pages.base(), part.pages.len())
+                .map_err(MapError::Kernel)?;
+        }
+        Ok(())
     }
 
     /// Lets the program use a part that the pager knows. From now on each first access is reported
@@ -499,17 +507,15 @@ impl Link {
                 .allow(part.is_read_only)
                 .map_err(MapError::io("allow access to mapped memory"))
         });
-        match self.parts.get_mut(&base) {
-            Some(LinkedPart {
-                part,
-                stage: stage @ Stage::Starting,
-                ..
-            }) => {
-                *stage = Stage::Mapped;
-                part.change(|state| state.started = Some(Ok(self.userfault_level)));
-            }
+        let Some(linked) = self.parts.get_mut(&base) else {
+            return;
+        };
+        if linked.stage == PartStage::Starting {
+            linked.stage = PartStage::Mapped;
+            linked.part.finish_start(Ok(self.userfault_level));
+        } else {
             // The earlier server may have taken faults without serving them.
-            _ => self.with_part(base, |part| self.repeat_faults(part)),
+            self.repeat_faults(&self.parts[&base].part);
         }
     }
 
@@ -522,19 +528,24 @@ impl Link {
                 continue;
             };
             part.change(|state| match stage {
-                Stage::Starting => state.started = Some(Err(MapError::Rejected(reason.to_owned()))),
-                Stage::Mapped if !state.is_dropped => {
-                    if !std::mem::replace(&mut has_said, true) {
+                PartStage::Starting => {
+                    state.started = Some(Err(MapError::Rejected(reason.to_owned())))
+                }
+                PartStage::Mapped if !state.is_dropped => {
+                    if !has_said {
+                        has_said = true;
                         say(&format!(
-                            "memory that this program maps is gone: {reason}. An access to it \
-                             ends the program with SIGBUS."
+                            "memory that this program maps is gone: {reason}. Accessing it will \
+                             kill the program with SIGBUS."
                         ));
                     }
-                    part.pages.revoke().unwrap_or_else(|error| abort(&error));
+                    if let Err(error) = part.pages.revoke() {
+                        abort(&error);
+                    }
                     state.revoked = Some(reason.to_owned());
                     state.pins = BTreeMap::new();
                 }
-                Stage::Mapped | Stage::Ending => {}
+                PartStage::Mapped | PartStage::Ending => {}
             });
             self.repeat_faults(part);
             self.forget(*base);
@@ -544,8 +555,8 @@ impl Link {
     /// Tells the pager that the program can no longer access a part.
     fn forget(&mut self, base: u64) {
         match (self.parts.get_mut(&base), &self.channel) {
-            (Some(linked), Some(channel)) if linked.stage != Stage::Ending => {
-                linked.stage = Stage::Ending;
+            (Some(linked), Some(channel)) if linked.stage != PartStage::Ending => {
+                linked.stage = PartStage::Ending;
                 channel.send(&ProgramMessage::Unmap { base });
             }
             (_, Some(_)) => {}
@@ -554,38 +565,31 @@ impl Link {
     }
 
     fn release(&mut self, base: u64) {
-        self.parts
-            .remove(&base)
-            .iter()
-            .for_each(|linked| linked.part.change(|state| state.is_released = true));
+        if let Some(linked) = self.parts.remove(&base) {
+            linked.part.release();
+        }
     }
 
     fn warn_of_unsent_stores(&self) {
         let may_have_stores = |LinkedPart { part, stage, .. }: &LinkedPart| {
-            (self.is_leaving || *stage == Stage::Ending)
+            (self.is_leaving || *stage == PartStage::Ending)
                 && !part.pages.is_read_only()
                 && part.check().is_ok()
         };
-        if let Some(id) = self
-            .backing
-            .cache()
-            .filter(|_| self.parts.values().any(may_have_stores))
+        if let Some(id) = self.backing.cache()
+            && self.parts.values().any(may_have_stores)
         {
             say(&format!(
-                "server {} has not confirmed the last stores to a mapping that has ended. The \
-                 pager delivers them later, unless it is killed. To wait for that, call `sync` \
-                 before the end.",
+                "server {} has not confirmed the last stores to a closed mapping. The pager will \
+                 deliver them later, unless it is killed. To wait for delivery, call `sync` before \
+                 closing the mapping.",
                 id.server
             ));
         }
     }
 
     fn note_progress(&mut self) {
-        let owes = self.is_leaving
-            || self
-                .parts
-                .values()
-                .any(|linked| linked.stage == Stage::Ending);
+        let owes = self.is_leaving || self.parts_in(PartStage::Ending).next().is_some();
         self.owed_since = owes.then(Instant::now);
         self.is_overdue = false;
     }
@@ -593,7 +597,7 @@ impl Link {
     /// Keeps only the parts that are in use, for the next server.
     fn disconnect(&mut self, error: &io::Error) {
         self.channel = None;
-        for base in self.bases(|linked| linked.stage == Stage::Starting) {
+        for base in self.bases(|linked| linked.stage == PartStage::Starting) {
             self.continue_start(base, |_, _| {
                 Err(MapError::NoPager(io::Error::new(
                     error.kind(),
@@ -601,12 +605,12 @@ impl Link {
                 )))
             });
         }
-        self.bases(|linked| linked.stage == Stage::Ending)
-            .into_iter()
-            .for_each(|base| self.release(base));
-        self.parts
-            .values()
-            .for_each(|linked| linked.part.change(|state| state.pins.clear()));
+        for base in self.bases(|linked| linked.stage == PartStage::Ending) {
+            self.release(base);
+        }
+        for linked in self.parts.values() {
+            linked.part.change(|state| state.pins.clear());
+        }
         self.shared_timers.clear();
         self.note_progress();
         self.retry_after(self.retry.map_or(RETRY_MIN, |(_, delay)| delay));
@@ -631,11 +635,7 @@ impl Link {
     }
 
     fn hide_pages(&self) {
-        for LinkedPart { part, .. } in self
-            .parts
-            .values()
-            .filter(|linked| linked.stage == Stage::Mapped)
-        {
+        for LinkedPart { part, .. } in self.parts_in(PartStage::Mapped) {
             part.change(|state| state.pins.clear());
             // It fails only if the program has unmapped pages, which it must not do.
             let _ = part.pages.hide();
@@ -643,23 +643,23 @@ impl Link {
     }
 
     /// Tells the user of a fault that waits long, and ends its mapping after `mapping.wait_max`.
-    fn look_at_faults(&mut self) {
+    fn check_waiting_faults(&mut self) {
         let has_faults = !self.is_leaving
             && self
                 .userfault
                 .as_ref()
                 .is_some_and(Userfault::has_waiting_threads);
-        if self.waits.look(has_faults) {
+        if self.waits.tick(has_faults) {
             self.tell(&ProgramMessage::AskWait);
         }
-        let silence = match self.backing.cache() {
+        let no_reply_cause = match self.backing.cache() {
             Some(id) => format!(
                 "server {} or the pager of this machine does not reply",
                 id.server
             ),
             None => "the server of this machine does not reply".to_owned(),
         };
-        let Some((base, time, cause)) = self.waits.longest(silence) else {
+        let Some((base, time, cause)) = self.waits.longest(no_reply_cause) else {
             return;
         };
         let is_over = |linked: &LinkedPart| {
@@ -668,19 +668,18 @@ impl Link {
         };
         let reason = format!("an access has waited longer than mapping.wait_max, because {cause}");
         self.revoke(
-            &self.bases(|linked| linked.stage == Stage::Mapped && is_over(linked)),
+            &self.bases(|linked| linked.stage == PartStage::Mapped && is_over(linked)),
             &reason,
         );
     }
 
     /// Lets all threads that wait for a page of the part try again.
     fn repeat_faults(&self, part: &Part) {
-        // It fails only for a range outside of the address space, or after the program has closed
-        // the descriptor.
-        let _ = self
-            .userfault
-            .as_ref()
-            .map(|userfault| userfault.wake(part.pages.base(), part.pages.len()));
+        if let Some(userfault) = &self.userfault {
+            // It fails only for a range outside of the address space, or after the program has
+            // closed the descriptor.
+            let _ = userfault.wake(part.pages.base(), part.pages.len());
+        }
     }
 
     fn bases(&self, is_chosen: impl Fn(&LinkedPart) -> bool) -> Vec<u64> {
@@ -691,16 +690,20 @@ impl Link {
             .collect()
     }
 
-    fn with_part(&self, base: u64, act: impl FnOnce(&Part)) {
-        if let Some(linked) = self.parts.get(&base) {
-            act(&linked.part);
-        }
+    fn part_at(&self, base: u64) -> Option<&Part> {
+        self.parts.get(&base).map(|linked| &*linked.part)
+    }
+
+    fn parts_in(&self, stage: PartStage) -> impl Iterator<Item = &LinkedPart> {
+        self.parts
+            .values()
+            .filter(move |linked| linked.stage == stage)
     }
 
     pub(super) fn tell(&self, message: &ProgramMessage) {
-        self.channel
-            .iter()
-            .for_each(|channel| channel.send(message));
+        if let Some(channel) = &self.channel {
+            channel.send(message);
+        }
     }
 }
 
@@ -716,7 +719,7 @@ impl LinkedPart {
         let spec = source.spec.clone();
         ProgramMessage::Register(Registration {
             base,
-            number: self.number,
+            mapping_id: self.mapping_id,
             spec,
             session: *session,
         })
@@ -725,7 +728,7 @@ impl LinkedPart {
 
 fn abort(error: &io::Error) {
     say(&format!(
-        "cannot unmap that memory, so the program ends now: {error}"
+        "aborting, because the revoked memory cannot be unmapped: {error}"
     ));
     std::process::abort();
 }

@@ -20,7 +20,7 @@ const WARNING_TIME: Duration = Duration::from_secs(5);
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Delay of a look which shows that the process was stopped. That time is no wait.
-const STOP_TIME: Duration = Duration::from_secs(1);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The oldest fault of one link.
 pub(super) struct Waits {
@@ -50,9 +50,9 @@ impl Waits {
 
     /// Looks often enough for a mapping with this limit.
     pub(super) fn observe_within(&mut self, wait_max: Option<Duration>) {
-        self.interval = wait_max.map_or(self.interval, |max| {
-            (max / 4).clamp(INTERVAL_MIN, self.interval)
-        });
+        if let Some(max) = wait_max {
+            self.interval = (max / 4).clamp(INTERVAL_MIN, self.interval);
+        }
         self.due = self.due.min(Instant::now() + self.interval);
     }
 
@@ -62,9 +62,9 @@ impl Waits {
     }
 
     /// Notes whether a thread waits. Returns whether to ask the pager.
-    pub(super) fn look(&mut self, has_faults: bool) -> bool {
+    pub(super) fn tick(&mut self, has_faults: bool) -> bool {
         let now = Instant::now();
-        if !has_faults || now > self.due + STOP_TIME {
+        if !has_faults || now > self.due + PAUSE_THRESHOLD {
             self.asked_at = None;
             self.take_reply(None);
         }
@@ -85,40 +85,43 @@ impl Waits {
         let now = Instant::now();
         let asked_at = self.asked_at.take();
         let read_at = wait.as_ref().and_then(|wait| now.checked_sub(wait.time));
-        let is_same = self
-            .reply
-            .as_ref()
-            .zip(read_at)
-            .is_some_and(|((_, replied_at), read_at)| read_at <= *replied_at);
-        if !is_same {
+        let is_same_fault = match (&self.reply, read_at) {
+            (Some((_, replied_at)), Some(read_at)) => read_at <= *replied_at,
+            _ => false,
+        };
+        if !is_same_fault {
             // A pager that waits for its server reads the fault late.
             self.since =
                 read_at.map(|read_at| asked_at.map_or(read_at, |asked_at| asked_at.min(read_at)));
-            self.has_warned &= self.reply.is_none() && wait.is_some();
+            if self.reply.is_some() || wait.is_none() {
+                self.has_warned = false;
+            }
         }
         self.reply = wait.map(|wait| (wait, now));
     }
 
     /// Returns the base of the fault's mapping if the pager has named it, its time and its cause.
-    /// Warns once of a long wait. `silence` is the cause if the pager has not replied.
-    pub(super) fn longest(&mut self, silence: String) -> Option<(Option<u64>, Duration, String)> {
+    /// Warns once of a long wait. `no_reply_cause` is the cause if the pager has not replied.
+    pub(super) fn longest(
+        &mut self,
+        no_reply_cause: String,
+    ) -> Option<(Option<u64>, Duration, String)> {
         let asked_at = self.asked_at?;
         // The fault of the last reply may have ended since, so an expired pager is the cause for
         // all mappings.
-        let known = self
-            .reply
-            .as_ref()
-            .filter(|_| asked_at.elapsed() < self.interval);
-        let until = known.map_or_else(Instant::now, |(_, replied_at)| *replied_at);
+        let (base, until, cause) = match &self.reply {
+            Some((wait, replied_at)) if asked_at.elapsed() < self.interval => {
+                (Some(wait.base), *replied_at, wait.cause.clone())
+            }
+            _ => (None, Instant::now(), no_reply_cause),
+        };
         let time = until.saturating_duration_since(self.since.unwrap_or(asked_at));
-        let (base, cause) = known.map_or((None, silence), |(wait, _)| {
-            (Some(wait.base), wait.cause.clone())
-        });
-        if time >= WARNING_TIME && !std::mem::replace(&mut self.has_warned, true) {
+        if time >= WARNING_TIME && !self.has_warned {
+            self.has_warned = true;
             say(&format!(
-                "this program waits for mapped memory, because {cause}. It continues when that is \
-                 over, and `mcomp health` tells more. If Ctrl-C does not end it, use Ctrl-\\ or \
-                 `kill -9 {}`.",
+                "this program waits for mapped memory, because {cause}. It will continue once \
+                 that is resolved; see `mcomp health` for details. If Ctrl-C does not stop it, use \
+                 Ctrl-\\ or `kill -9 {}`.",
                 std::process::id()
             ));
         }
@@ -130,15 +133,11 @@ impl Waits {
 /// may hold it.
 pub fn say(text: &str) {
     let own = io::stderr();
-    let copy = rustix::io::fcntl_getfd(&own)
-        .err()
-        .and_then(|_| copy_stderr().ok());
+    let is_open = rustix::io::fcntl_getfd(&own).is_ok();
+    let copy = if is_open { None } else { copy_stderr().ok() };
     let stderr = copy.as_ref().map_or(own.as_fd(), AsFd::as_fd);
-    if poll(
-        &mut [PollFd::new(&stderr, PollFlags::OUT)],
-        Some(&Timespec::default()),
-    ) == Ok(1)
-    {
+    let mut writable = [PollFd::new(&stderr, PollFlags::OUT)];
+    if poll(&mut writable, Some(&Timespec::default())) == Ok(1) {
         let _ = rustix::io::write(
             stderr,
             format!("mcomp: {}\n", printable::line(text)).as_bytes(),

@@ -12,6 +12,7 @@ use mcomp_wire::{Kind, Status, control, limits};
 
 use super::{RETRY_MIN, Uplink};
 use crate::cache::lease::Lease;
+use crate::error::BoxError;
 use crate::event;
 use crate::message::PagerMessage;
 use crate::program::{Program, STAY_MIN, lost_reason};
@@ -25,9 +26,18 @@ const ANNOUNCEMENTS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
-    /// A new connection may continue.
+    /// No connection could be opened.
     #[error("{0}")]
-    Broken(String),
+    Connect(BoxError),
+    /// A call to the server failed.
+    #[error("{0}")]
+    Call(CallError),
+    #[error("the pager has overrun a lease")]
+    LeaseOverrun,
+    #[error("no reply has come in time")]
+    TimedOut,
+    #[error("the reply arrived too late to renew the lease")]
+    LateReply,
     /// Like `Broken`, and the move of the server is decided soon.
     #[error("{0}")]
     Moved(String),
@@ -50,7 +60,7 @@ impl From<CallError> for ExchangeError {
                 status: Status::Moved,
                 message,
             } => ExchangeError::Moved(message),
-            error => ExchangeError::Broken(error.to_string()),
+            error => ExchangeError::Call(error),
         }
     }
 }
@@ -96,13 +106,12 @@ impl Uplink {
         }
         // After the changed pages were copied: their stores are from a time at which all leases
         // were valid.
-        let result = match self
-            .connection
-            .take()
-            .filter(|_| self.shared.leases.overrun(LeaseOverrun::may_exchange))
+        let result = if let Some(mut connection) = self.connection.take()
+            && self.shared.leases.overrun(LeaseOverrun::may_exchange)
         {
-            Some(mut connection) => self.exchange(&mut connection).map(|()| connection),
-            None => Err(ExchangeError::Broken("the pager is in doubt".to_owned())),
+            self.exchange(&mut connection).map(|()| connection)
+        } else {
+            Err(ExchangeError::LeaseOverrun)
         };
         if has_write_back && result.is_ok() {
             // A longer time is a pause of the server, and not the speed of the link.
@@ -142,10 +151,9 @@ impl Uplink {
 
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
-        self.pages
-            .specs
-            .values_mut()
-            .for_each(|spec| spec.is_allowed = false);
+        for spec in self.pages.specs.values_mut() {
+            spec.is_allowed = false;
+        }
         for fetch in self.cache.disconnect() {
             // After an error, the pages stay until they are fetched again.
             let _ = self.pages.unreserve(&fetch, None);
@@ -155,10 +163,7 @@ impl Uplink {
     fn continue_with(&mut self, result: Result<Connection, ExchangeError>) -> io::Result<()> {
         match result {
             Ok(connection) => self.connection = Some(connection),
-            Err(ExchangeError::Broken(error) | ExchangeError::Moved(error)) => {
-                tracing::debug!(server = self.id.server, error, "no connection");
-                self.disconnect();
-            }
+
             Err(ExchangeError::Expelled(reason)) => {
                 self.shared.leases.note_pager_state(self.attach.token, None);
                 // The reply to its own last message may have been lost.
@@ -170,14 +175,22 @@ impl Uplink {
                 };
             }
             Err(ExchangeError::Fatal(error)) => return Err(error),
+            Err(error) => {
+                tracing::debug!(
+                    server = self.id.server,
+                    error = error.to_string(),
+                    "no connection"
+                );
+                self.disconnect();
+            }
         }
         Ok(())
     }
 
-    /// Time for the next step: until the stop, or `stopped` after it.
-    fn timeout(&self, stopped: Duration) -> Duration {
+    /// Time for the next step: until the stop, or `while_suspended` after it.
+    fn timeout(&self, while_suspended: Duration) -> Duration {
         self.lease
-            .map_or(stopped, |lease| lease.left())
+            .map_or(while_suspended, |lease| lease.left())
             .max(Duration::from_millis(1))
     }
 
@@ -197,7 +210,7 @@ impl Uplink {
     fn connect(&mut self) -> Result<Connection, ExchangeError> {
         let server = self.id.server;
         let connected = (self.shared.settings.connect)(server, self.timeout(CONNECT_TIMEOUT) / 2);
-        let mut connection = connected.map_err(ExchangeError::Broken)?;
+        let mut connection = connected.map_err(ExchangeError::Connect)?;
         if *connection.handshake().welcome.segment.as_bytes() != self.id.segment_id {
             return Err(
                 io::Error::other(format!("the memory of server {server} was replaced")).into(),
@@ -222,7 +235,7 @@ impl Uplink {
             .pages
             .specs
             .iter()
-            .map(|(number, spec)| ToHome::Map(*number, spec.info.clone()));
+            .map(|(spec_id, spec)| ToHome::Map(*spec_id, spec.info.clone()));
         self.announcements = specs.chain([ToHome::Announced]).collect();
         self.attach.resumes = true;
         Ok(connection)
@@ -244,9 +257,9 @@ impl Uplink {
         for message in messages {
             match message {
                 ToHome::Fetch(fetch) => self.pages.reserve(fetch),
-                ToHome::Return(give) if give.has_bytes => self
+                ToHome::Return(transfer) if transfer.has_bytes => self
                     .pages
-                    .count(&give.blocks, |traffic| &mut traffic.sent_bytes),
+                    .count(&transfer.blocks, |traffic| &mut traffic.sent_bytes),
                 _ => {}
             }
         }
@@ -275,7 +288,7 @@ impl Uplink {
     fn renew(&mut self, lease: Lease) -> io::Result<()> {
         if self.lease.is_none() && lease.left().is_zero() {
             // The return took too long. No page was shown, so this is no reason for doubt.
-            return self.stop();
+            return self.suspend();
         }
         self.shared.leases.renew(self.attach.token, lease);
         self.lease = Some(lease);
@@ -293,10 +306,11 @@ impl Uplink {
         waiting.sort_unstable_by_key(|program| Arc::as_ptr(program));
         waiting.dedup_by_key(|program| Arc::as_ptr(program));
         // A program that is stopped gets no more of them than its socket holds.
-        waiting
-            .iter()
-            .filter(|program| program.channel.flush())
-            .for_each(|program| program.notify(&PagerMessage::Progress));
+        for program in waiting {
+            if program.channel.flush() {
+                program.notify(&PagerMessage::Progress);
+            }
+        }
     }
 
     /// Takes the messages of one frame, and returns its kind.
@@ -306,12 +320,12 @@ impl Uplink {
             // The timeout of the socket would last beyond the deadline.
             let left = deadline.saturating_duration_since(Instant::now());
             let is_near = left < self.lease_time / 10 && !connection.has_buffered();
-            if is_near
-                && !event::wait([event::readable(&connection.stream().as_fd())], Some(left))?[0]
-            {
-                return Err(ExchangeError::Broken(
-                    "no reply has come in time".to_owned(),
-                ));
+            if is_near {
+                let socket = connection.stream().as_fd();
+                let is_readable = event::wait([event::readable(&socket)], Some(left))?[0];
+                if !is_readable {
+                    return Err(ExchangeError::TimedOut);
+                }
             }
             match connection.receive(deadline) {
                 Err(CallError::TimedOut(_))
@@ -320,22 +334,19 @@ impl Uplink {
             }
         };
         if self.lease.is_some_and(|lease| lease.left().is_zero()) {
-            return Err(ExchangeError::Broken(
-                "the reply came after the time for the stop".to_owned(),
-            ));
+            return Err(ExchangeError::LateReply);
         }
-        let kind = frame
-            .kind()
-            .filter(|kind| matches!(kind, Kind::PagerExchange | Kind::PagerPush));
-        let kind = kind.ok_or(Violation("a frame of another kind"))?;
+        let Some(kind @ (Kind::PagerExchange | Kind::PagerPush)) = frame.kind() else {
+            return Err(Violation("a frame of another kind").into());
+        };
         for (message, bytes) in mapping::parse(connection.body(&frame)).map_err(CallError::from)? {
-            self.take(message, bytes)?;
+            self.handle_message(message, bytes)?;
         }
         self.show_pages();
         Ok(kind)
     }
 
-    fn take(&mut self, message: ToPager, bytes: &[u8]) -> Result<(), ExchangeError> {
+    fn handle_message(&mut self, message: ToPager, bytes: &[u8]) -> Result<(), ExchangeError> {
         match message {
             ToPager::Grant(grant) => self.take_grant(&grant, bytes)?,
             ToPager::Zeros(blocks, mode) => self.take_grant(
@@ -354,28 +365,27 @@ impl Uplink {
                 let mappings: Vec<_> = waiting
                     .map(|waiting| Arc::clone(&waiting.mapping))
                     .collect();
-                mappings
-                    .iter()
-                    .for_each(|mapping| self.revoke(mapping, &reason));
-            }
-            ToPager::Recall(recall) => self.cache.recall(recall)?,
-            ToPager::Mapped(number) => {
-                if let Some(spec) = self.pages.specs.get_mut(&number) {
-                    spec.is_allowed = true;
-                    spec.mappings.iter().for_each(|mapping| mapping.admit());
+                for mapping in &mappings {
+                    self.revoke(mapping, &reason);
                 }
             }
-            ToPager::Revoke(number, reason) => {
+            ToPager::Recall(recall) => self.cache.recall(recall)?,
+            ToPager::Mapped(spec_id) => {
+                if let Some(spec) = self.pages.specs.get_mut(&spec_id) {
+                    spec.is_allowed = true;
+                    for mapping in &spec.mappings {
+                        mapping.admit();
+                    }
+                }
+            }
+            ToPager::Revoke(spec_id, reason) => {
                 let reason = limits::sentence(reason.as_bytes());
-                let mappings = self
-                    .pages
-                    .specs
-                    .get(&number)
-                    .map(|spec| spec.mappings.clone());
-                mappings
-                    .iter()
-                    .flatten()
-                    .for_each(|mapping| self.revoke(mapping, &reason));
+                if let Some(spec) = self.pages.specs.get(&spec_id) {
+                    let mappings = spec.mappings.clone();
+                    for mapping in &mappings {
+                        self.revoke(mapping, &reason);
+                    }
+                }
             }
         }
         Ok(())

@@ -16,8 +16,9 @@ use rustix::event::PollFd;
 use super::{Departure, Discard, Flush, Uplink};
 use crate::areas::AREA_BLOCKS;
 use crate::cache::cache_file::CachedMapping;
-use crate::cache::lease::time_to_stop;
+use crate::cache::lease::time_to_suspend;
 use crate::cache::remains::Remains;
+use crate::error::Rejection;
 use crate::event;
 use crate::message::{PagerMessage, PinReply, ProgramMessage, Registration, Wait};
 use crate::pins::pin_time;
@@ -84,14 +85,11 @@ impl Uplink {
             .map(std::mem::take);
         for program in programs.into_iter().flatten() {
             if self.users.len() >= PROGRAMS_MAX {
-                program.end(&format!(
-                    "{PROGRAMS_MAX} processes map memory of the server through this pager: end \
-                     some"
-                ));
+                program.end(&Rejection::TooManyPrograms { max: PROGRAMS_MAX }.to_string());
                 continue;
             }
             let welcome = PagerMessage::Welcome {
-                patience: time_to_stop(self.lease_time),
+                flush_timeout: time_to_suspend(self.lease_time),
             };
             program
                 .channel
@@ -107,26 +105,28 @@ impl Uplink {
 
     /// Takes the events of the user at this place, in the order of [`CacheUser::events`].
     pub(super) fn read_user(&mut self, at: usize, ready: &[bool]) {
-        let faults = if ready[0] {
-            self.read_faults(at)
-        } else {
-            Ok(())
-        };
-        let message = faults.and_then(|()| {
-            if ready[1] || ready[2] {
-                self.users[at].program.receive_message()
-            } else {
-                Ok(None)
-            }
-        });
-        match message {
+        match self.next_message(at, ready) {
             Ok(None) => {}
-            Ok(Some((ProgramMessage::Leave, _))) => self.remove_user(at, true),
-            Ok(Some((message, _))) => self
-                .receive_message(at, message)
-                .unwrap_or_else(|_| self.remove_user(at, false)),
+            Ok(Some(ProgramMessage::Leave)) => self.remove_user(at, true),
+            Ok(Some(message)) => {
+                if self.receive_message(at, message).is_err() {
+                    self.remove_user(at, false);
+                }
+            }
             Err(_) => self.remove_user(at, false),
         }
+    }
+
+    /// Queues the new page faults of the process `self.users[at]`, then reads its next message.
+    fn next_message(&mut self, at: usize, ready: &[bool]) -> io::Result<Option<ProgramMessage>> {
+        if ready[0] {
+            self.read_faults(at)?;
+        }
+        if !ready[1] && !ready[2] {
+            return Ok(None);
+        }
+        let received = self.users[at].program.receive_message()?;
+        Ok(received.map(|(message, _files)| message))
     }
 
     fn read_faults(&mut self, at: usize) -> io::Result<()> {
@@ -136,11 +136,11 @@ impl Uplink {
                 continue;
             };
             // A thread repeats its fault after each signal.
-            if !self
+            let is_duplicate = self
                 .faults
                 .iter()
-                .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping))
-            {
+                .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping));
+            if !is_duplicate {
                 self.faults.push(WaitingFault {
                     mapping,
                     block,
@@ -171,30 +171,29 @@ impl Uplink {
                 let file = PagerMessage::File {
                     base,
                     offset: 0,
-                    number: 0,
+                    mapping_id: 0,
                     cache_bytes: Some(self.shared.sizes.max_bytes()),
                 };
                 program.channel.send_with(&file, &[self.pages.file.as_fd()]);
             }
             ProgramMessage::Register(registration @ Registration { base, .. }) => {
-                self.register(at, registration)
-                    .unwrap_or_else(|reason| program.revoke(base, &reason));
+                if let Err(rejection) = self.register(at, registration) {
+                    program.revoke(base, &rejection.to_string());
+                }
             }
             // A mapping that was revoked gets no reply, because its stores may be gone.
             ProgramMessage::Sync { base } if mappings.get(base).is_none() => {}
             ProgramMessage::Sync { base } => {
-                let (blocks, done) = (blocks_of(base), Some(PagerMessage::Synced { base }));
                 self.flushes.push_back(Flush {
-                    blocks,
+                    blocks: blocks_of(base),
                     program: Some(program),
-                    done,
+                    done: Some(PagerMessage::Synced { base }),
                 });
             }
             ProgramMessage::Discard { base, call, blocks } => {
                 if let Some(mapping) = mappings.get(base) {
-                    let blocks = Some(common(&blocks, &mapping.blocks))
-                        .filter(|own| !own.is_empty())
-                        .unwrap_or(0..0);
+                    let mapped = common(&blocks, &mapping.blocks);
+                    let blocks = if mapped.is_empty() { 0..0 } else { mapped };
                     self.discards.push_back(Discard {
                         blocks,
                         mapping: Arc::clone(mapping),
@@ -202,10 +201,11 @@ impl Uplink {
                     });
                 }
             }
-            ProgramMessage::AskTraffic { base, call } => mappings
-                .get(base)
-                .iter()
-                .for_each(|mapping| mapping.reply(call)),
+            ProgramMessage::AskTraffic { base, call } => {
+                if let Some(mapping) = mappings.get(base) {
+                    mapping.reply(call);
+                }
+            }
             ProgramMessage::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
                 program.notify(&PagerMessage::Pinned {
@@ -238,33 +238,31 @@ impl Uplink {
 
     /// Adds a mapping, or returns the reason against it. Only the first one of a claim needs a
     /// message to the home.
-    fn register(&mut self, at: usize, registration: Registration) -> Result<(), String> {
-        if self.numbers.len() >= MAX_MAPPING_SPECS && !self.numbers.contains_key(&registration.spec)
+    fn register(&mut self, at: usize, registration: Registration) -> Result<(), Rejection> {
+        if self.spec_ids.len() >= MAX_MAPPING_SPECS
+            && !self.spec_ids.contains_key(&registration.spec)
         {
-            return Err(format!(
-                "this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end \
-                 some"
-            ));
+            return Err(Rejection::TooManyRanges);
         }
         let CacheUser {
             program, mappings, ..
         } = &mut self.users[at];
         let mapping = mappings.add(program, registration, self.shared.settings.k_bytes)?;
-        let number = *self
-            .numbers
+        let spec_id = *self
+            .spec_ids
             .entry(mapping.registration.spec.clone())
             .or_insert_with(|| {
-                self.last_number = self.last_number.wrapping_add(1);
+                self.last_spec_id = self.last_spec_id.wrapping_add(1);
                 self.announcements
-                    .push_back(ToHome::Map(self.last_number, mapping.info()));
-                self.last_number
+                    .push_back(ToHome::Map(self.last_spec_id, mapping.info()));
+                self.last_spec_id
             });
         let new = || CachedMapping {
             info: mapping.info(),
             mappings: Vec::new(),
             is_allowed: false,
         };
-        let spec = self.pages.specs.entry(number).or_insert_with(new);
+        let spec = self.pages.specs.entry(spec_id).or_insert_with(new);
         if spec.is_allowed {
             mapping.admit();
         }
@@ -284,11 +282,9 @@ impl Uplink {
             && blocks
                 .clone()
                 .all(|block| self.cache.access(block) == Mode::Write);
-        if is_wanted
-            || !is_writable
-            || self.hiding_until.is_some()
-            || self.lease.is_none_or(|lease| lease.left() <= time)
-        {
+        let lease_covers_pin =
+            self.hiding_until.is_none() && self.lease.is_some_and(|lease| lease.left() > time);
+        if is_wanted || !is_writable || !lease_covers_pin {
             return PinReply::Rejected;
         }
         program.pins.add(pin, base, blocks, time);
@@ -333,14 +329,16 @@ impl Uplink {
         if !is_announced {
             program.channel.close();
         }
-        mappings
-            .iter()
-            .for_each(|mapping| self.end_mapping(mapping, Some(&program)));
+        for mapping in mappings.iter() {
+            self.end_mapping(mapping, Some(&program));
+        }
         self.last_programs.push(Arc::clone(&program));
-        let remains = mappings
-            .iter()
-            .next()
-            .and_then(|_| Remains::of(&program, is_announced));
+        let has_mappings = mappings.iter().next().is_some();
+        let remains = if has_mappings {
+            Remains::of(&program, is_announced)
+        } else {
+            None
+        };
         self.departures.push(Departure {
             program,
             sessions: mappings.sessions(),
@@ -355,9 +353,8 @@ impl Uplink {
             .users
             .iter_mut()
             .find(|user| Arc::ptr_eq(&user.program, &mapping.program));
-        if user
-            .and_then(|user| user.mappings.remove(mapping.base()))
-            .is_some()
+        if let Some(user) = user
+            && user.mappings.remove(mapping.base()).is_some()
         {
             self.end_mapping(mapping, None);
             mapping.program.revoke(mapping.base(), reason);
@@ -379,23 +376,23 @@ impl Uplink {
             program: waiter.cloned(),
             done: None,
         });
-        let number = self.numbers[&mapping.registration.spec];
+        let spec_id = self.spec_ids[&mapping.registration.spec];
         let spec = self
             .pages
             .specs
-            .get_mut(&number)
-            .expect("the claim of a number");
+            .get_mut(&spec_id)
+            .expect("every spec ID has an entry in the cache file");
         spec.mappings.retain(|other| !Arc::ptr_eq(other, mapping));
         match spec.mappings.first() {
             None => {
-                self.numbers.remove(&spec.info.spec);
-                self.pages.specs.remove(&number);
-                self.announcements.push_back(ToHome::Unmap(number));
+                self.spec_ids.remove(&spec.info.spec);
+                self.pages.specs.remove(&spec_id);
+                self.announcements.push_back(ToHome::Unmap(spec_id));
             }
             Some(first) if first.program.pid != spec.info.pid => {
                 spec.info = first.info();
                 self.announcements
-                    .push_back(ToHome::Map(number, first.info()));
+                    .push_back(ToHome::Map(spec_id, first.info()));
             }
             Some(_) => {}
         }
@@ -452,9 +449,9 @@ impl Uplink {
             &(block.saturating_sub(AREA_BLOCKS - 1)..block + AREA_BLOCKS),
             &mapping.blocks,
         );
-        let run = range_around(block, &near, |block| self.cache.access(block) == access);
+        let range = range_around(block, &near, |block| self.cache.access(block) == access);
         // Those below come first, because the thread continues with its own page.
-        mapping.allow(&(run.start..block), access, fault.is_protected)?;
-        mapping.allow(&(block..run.end), access, fault.is_protected)
+        mapping.allow(&(range.start..block), access, fault.is_protected)?;
+        mapping.allow(&(block..range.end), access, fault.is_protected)
     }
 }

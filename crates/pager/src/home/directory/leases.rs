@@ -8,12 +8,12 @@ use std::time::Duration;
 use mcomp_coherence::{Blocks, Home, PagerId};
 use mcomp_wire::mapping::PagerState;
 
-use super::{Directory, DirectoryState, REVOKED_TOKEN};
+use super::{Directory, DirectoryState, EXPELLED_TOKEN};
 
 /// Ticks of the timer in one lease.
 pub(super) const LEASE_TICKS: u64 = 20;
 
-/// The patience of a server with pagers that make no exchange.
+/// How long a server waits for a pager that has stopped sending messages.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRules {
     /// Time after which such a pager is expired.
@@ -73,7 +73,9 @@ impl Directory {
                 || home.awaits(*id)
                 || pager.has_revoked();
             pager.quiet_ticks += 1;
-            pager.owing_ticks += u64::from(is_live && owes);
+            if is_live && owes {
+                pager.owing_ticks += 1;
+            }
             has_ended |= is_live && pager.quiet_ticks > LEASE_TICKS;
         }
         has_ended
@@ -91,12 +93,14 @@ impl Directory {
                         .expire(*id, pager.blocks(&self.segment), &mut self.blocks());
                 pager.find_poisoned_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
-                pager.waker.take().iter().for_each(|waker| waker.wake());
+                if let Some(waker) = pager.waker.take() {
+                    waker.wake();
+                }
                 pager.owing_ticks = 0;
                 tracing::warn!(
                     machine = &*pager.machine,
                     poisoned_blocks,
-                    "the lease of a pager has ended, so it is expired"
+                    "a pager's lease has expired"
                 );
             }
         }
@@ -109,7 +113,7 @@ impl Directory {
                 self.expel(
                     state,
                     id,
-                    "it was expired for mapping.give_up",
+                    "it has been unresponsive for longer than mapping.give_up",
                     self.rules.accepts_loss,
                 );
             }
@@ -125,12 +129,12 @@ impl Directory {
         while let Some((&id, _)) = state
             .pagers
             .iter()
-            .find(|(_, pager)| pager.token == REVOKED_TOKEN)
+            .find(|(_, pager)| pager.token == EXPELLED_TOKEN)
         {
             self.expel(
                 state,
                 id,
-                "the last server had begun to give it up",
+                "the previous server had begun to expel it",
                 self.rules.accepts_loss,
             );
         }
@@ -147,18 +151,21 @@ impl Directory {
     /// Returns their number.
     pub(crate) fn accept_loss(&self) -> u64 {
         let mut state = self.state.lock();
+        if self.segment.is_closed_by_move() {
+            return 0;
+        }
         let mut writers = self.expired_pagers(&state);
-        writers.retain(|_| !self.segment.is_closed_by_move());
         writers.retain(|id| {
             state.pagers[id]
                 .writable(*id, &self.segment)
                 .next()
                 .is_some()
         });
-        writers
-            .into_iter()
-            .map(|id| self.expel(&mut state, id, "the loss of its stores was accepted", true))
-            .sum()
+        let mut blocks = 0;
+        for id in writers {
+            blocks += self.expel(&mut state, id, "the loss of its stores was accepted", true);
+        }
+        blocks
     }
 
     /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
@@ -171,34 +178,33 @@ impl Directory {
     ) -> u64 {
         let pager = state.pagers.remove(&id).expect("a known pager");
         // If the server is killed now, the pager must not return to a part of its blocks.
-        self.segment.set_pager_token(id, REVOKED_TOKEN);
-        let accepted: Vec<u64> = pager
-            .writable(id, &self.segment)
-            .take_while(|_| accepts_loss)
-            .collect();
+        self.segment.set_pager_token(id, EXPELLED_TOKEN);
+        let accepted: Vec<u64> = if accepts_loss {
+            pager.writable(id, &self.segment).collect()
+        } else {
+            Vec::new()
+        };
         let blocks = state
             .home
             .expel(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);
         self.blocks().set_pager_state(id, PagerState::Live);
-        accepted
-            .into_iter()
-            .for_each(|block| _ = self.segment.unpoison(block));
-        pager.waker.iter().for_each(|waker| waker.wake());
+        for block in accepted {
+            self.segment.unpoison(block);
+        }
+        if let Some(waker) = &pager.waker {
+            waker.wake();
+        }
         let machine = &*pager.machine;
-        match accepts_loss {
-            true => tracing::warn!(
+        if accepts_loss {
+            tracing::warn!(
                 machine,
                 reason,
                 blocks,
-                "a pager was given up, and its blocks have their last write-back"
-            ),
-            false => tracing::warn!(
-                machine,
-                reason,
-                lost_blocks = blocks,
-                "a pager was given up"
-            ),
+                "expelled a pager, and reverted its writable blocks to their last write-back"
+            );
+        } else {
+            tracing::warn!(machine, reason, lost_blocks = blocks, "expelled a pager");
         }
         self.advance(state, None);
         blocks
@@ -215,13 +221,13 @@ impl Directory {
 
     /// The caller has the lock.
     pub(super) fn pager_state(&self, id: PagerId) -> PagerState {
-        match (
-            self.segment.expired_pagers() >> id & 1,
-            self.segment.is_lease_broken(id),
-        ) {
-            (0, _) => PagerState::Live,
-            (_, false) => PagerState::Expired,
-            (_, true) => PagerState::LeaseBroken,
+        let is_expired = (self.segment.expired_pagers() >> id) & 1 == 1;
+        if !is_expired {
+            PagerState::Live
+        } else if self.segment.is_lease_broken(id) {
+            PagerState::LeaseBroken
+        } else {
+            PagerState::Expired
         }
     }
 }

@@ -25,8 +25,11 @@ use mcomp_wire::mapping::{
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
 use super::leases::LEASE_TICKS;
-use super::{Directory, DirectoryState, RECALL_TIMEOUT, REVOKED_TOKEN, RemoteMapping, RemotePager};
+use super::{
+    Directory, DirectoryState, EXPELLED_TOKEN, RECALL_TIMEOUT, RemoteMapping, RemotePager,
+};
 use crate::areas::areas_of;
+use crate::error::Rejection;
 use crate::event::{self, Waker};
 
 /// Maximum number of pagers of one address, or of one user of this machine.
@@ -62,7 +65,7 @@ impl LinkError {
     fn expelled() -> LinkError {
         LinkError::new(
             Status::NotFound,
-            "the server has given up the pager of this machine",
+            "the server has expelled this machine's pager",
         )
     }
 }
@@ -93,7 +96,7 @@ impl PagerLink {
         attach: &Attach,
         origin: PeerOrigin,
     ) -> Result<Self, LinkError> {
-        let is_reserved = [0, REVOKED_TOKEN].contains(&attach.token);
+        let is_reserved = [0, EXPELLED_TOKEN].contains(&attach.token);
         if is_reserved
             || attach.machine.len() > MAX_MACHINE_NAME
             || attach.machine.contains(char::is_control)
@@ -118,11 +121,9 @@ impl PagerLink {
         let pager = state.pagers.get_mut(&id).expect("found or added");
         pager.machine = attach.machine.as_str().into();
         pager.origin = Some(origin);
-        pager
-            .waker
-            .replace(Arc::clone(&waker))
-            .iter()
-            .for_each(|earlier| earlier.wake());
+        if let Some(earlier) = pager.waker.replace(Arc::clone(&waker)) {
+            earlier.wake();
+        }
         state.home.connect(id);
         directory.advance(&mut state, Some(id));
         let pager_state = directory.pager_state(id);
@@ -159,11 +160,10 @@ impl PagerLink {
         let mut guard = directory.state.lock();
         let is_deferred =
             |state: &mut DirectoryState| state.home.defers(self.id, &directory.blocks());
-        if directory
+        let waited = directory
             .changed
-            .wait_while_for(&mut guard, is_deferred, RECALL_TIMEOUT)
-            .timed_out()
-        {
+            .wait_while_for(&mut guard, is_deferred, RECALL_TIMEOUT);
+        if waited.timed_out() {
             return Err(LinkError::busy(
                 "the server is overwriting blocks of this pager",
             ));
@@ -173,12 +173,17 @@ impl PagerLink {
         let unsent = state.home.unsent(self.id);
         let pager = self.pager(&mut state.pagers)?;
         if unsent > MAX_PAGER_MESSAGES {
-            return Err(Violation("the pager asks faster than it takes the replies").into());
+            return Err(Violation("the pager sends requests faster than it reads replies").into());
         }
         let blocks = directory.blocks();
         let returns_stores = messages.iter().any(|(message, _)| {
-            matches!(message, ToHome::Return(Transfer { blocks: given, mode: Mode::None, .. })
-                if given.start < blocks.count() && blocks.holders(given.start).mode(self.id) == Mode::Write)
+            let ToHome::Return(transfer) = message else {
+                return false;
+            };
+            let first = transfer.blocks.start;
+            transfer.mode == Mode::None
+                && first < blocks.count()
+                && blocks.holders(first).mode(self.id) == Mode::Write
         });
         let replies = messages
             .iter()
@@ -187,20 +192,26 @@ impl PagerLink {
         if directory.pager_state(self.id) == PagerState::Live || replies || returns_stores {
             pager.quiet_ticks = 0;
         }
-        pager.has_fetched_in_debt &= awaits && !replies;
+        let still_owes_reply = awaits && !replies;
+        if !still_owes_reply {
+            pager.has_fetched_in_debt = false;
+        }
         // A stopped pager replies to all recalls by its return, which may take longer than a lease.
         let is_returning = returns_stores && !pager.has_fetched_in_debt;
-        if pager.is_announced && !pager.has_revoked() && (!awaits || replies || is_returning) {
+        let keeps_up_with_recalls = !still_owes_reply || is_returning;
+        if pager.is_announced && !pager.has_revoked() && keeps_up_with_recalls {
             pager.owing_ticks = 0;
         }
-        state.returns += u64::from(is_returning);
-        let taken = messages
+        if is_returning {
+            state.returns += 1;
+        }
+        let handled = messages
             .into_iter()
-            .try_for_each(|(message, bytes)| self.take(state, message, bytes));
+            .try_for_each(|(message, bytes)| self.handle_message(state, message, bytes));
         self.directory.advance(state, Some(self.id));
         self.is_detached = !state.pagers.contains_key(&self.id);
         self.may_push = !self.is_detached;
-        taken
+        handled
     }
 
     /// Waits until `socket` is readable, or until a push is due. Returns whether a push is due.
@@ -208,18 +219,15 @@ impl PagerLink {
         while !self.is_detached {
             let mut state = self.directory.state.lock();
             // The push of a link that has ended fails, which closes the connection.
-            if self.pager(&mut state.pagers).is_err()
-                || self.may_push && state.home.unsent(self.id) > 0
-            {
+            let is_dead = self.pager(&mut state.pagers).is_err();
+            if is_dead || (self.may_push && state.home.unsent(self.id) > 0) {
                 self.may_push = false;
                 return Ok(true);
             }
             drop(state);
-            if event::wait(
-                [event::readable(&socket), event::readable(&*self.waker)],
-                None,
-            )?[0]
-            {
+            let events = [event::readable(&socket), event::readable(&*self.waker)];
+            let is_socket_readable = event::wait(events, None)?[0];
+            if is_socket_readable {
                 break;
             }
             self.waker.reset();
@@ -241,9 +249,9 @@ impl PagerLink {
             self.pager(&mut state.pagers)?;
             messages = state.home.take_messages(self.id, count, blocks);
         }
-        messages
-            .iter_mut()
-            .try_for_each(|message| self.prepare(message))?;
+        for message in &mut messages {
+            self.prepare(message)?;
+        }
         let head = control::encode(&messages);
         let carried: u64 = messages.iter().map(Message::carried_blocks).sum();
         let out = room(head.len() + (carried * BLOCK_SIZE) as usize);
@@ -251,18 +259,18 @@ impl PagerLink {
             LinkError::busy("the buffers of this server are used up (limits.buffer_budget)")
         })?;
         out.extend_from_slice(&head);
-        messages.iter().try_for_each(|message| match message {
-            ToPager::Grant(Transfer {
-                blocks,
-                has_bytes: true,
-                ..
-            }) => self
-                .directory
-                .segment
-                .read_append(self.span_of(blocks), out)
-                .map_err(LinkError::busy),
-            _ => Ok(()),
-        })
+        for message in &messages {
+            if let ToPager::Grant(grant) = message
+                && grant.has_bytes
+            {
+                let span = self.span_of(&grant.blocks);
+                self.directory
+                    .segment
+                    .read_append(span, out)
+                    .map_err(LinkError::busy)?;
+            }
+        }
+        Ok(())
     }
 
     /// Takes granted blocks from the programs of this machine. A grant of zeros becomes
@@ -283,13 +291,11 @@ impl PagerLink {
             .take_back_range(blocks.clone())
             .map_err(LinkError::busy)?;
         if *mode == Mode::Write {
-            let mut mapped = programs
-                .loadable(blocks)
-                .into_iter()
-                .flat_map(|mapped| common(&mapped, blocks));
-            mapped
-                .try_for_each(|block| segment.hide(block))
-                .map_err(LinkError::busy)?;
+            for mapped in programs.loadable(blocks) {
+                for block in common(&mapped, blocks) {
+                    segment.hide(block).map_err(LinkError::busy)?;
+                }
+            }
         }
         let is_zero = |block| {
             matches!(
@@ -324,18 +330,18 @@ impl PagerLink {
         };
         let pager = pagers.get_mut(&self.id).filter(|pager| is_own(pager));
         let pager = pager
-            .ok_or_else(|| LinkError::busy("this connection is no longer the link of a pager"))?;
+            .ok_or_else(|| LinkError::busy("this connection was replaced or its lease expired"))?;
         let is_late = pager.owing_ticks > LEASE_TICKS;
         if is_late {
             Err(LinkError::busy(
-                "this pager has owed a reply for a whole lease",
+                "this pager has left a request unanswered for a whole lease period",
             ))
         } else {
             Ok(pager)
         }
     }
 
-    fn take(
+    fn handle_message(
         &mut self,
         state: &mut DirectoryState,
         message: ToHome,
@@ -346,36 +352,37 @@ impl PagerLink {
         let mut blocks = directory.blocks();
         match message {
             ToHome::Fetch(fetch) => self.fetch(state, fetch)?,
-            ToHome::Return(give) => Home::return_blocks(self.id, &give, bytes, &mut blocks)?,
+            ToHome::Return(transfer) => {
+                Home::return_blocks(self.id, &transfer, bytes, &mut blocks)?
+            }
             ToHome::RecallAck => {
                 state.home.recall_acked(self.id, &mut blocks)?;
                 state.returns += 1;
             }
-            ToHome::Map(number, info) => {
-                let reject = |reason: String| {
-                    ToPager::Revoke(number, limits::cut_message(&reason).to_owned())
-                };
+            ToHome::Map(spec_id, info) => {
                 let tag = info.spec.tag;
-                let reply = self
-                    .map(pager, number, info)
-                    .map_or_else(reject, |()| ToPager::Mapped(number));
+                let reply = match self.map(pager, spec_id, info) {
+                    Ok(()) => ToPager::Mapped(spec_id),
+                    Err(rejection) => {
+                        let reason = limits::cut_message(&rejection.to_string()).to_owned();
+                        ToPager::Revoke(spec_id, reason)
+                    }
+                };
                 // A correct pager stays below the limit.
-                if !pager.mappings.contains_key(&number)
+                if !pager.mappings.contains_key(&spec_id)
                     && pager.rejected.len() < 2 * MAX_MAPPING_SPECS
                 {
-                    pager.rejected.insert(number, tag);
-                    self.announced
-                        .iter_mut()
-                        .for_each(|announced| _ = announced.insert(number));
+                    pager.rejected.insert(spec_id, tag);
+                    self.note_announced(spec_id);
                 }
                 state.home.send(self.id, reply);
             }
-            ToHome::Unmap(number) => {
-                pager.mappings.remove(&number);
-                pager.rejected.remove(&number);
-                self.announced
-                    .iter_mut()
-                    .for_each(|announced| _ = announced.remove(&number));
+            ToHome::Unmap(spec_id) => {
+                pager.mappings.remove(&spec_id);
+                pager.rejected.remove(&spec_id);
+                if let Some(announced) = &mut self.announced {
+                    announced.remove(&spec_id);
+                }
                 self.note_if_informed(pager);
             }
             ToHome::Announced => {
@@ -385,10 +392,10 @@ impl PagerLink {
                     .ok_or(Violation("a second end of the announcements"))?;
                 pager
                     .mappings
-                    .retain(|number, _| announced.contains(number));
+                    .retain(|spec_id, _| announced.contains(spec_id));
                 pager
                     .rejected
-                    .retain(|number, _| announced.contains(number));
+                    .retain(|spec_id, _| announced.contains(spec_id));
                 pager.is_announced = true;
                 self.note_if_informed(pager);
             }
@@ -401,13 +408,14 @@ impl PagerLink {
                 if directory.pager_state(self.id) != PagerState::Live {
                     tracing::info!(
                         machine = &*pager.machine,
-                        "an expired pager has returned with all its stores"
+                        "an expired pager has rejoined with all its stores"
                     );
                 }
                 state
                     .home
                     .rejoin(self.id, pager.blocks(&directory.segment), &mut blocks);
-                (pager.areas, pager.oldest_store) = Default::default();
+                pager.areas.clear();
+                pager.oldest_store = None;
                 state.returns += 1;
             }
             ToHome::Detach => {
@@ -418,12 +426,12 @@ impl PagerLink {
                 directory.segment.set_pager_token(self.id, 0);
             }
             ToHome::Abandon => {
-                _ = directory.expel(
+                directory.expel(
                     state,
                     self.id,
-                    "it has asked for that",
+                    "it has abandoned its cache",
                     directory.rules.accepts_loss,
-                )
+                );
             }
         }
         Ok(())
@@ -444,7 +452,7 @@ impl PagerLink {
             mapping.faults += 1;
             self.directory.faults.fetch_add(1, Relaxed);
             let is_used_here = self.directory.segment.is_exported(needed)
-                || fetch.mode == Mode::Write && self.directory.programs.is_mapped(needed);
+                || (fetch.mode == Mode::Write && self.directory.programs.is_mapped(needed));
             if is_used_here
                 || blocks
                     .holders(needed)
@@ -468,69 +476,60 @@ impl PagerLink {
     fn map(
         &mut self,
         pager: &mut RemotePager,
-        number: u32,
+        spec_id: u32,
         info: MappingInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), Rejection> {
         let mappings = &mut pager.mappings;
         let bytes = &info.spec.bytes;
-        if let Some(known) = mappings.get_mut(&number) {
+        if let Some(known) = mappings.get_mut(&spec_id) {
             known.info.pid = info.pid;
-            self.announced
-                .iter_mut()
-                .for_each(|announced| _ = announced.insert(number));
-            return known
-                .revoked
-                .clone()
-                .or_else(|| known.revoked_lazily.clone())
-                .map_or(Ok(()), Err);
+            self.note_announced(spec_id);
+            return known.check_not_revoked();
         }
         if bytes.is_empty() || bytes.end > self.directory.segment.k_bytes() {
-            return Err(format!(
-                "bytes {bytes:?} are outside of the server's memory"
-            ));
+            return Err(Rejection::BytesOutside(bytes.clone()));
         }
         // Claims of the last connection stay until the end of the announcements.
-        if mappings.len() >= MAX_MAPPING_SPECS * if self.announced.is_some() { 2 } else { 1 } {
-            return Err(format!(
-                "this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end \
-                 some"
-            ));
+        let max_specs = if self.announced.is_some() {
+            2 * MAX_MAPPING_SPECS
+        } else {
+            MAX_MAPPING_SPECS
+        };
+        if mappings.len() >= max_specs {
+            return Err(Rejection::TooManyRanges);
         }
         self.directory.check(&info.spec)?;
         if self.directory.programs.keep_at_home(&info.spec.blocks()) {
-            return Err(
-                "a program on the server's machine maps it without userfaultfd: `mcomp map ls` \
-                 lists it"
-                    .to_owned(),
-            );
+            return Err(Rejection::MappedPlain);
         }
-        let (segment, new) = (&self.directory.segment, info.spec.blocks());
-        let span = Some(segment.pager_span(self.id))
-            .filter(|_| !mappings.is_empty() || !pager.is_announced);
-        segment.set_pager_span(
-            self.id,
-            &span.map_or(new.clone(), |span| {
-                span.start.min(new.start)..span.end.max(new.end)
-            }),
-        );
+        let segment = &self.directory.segment;
+        let mut span = info.spec.blocks();
+        if !mappings.is_empty() || !pager.is_announced {
+            let earlier = segment.pager_span(self.id);
+            span = earlier.start.min(span.start)..earlier.end.max(span.end);
+        }
+        segment.set_pager_span(self.id, &span);
         // An earlier server has ended one of these claims, and this one does not know which.
         let is_suspect =
             !pager.is_announced && info.spec.is_allocation && segment.is_uninformed(self.id);
         let revoked_lazily =
             is_suspect.then(|| "an allocation was freed while this machine was away".to_owned());
-        mappings.insert(
-            number,
-            RemoteMapping {
-                info,
-                faults: 0,
-                revoked: None,
-                revoked_lazily: revoked_lazily.clone(),
-            },
-        );
-        self.announced
-            .iter_mut()
-            .for_each(|announced| _ = announced.insert(number));
-        revoked_lazily.map_or(Ok(()), Err)
+        let mapping = RemoteMapping {
+            info,
+            faults: 0,
+            revoked: None,
+            revoked_lazily,
+        };
+        let verdict = mapping.check_not_revoked();
+        mappings.insert(spec_id, mapping);
+        self.note_announced(spec_id);
+        verdict
+    }
+
+    fn note_announced(&mut self, spec_id: u32) {
+        if let Some(announced) = &mut self.announced {
+            announced.insert(spec_id);
+        }
     }
 
     fn note_if_informed(&self, pager: &RemotePager) {
@@ -543,6 +542,17 @@ impl PagerLink {
         };
         if segment.is_uninformed(self.id) && pager.is_announced && has_confirmed() {
             segment.set_uninformed(self.id, false);
+        }
+    }
+}
+
+impl RemoteMapping {
+    fn check_not_revoked(&self) -> Result<(), Rejection> {
+        match self.revoked.as_ref().or(self.revoked_lazily.as_ref()) {
+            Some(reason) => Err(Rejection::Revoked {
+                reason: reason.clone(),
+            }),
+            None => Ok(()),
         }
     }
 }
@@ -581,18 +591,21 @@ fn add_pager(
             directory.expel(
                 state,
                 id,
-                "a new pager needs its number",
+                "a new pager needs its slot",
                 directory.rules.accepts_loss,
             );
         }
     }
-    let Some(id) = free().filter(|_| count_own(state) < PAGERS_PER_ORIGIN) else {
-        let all = state.pagers.len();
-        let own = count_own(state);
-        return Err(LinkError::busy(format!(
-            "the server has {all} pagers, {own} of them from this address: end some, or use \
-             release mode"
-        )));
+    let own = count_own(state);
+    let id = match free() {
+        Some(id) if own < PAGERS_PER_ORIGIN => id,
+        _ => {
+            let all = state.pagers.len();
+            return Err(LinkError::busy(format!(
+                "too many pagers on this server ({all} in total, {own} from this address): stop a \
+                 job that maps its memory, or use release mode"
+            )));
+        }
     };
     directory.blocks().set_pager_state(id, PagerState::Live);
     directory.segment.set_pager_span(id, &(0..0));

@@ -29,7 +29,7 @@ use crate::userfault::Fault;
 /// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
 const LOAD_BLOCKS: u64 = 16;
 /// Interval in which the thread looks at faults that wait. The end of a doubt has no event.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A process of this machine: the state that its two threads share. The locks are leaves.
 pub(super) struct LocalProgram {
@@ -58,13 +58,12 @@ struct WaitingFault<'a> {
 
 impl LocalProgram {
     pub(super) fn new(program: Program) -> io::Result<LocalProgram> {
-        let (mappings, oldest_fault, is_ending) = Default::default();
         Ok(LocalProgram {
             program: Arc::new(program),
-            mappings,
-            oldest_fault,
+            mappings: Mutex::default(),
+            oldest_fault: Mutex::default(),
             waker: Arc::new(Waker::new()?),
-            is_ending,
+            is_ending: AtomicBool::new(false),
         })
     }
 
@@ -92,12 +91,10 @@ impl Context {
         };
         let mut waiting: Vec<WaitingFault<'_>> = Vec::new();
         while !local.is_ending.load(Relaxed) {
-            let timeout = (!waiting.is_empty()).then_some(LOOK_INTERVAL);
-            if event::wait(
-                [event::readable(&*local.waker), event::readable(userfault)],
-                timeout,
-            )?[0]
-            {
+            let timeout = (!waiting.is_empty()).then_some(POLL_INTERVAL);
+            let events = [event::readable(&*local.waker), event::readable(userfault)];
+            let was_woken = event::wait(events, timeout)?[0];
+            if was_woken {
                 local.waker.reset();
             }
             self.timers.check();
@@ -106,11 +103,11 @@ impl Context {
                     continue;
                 };
                 // A thread repeats its fault after each signal.
-                if !waiting
+                let is_duplicate = waiting
                     .iter()
-                    .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping))
-                {
-                    waiting.push(self.plan(fault, mapping, block));
+                    .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping));
+                if !is_duplicate {
+                    waiting.push(self.plan_fault(fault, mapping, block));
                 }
             }
             let mut has_moved = false;
@@ -123,7 +120,7 @@ impl Context {
             drop(served);
             let oldest = waiting
                 .first()
-                .filter(|fault| fault.since.elapsed() >= LOOK_INTERVAL);
+                .filter(|fault| fault.since.elapsed() >= POLL_INTERVAL);
             *local.oldest_fault.lock() =
                 oldest.map(|fault| (fault.mapping.base(), fault.since, self.cause(fault)));
         }
@@ -131,20 +128,17 @@ impl Context {
     }
 
     /// Chooses the blocks of a fault.
-    fn plan(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
+    fn plan_fault(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
         mapping.faults.fetch_add(1, Relaxed);
         self.directory.faults.fetch_add(1, Relaxed);
         let conflicting_holders = self.directory.conflicting_holders(block, fault.mode());
-        let ahead = read_ahead(
-            &mapping.last_run.lock(),
-            block,
-            if fault.stores || conflicting_holders != 0 {
-                1
-            } else {
-                LOAD_BLOCKS
-            },
-        );
-        *mapping.last_run.lock() = ahead.clone();
+        let initial_len = if fault.stores || conflicting_holders != 0 {
+            1
+        } else {
+            LOAD_BLOCKS
+        };
+        let ahead = read_ahead(&mapping.last_range.lock(), block, initial_len);
+        *mapping.last_range.lock() = ahead.clone();
         // Reading ahead disturbs only those machines that the first block disturbs anyway.
         let is_alike =
             |block| self.directory.conflicting_holders(block, fault.mode()) == conflicting_holders;
@@ -183,12 +177,11 @@ impl Context {
             waiting.pin = None;
             return false;
         }
-        let run = (waiting.blocks.clone(), waiting.fault.mode().into());
-        match waiting
+        let range = (waiting.blocks.clone(), waiting.fault.mode().into());
+        let pin = waiting
             .pin
-            .get_or_insert_with(|| self.directory.pin_for_fault(run, &local.waker))
-            .state()
-        {
+            .get_or_insert_with(|| self.directory.pin_for_fault(range, &local.waker));
+        match pin.state() {
             PinState::Ready => {}
             // The expired pager may have only a block that is read ahead.
             PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
@@ -208,7 +201,8 @@ impl Context {
                 return false;
             }
             Err(error) => Some(failure_reason(&error)),
-            Ok(is_served) => (!is_served).then(|| lost_reason(self.addr_of(waiting.block))),
+            Ok(false) => Some(lost_reason(self.addr_of(waiting.block))),
+            Ok(true) => None,
         };
         // The mapping stays known until the program has removed its pages, so they show no stale
         // bytes meanwhile.
@@ -224,17 +218,15 @@ impl Context {
     }
 
     /// Lets the program access pinned blocks. Returns `false` if that of the fault is lost.
-    fn serve_fault(
-        &self,
-        &WaitingFault {
+    fn serve_fault(&self, waiting: &WaitingFault<'_>) -> io::Result<bool> {
+        let WaitingFault {
             fault,
             ref mapping,
             block,
             ref blocks,
             is_contested,
             ..
-        }: &WaitingFault<'_>,
-    ) -> io::Result<bool> {
+        } = *waiting;
         let mut blocks = blocks.clone();
         if self.segment.torn_blocks() > 0 {
             if self.segment.is_torn(block) {
@@ -245,9 +237,15 @@ impl Context {
         let allow = |blocks: Range<u64>, are_present| {
             let mut allowed = Ok(());
             if !blocks.is_empty() {
-                let grant = |blocks| allowed = mapping.allow(&blocks, fault.mode(), are_present);
-                self.segment
-                    .serve_fault(mapping.registration.number, blocks, fault.stores, grant);
+                let grant = |blocks| {
+                    allowed = mapping.allow(&blocks, fault.mode(), are_present);
+                };
+                self.segment.serve_fault(
+                    mapping.registration.mapping_id,
+                    blocks,
+                    fault.stores,
+                    grant,
+                );
             }
             allowed
         };
@@ -256,7 +254,8 @@ impl Context {
         if is_contested && may_cross(fault) {
             allow(block + 1..blocks.end.min(block + 2), false)?;
         }
-        allow(block..blocks.end, fault.is_protected).map(|()| true)
+        allow(block..blocks.end, fault.is_protected)?;
+        Ok(true)
     }
 
     fn cause(&self, waiting: &WaitingFault<'_>) -> String {
@@ -280,14 +279,17 @@ fn may_cross(fault: Fault) -> bool {
 }
 
 /// Blocks to ask for with `block`. Their number doubles while faults follow each other, upward or
-/// downward. `alone` is that for a fault that follows no other.
-fn read_ahead(last: &Range<u64>, block: u64, alone: u64) -> Range<u64> {
+/// downward. `initial_len` is that for a fault that follows no other.
+fn read_ahead(last: &Range<u64>, block: u64, initial_len: u64) -> Range<u64> {
     let len = (2 * (last.end - last.start)).min(AREA_BLOCKS);
-    match block {
-        _ if last.is_empty() => block..block + alone,
-        _ if (last.start + 1..=last.end).contains(&block) => block..block + len,
-        _ if block + 1 == last.start => last.start.saturating_sub(len)..last.start,
-        _ => block..block + alone,
+    let continues_upward = !last.is_empty() && (last.start + 1..=last.end).contains(&block);
+    let continues_downward = !last.is_empty() && block + 1 == last.start;
+    if continues_upward {
+        block..block + len
+    } else if continues_downward {
+        last.start.saturating_sub(len)..last.start
+    } else {
+        block..block + initial_len
     }
 }
 
@@ -299,12 +301,14 @@ mod tests {
     fn scans_in_both_directions_need_few_faults() {
         for blocks in [Vec::from_iter(0..4096), Vec::from_iter((0..4096).rev())] {
             let mut last = 0..0;
-            let faults = |block: &u64| {
-                (!last.contains(block))
-                    .then(|| last = read_ahead(&last, *block, 1))
-                    .is_some()
-            };
-            assert_eq!(blocks.into_iter().filter(faults).count(), 24);
+            let mut faults = 0;
+            for block in blocks {
+                if !last.contains(&block) {
+                    last = read_ahead(&last, block, 1);
+                    faults += 1;
+                }
+            }
+            assert_eq!(faults, 24);
         }
     }
 }

@@ -16,13 +16,14 @@ use mcomp_wire::mapping::Mode;
 
 use super::Context;
 use super::faults::LocalProgram;
+use crate::error::Rejection;
 use crate::event;
 use crate::message::{PagerMessage, PinReply, ProgramMessage, Registration};
 use crate::pins::pin_time;
-use crate::program::{PageTable, Program, lost_reason};
+use crate::program::{PageTable, Program};
 
 /// Time for which the drop of a mapping waits for the server. That has all stores already.
-const PATIENCE: Duration = Duration::from_millis(100);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval in which the thread looks for notices of other threads that found no room.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval in which a new mapping looks whether a move is decided.
@@ -38,8 +39,8 @@ impl Context {
             program.end("the memory of its server was replaced");
             return Ok(());
         }
-        if let Err(reason) = self.programs.connect(program) {
-            program.end(&reason);
+        if let Err(rejection) = self.programs.connect(program) {
+            program.end(&rejection.to_string());
             return Ok(());
         }
         let served = std::thread::scope(|scope| {
@@ -61,35 +62,39 @@ impl Context {
         let mappings = std::mem::take(&mut *local.mappings.lock());
         // The program of a server that stops goes on, as after a kill.
         let is_stopping = self.programs.is_stopping();
-        mappings
-            .iter()
-            .filter(|_| !is_stopping)
-            .for_each(|mapping| self.take_back(mapping));
+        if !is_stopping {
+            for mapping in mappings.iter() {
+                self.take_back(mapping);
+            }
+        }
         self.programs.disconnect(program);
         self.directory.withhold_missing();
         self.timers.forget(program, None);
         program.channel.close();
         let sessions = mappings.sessions();
-        if let Some(close) = self
-            .close_session
-            .get()
-            .filter(|_| !is_stopping && !sessions.is_empty())
+        if let Some(close) = self.close_session.get()
+            && !is_stopping
+            && !sessions.is_empty()
             && program.await_exit()
         {
-            sessions.into_iter().for_each(close);
+            for session in sessions {
+                close(session);
+            }
         }
         served
     }
 
     fn handle_messages(&self, local: &LocalProgram) -> io::Result<()> {
-        local
-            .program
-            .notify(&PagerMessage::Welcome { patience: PATIENCE });
+        local.program.notify(&PagerMessage::Welcome {
+            flush_timeout: FLUSH_TIMEOUT,
+        });
         loop {
             match local.program.receive_message()? {
                 Some((message, mut files)) => self.handle_message(local, message, files.pop())?,
                 None if self.programs.is_stopping() => return Ok(()),
-                None => _ = event::wait(local.program.events(), Some(FLUSH_INTERVAL))?,
+                None => {
+                    event::wait(local.program.events(), Some(FLUSH_INTERVAL))?;
+                }
             }
         }
     }
@@ -103,31 +108,36 @@ impl Context {
         let program = &local.program;
         match message {
             ProgramMessage::Open { base, blocks } => {
-                self.send_segment(program, base, &blocks)
-                    .unwrap_or_else(|reason| program.revoke(base, &reason));
+                if let Err(rejection) = self.send_segment(program, base, &blocks) {
+                    program.revoke(base, &rejection.to_string());
+                }
             }
             ProgramMessage::Register(registration @ Registration { base, .. }) => {
-                self.register(local, registration)
-                    .unwrap_or_else(|reason| program.revoke(base, &reason));
+                if let Err(rejection) = self.register(local, registration) {
+                    program.revoke(base, &rejection.to_string());
+                }
             }
             ProgramMessage::Pin { base, pin, blocks } => {
                 let mapping = local.mappings.lock().get(base).cloned();
-                let reply = mapping.map_or(PinReply::Rejected, |mapping| {
-                    self.pin_pages(&mapping, pin, &blocks)
-                });
+                let reply = match mapping {
+                    Some(mapping) => self.pin_pages(&mapping, pin, &blocks),
+                    None => PinReply::Rejected,
+                };
                 program.notify(&PagerMessage::Pinned { base, pin, reply });
             }
             ProgramMessage::Unpin(pin) => program.pins.remove(pin),
             ProgramMessage::Unmap { base } => {
                 let mapping = local.mappings.lock().remove(base);
-                mapping.iter().for_each(|mapping| self.unmap(mapping));
+                if let Some(mapping) = &mapping {
+                    self.unmap(mapping);
+                }
                 program.notify(&PagerMessage::Unmapped { base });
             }
-            ProgramMessage::Watch(number) => {
+            ProgramMessage::Watch(timer_id) => {
                 let timer = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))?;
-                self.timers.watch(program, number, timer)?;
+                self.timers.watch(program, timer_id, timer)?;
             }
-            ProgramMessage::Unwatch(number) => self.timers.forget(program, Some(number)),
+            ProgramMessage::Unwatch(timer_id) => self.timers.forget(program, Some(timer_id)),
             ProgramMessage::Forked => *program.forked_at.lock() = Some(Instant::now()),
             ProgramMessage::AskWait => program.notify(&PagerMessage::Waits(local.oldest_wait())),
             ProgramMessage::Pong => self.programs.note_reply(program),
@@ -142,23 +152,20 @@ impl Context {
         program: &Program,
         base: u64,
         blocks: &Range<u64>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Rejection> {
         if blocks.is_empty() || blocks.end > self.segment.blocks() {
-            return Err(format!(
-                "blocks {blocks:?} are outside of the server's memory"
-            ));
+            return Err(Rejection::BlocksOutside(blocks.clone()));
         }
-        let opened = self.segment.open_data(blocks, program.is_plain());
         let DataFile {
             file,
             offset,
-            number,
-        } = opened.map_err(|error| error.to_string())?;
+            number: mapping_id,
+        } = self.segment.open_data(blocks, program.is_plain())?;
         program.channel.send_with(
             &PagerMessage::File {
                 base,
                 offset,
-                number,
+                mapping_id,
                 cache_bytes: None,
             },
             &[file.as_fd()],
@@ -168,16 +175,10 @@ impl Context {
 
     /// Admits a mapping, or returns the reason against it. One that has pages stays known until its
     /// program has removed them.
-    fn register(&self, local: &LocalProgram, registration: Registration) -> Result<(), String> {
-        if !self
-            .segment
-            .has_mapping(registration.number)
-            .unwrap_or(false)
-        {
-            return Err(format!(
-                "the segment has no mapping {}",
-                registration.number
-            ));
+    fn register(&self, local: &LocalProgram, registration: Registration) -> Result<(), Rejection> {
+        let mapping_id = registration.mapping_id;
+        if !self.segment.has_mapping(mapping_id).unwrap_or(false) {
+            return Err(Rejection::UnknownMapping(mapping_id));
         }
         let mapping =
             local
@@ -192,36 +193,37 @@ impl Context {
         let checked = self
             .check(&mapping, specs)
             .and_then(|()| self.admit_plain(&mapping));
-        checked.inspect_err(|_| *mapping.revoked_at.lock() = Some(Instant::now()))?;
+        if let Err(rejection) = checked {
+            *mapping.revoked_at.lock() = Some(Instant::now());
+            return Err(rejection);
+        }
         mapping.admit();
         Ok(())
     }
 
     /// Returns the reason if a mapping is not possible. `specs` is their number if the mapping has
     /// added one.
-    fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), String> {
+    fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), Rejection> {
         self.await_move()?;
         if self.segment.is_restoring() {
-            return Err("a restore has begun and not ended".to_owned());
+            return Err(Rejection::Restoring);
         }
         if specs.is_some_and(|specs| specs > MAX_MAPPING_SPECS) {
-            return Err(format!(
-                "programs map {MAX_MAPPING_SPECS} different ranges of the server already: end some"
-            ));
+            return Err(Rejection::TooManyRanges);
         }
         self.directory.check(&mapping.registration.spec)
     }
 
     /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no
     /// move closes it afterwards.
-    fn await_move(&self) -> Result<(), String> {
+    fn await_move(&self) -> Result<(), Rejection> {
         while self.segment.is_closed_by_move() {
             let has_left = matches!(
                 self.segment.move_gate().stage,
                 MoveStage::Gone | MoveStage::Incoming
             );
             if has_left || self.programs.is_stopping() {
-                return Err("its server moves to another machine".to_owned());
+                return Err(Rejection::Moving);
             }
             std::thread::sleep(MOVE_INTERVAL);
         }
@@ -230,7 +232,7 @@ impl Context {
 
     /// Brings the blocks of a plain mapping home for good, or returns the reason against the
     /// mapping.
-    fn admit_plain(&self, mapping: &PageTable) -> Result<(), String> {
+    fn admit_plain(&self, mapping: &PageTable) -> Result<(), Rejection> {
         let PageTable {
             program,
             registration,
@@ -240,28 +242,25 @@ impl Context {
         if !program.is_plain() {
             return Ok(());
         }
-        let needs_userfault =
-            |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
         if registration.spec.fence.is_some() {
-            return Err(needs_userfault("the memory is mapped with a fence"));
+            return Err(Rejection::FenceNeedsUserfault);
         }
         if !self.directory.keep_at_home(mapping) {
-            return Err(needs_userfault("another machine or user maps the memory"));
+            return Err(Rejection::SharingNeedsUserfault);
         }
-        drop(
-            self.directory
-                .pin(vec![(blocks.clone(), Need::Write)])
-                .map_err(|error| error.to_string())?,
-        );
+        drop(self.directory.pin(vec![(blocks.clone(), Need::Write)])?);
         if let Some(lost) = blocks.clone().find(|block| self.segment.is_torn(*block)) {
-            return Err(lost_reason(self.addr_of(lost)));
+            return Err(Rejection::LostBlock {
+                addr: self.addr_of(lost),
+            });
         }
         self.segment.mark_changed(blocks.clone());
         self.programs.note_plain(blocks);
-        let freed = blocks
-            .clone()
-            .filter(|block| self.segment.block_use(*block) == BlockUse::Freed);
-        freed.for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
+        for block in blocks.clone() {
+            if self.segment.block_use(block) == BlockUse::Freed {
+                self.segment.set_block_use(block, BlockUse::Plain);
+            }
+        }
         let pid = program.pid;
         let addr = self.addr_of(blocks.start);
         tracing::warn!(
@@ -279,15 +278,15 @@ impl Context {
         // check fail.
         let time = pin_time(self.directory.lease());
         pins.add(pin, mapping.base(), blocks.clone(), time);
-        let is_granted = |block| self.directory.conflicting_holders(block, Mode::Write) != 0;
+        let is_writable = |block| {
+            self.segment
+                .stays_exported(block, mapping.registration.mapping_id)
+                && self.directory.conflicting_holders(block, Mode::Write) == 0
+        };
         let reply = if self.is_cutting.load(SeqCst) {
             self.has_waiting_pin.store(true, Relaxed);
             PinReply::AfterCut
-        } else if blocks.all(|block| {
-            self.segment
-                .stays_exported(block, mapping.registration.number)
-                && !is_granted(block)
-        }) {
+        } else if blocks.all(is_writable) {
             return PinReply::Granted(time);
         } else {
             PinReply::Rejected

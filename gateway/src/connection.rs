@@ -1,13 +1,14 @@
-//! One HTTP connection: requests and responses one after the other, with a deadline for every step
-//! of the client.
+//! Serves one HTTP connection, one request at a time.
 //!
-//! Promises
-//! - Five steps have deadlines: the first request, a request head, a body, taking a response, and
-//!   the idle time between requests. A client that misses a deadline is disconnected.
-//! - A client without access gets no idle time. It stays in the handshake, where it may lose its
-//!   place to another origin.
-//! - Memory is bounded by one head and one body of maximum size. A `Content-Length` alone allocates
-//!   nothing.
+//! - Whenever we wait for the client, a watchdog thread enforces a deadline and disconnects the
+//!   client if it misses it. This covers the wait for the first request, for the rest of a request
+//!   head, for a body, for the client to read a response, and for the next request on an idle
+//!   connection.
+//! - Only an authorized client gets the long idle timeout. An unauthorized one stays in the
+//!   watchdog's handshake phase, so its connection can be evicted in favor of a client from another
+//!   address when the gateway is full.
+//! - We buffer at most one request head and one body of the maximum size. The buffer grows only as
+//!   bytes arrive, so a large `Content-Length` alone allocates nothing.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -20,17 +21,18 @@ use crate::handler::RequestHandler;
 use crate::problem::Problem;
 use crate::request_head::{BadRequest, RequestHead};
 
-/// Maximum number of bytes for one receive call.
+/// Maximum number of bytes that we ask for in one read from the socket.
 const RECEIVE_LEN: usize = 64 << 10;
 
-/// State that all connections of a gateway share.
+/// State shared by all connections of a gateway.
 #[derive(Debug)]
 pub(crate) struct GatewayContext {
     pub(crate) handler: RequestHandler,
     pub(crate) watchdog: Watchdog,
     pub(crate) limiter: Arc<ConnectionLimiter>,
-    /// Set before the connections are shut down, so that a connection that registers with the
-    /// watchdog later sees it.
+    /// Set when the gateway starts to shut down, before it tells the watchdog to close the
+    /// connections. A connection that registers with the watchdog too late to be closed therefore
+    /// sees this flag and exits on its own.
     pub(crate) is_stopping: AtomicBool,
 }
 
@@ -44,20 +46,21 @@ struct HttpConnection<'a> {
     stream: Stream,
     watch: Watch,
     context: &'a GatewayContext,
-    /// Received bytes that belong to the next request.
+    /// Bytes that we have read from the socket but not yet consumed as a request head or body.
     received: Vec<u8>,
-    /// Whether the last request had access.
+    /// Whether the most recent request passed the access check.
     has_access: bool,
 }
 
 struct PreparedResponse {
     response: HttpResponse,
-    /// Whether the request was HEAD.
+    /// Whether to send only the headers, because the request method was HEAD.
     head_only: bool,
     keep_alive: bool,
 }
 
-/// Serves requests until the client leaves, a response ends the connection, or the gateway stops.
+/// Serves requests on a connection until the client disconnects, we send a response without
+/// keep-alive, or the gateway shuts down.
 pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io::Result<()> {
     let mut connection = HttpConnection {
         stream,
@@ -93,7 +96,8 @@ pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io:
 }
 
 impl PreparedResponse {
-    /// The response to a request without a known end. It closes the connection.
+    /// Builds an error response that also closes the connection. We use it when we can't tell where
+    /// the next request would start, or haven't read this request's body.
     fn last(problem: &Problem, head_only: bool) -> PreparedResponse {
         PreparedResponse {
             response: problem.response(),
@@ -104,7 +108,8 @@ impl PreparedResponse {
 }
 
 impl HttpConnection<'_> {
-    /// Receives the next head. Returns `None` if the client leaves before its end.
+    /// Reads and parses the next request head (the request line and headers). Returns `None` if the
+    /// client disconnects before the head is complete.
     fn receive_head(&mut self) -> io::Result<Option<Result<RequestHead, BadRequest>>> {
         loop {
             match RequestHead::parse(&self.received) {
@@ -125,7 +130,7 @@ impl HttpConnection<'_> {
         }
     }
 
-    /// Receives the body of a request, and executes the request.
+    /// Checks a request, reads its body, executes it, and returns the response to send.
     fn respond(&mut self, head: &RequestHead) -> io::Result<PreparedResponse> {
         let handler = &self.context.handler;
         let head_only = head.method == "HEAD";
@@ -141,14 +146,16 @@ impl HttpConnection<'_> {
                     keep_alive,
                 });
             }
-            // The body follows and stays unread, so the connection cannot continue.
+            // We won't read the body of a rejected request. It would be mistaken for the next
+            // request, so we have to close the connection.
             Err(problem) => return Ok(PreparedResponse::last(&problem, head_only)),
         };
         let body = self.receive_body(
             head,
             usize::try_from(len).expect("`admit` has checked the length"),
         )?;
-        // The cluster client has its own timeouts.
+        // Suspend the watchdog's deadline while we execute the request. We are now waiting for the
+        // cluster, not for the HTTP client, and calls to the cluster have their own timeouts.
         self.watch.enter(Phase::Idle);
         Ok(PreparedResponse {
             response: handler.respond(&route, head, &body),
@@ -171,8 +178,8 @@ impl HttpConnection<'_> {
         Ok(std::mem::replace(&mut self.received, rest))
     }
 
-    /// Appends at most `max` bytes to `received`. Returns their number, or 0 at the end of the
-    /// stream.
+    /// Reads up to `max` bytes from the socket and appends them to `received`. Returns the number
+    /// of bytes read, which is 0 at the end of the stream.
     fn receive(&mut self, max: usize) -> io::Result<usize> {
         let before = self.received.len();
         self.received.resize(before + max.min(RECEIVE_LEN), 0);

@@ -1,40 +1,42 @@
-//! Reasons why a gateway does not start.
+//! Errors that prevent a gateway from starting.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Minimum length of a token in bytes.
+/// Minimum length of an access token, in bytes.
 pub(crate) const TOKEN_LEN_MIN: usize = 16;
 
-/// Reason why a gateway does not start.
+/// An error that prevents a gateway from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GatewayError {
-    /// The address is not a loopback address, and the cluster has no secret.
+    /// The gateway was asked to listen on a non-loopback address, but mcomp.cfg configures no
+    /// cluster secret.
     #[error(
         "the gateway cannot listen on {address} without a secret, because it is not a loopback \
          address: make a secret with `mcomp secret create`, and name it in mcomp.cfg as \
          secret_file"
     )]
     NoSecret {
-        /// Address to listen on.
+        /// The requested listen address.
         address: String,
     },
-    /// The address is not a loopback address, and the gateway has no token.
+    /// The gateway was asked to listen on a non-loopback address, but has no access token with
+    /// which to authenticate HTTP clients.
     #[error(
         "the gateway cannot listen on {address} without a token, because it is not a loopback \
          address: write a token to a file, and add --token-file FILE"
     )]
     NoToken {
-        /// Address to listen on.
+        /// The requested listen address.
         address: String,
     },
-    /// The operating system rejects the address.
+    /// The listening socket could not be opened, for example because the port is in use.
     #[error("the gateway cannot listen on {address}: {source}")]
     Listen {
-        /// Address to listen on.
+        /// The requested listen address.
         address: String,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The token file cannot be read.
@@ -42,10 +44,10 @@ pub enum GatewayError {
     ReadToken {
         /// Path of the token file.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The token file does not contain a valid token.
+    /// The token in the token file is too short or contains whitespace.
     #[error(
         "{} contains no valid token: write one word of at least {TOKEN_LEN_MIN} characters",
         .path.display()
@@ -54,7 +56,7 @@ pub enum GatewayError {
         /// Path of the token file.
         path: PathBuf,
     },
-    /// The operating system starts no further thread.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
 }

@@ -1,19 +1,21 @@
-//! Access checks and responses of single requests, without any socket.
+//! Authorizes and executes individual HTTP requests. This module never touches the HTTP socket.
 //!
-//! Promises: no state is kept between requests. A request without access learns nothing about the
-//! memory.
+//! The handler keeps no state between requests, and reveals nothing about the cluster's memory to
+//! an unauthorized client.
 //!
-//! The buttons of the page always need a token, because every user of the machine can reach a
-//! loopback address.
+//! The buttons on the web page, which can kill servers, always require a token. Listening on
+//! loopback isn't enough protection for them, because every user of the machine can connect to it.
 //!
-//! Web pages in a browser can send requests to loopback addresses too. These rules protect a
-//! gateway without a token:
-//! - `Host` must be an IP address or `localhost`, so that a page cannot reach the gateway through a
-//!   DNS name.
-//! - `Origin` and `Sec-Fetch-Site` must not be those of another site. Browsers set them, and pages
-//!   cannot change them.
-//! - Writes use PUT, PATCH, or POST with the content type of JSON. Browsers send a preflight
-//!   request before these, which the gateway rejects.
+//! # Cross-site requests
+//!
+//! Any web page that the user visits can make the browser send requests to a loopback address. A
+//! gateway that runs without a token defends itself as follows:
+//!
+//! - `Host` must be an IP address or `localhost`, which defeats DNS rebinding.
+//! - `Origin` and `Sec-Fetch-Site` must not indicate another site. The browser sets these headers,
+//!   and a page can't forge them.
+//! - Writes must use PUT, PATCH, or POST with a JSON content type. For all of these, a browser
+//!   first sends a CORS preflight request, which we reject.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,20 +37,22 @@ use crate::route::{self, DashboardRoute, Route, RouteError};
 use crate::{memory, register};
 
 /// The OpenAPI description of all routes.
-const OPENAPI: &str = include_str!("../openapi.json"); // a link, which source packages follow
+const OPENAPI: &str = include_str!("../openapi.json"); // symlink, so it gets packaged
 
-/// Handler of all requests to a gateway.
+/// Handles the requests from all connections of a gateway.
 #[derive(Debug)]
 pub(crate) struct RequestHandler {
     pub(crate) config: Config,
     pub(crate) cluster: Cluster,
-    /// Maximum length of a body in bytes, for requests and responses.
+    /// Maximum size of a request or response body, in bytes.
     pub(crate) max_body: u64,
-    /// Time for repeated attempts of a write that conflicts with other clients.
+    /// How long we keep retrying a write whose compare-and-swap conflicts with other clients.
     pub(crate) timeout: Duration,
-    /// Hash of the token that every request must send.
+    /// Hash of the bearer token that clients must send, or `None` if the gateway runs without a
+    /// token.
     pub(crate) token: Option<blake3::Hash>,
-    /// Hash of the token for the buttons of a gateway without `token`.
+    /// Hash of the bearer token that authorizes the web page's buttons. It is only used if `token`
+    /// is `None`.
     pub(crate) button_token: blake3::Hash,
     pub(crate) dashboard: Option<Arc<dyn Dashboard>>,
 }
@@ -61,7 +65,7 @@ struct RegisterWrite {
     value: String,
 }
 
-/// Body of the response to `GET /status`. It equals the output of `mcomp status --json`.
+/// The response body for `GET /status`, which is identical to the output of `mcomp status --json`.
 #[derive(Serialize)]
 struct StatusReply {
     outcome: &'static str,
@@ -70,10 +74,13 @@ struct StatusReply {
 }
 
 impl RequestHandler {
-    /// Checks a request before its body is read, and returns its route.
+    /// Routes a request and checks its authorization and body length. This needs only the headers,
+    /// so we can reject a request before reading its body.
     pub(crate) fn admit(&self, head: &RequestHead) -> Result<Route, Problem> {
         let route = route::find(&head.method, &head.path);
-        // A browser sends no token for the page itself, and links of other sites may lead to it.
+        // The web page's static files are public: a browser sends no token when it loads them, and
+        // links from other sites should work. An unauthorized client must not make us buffer a
+        // body, though.
         let is_page_file = matches!(route, Ok(Route::PageFile(_)));
         let has_body = head.body_len.is_some_and(|len| len > 0);
         if !is_page_file || has_body {
@@ -109,11 +116,14 @@ impl RequestHandler {
         }
     }
 
-    /// Executes a request.
+    /// Executes a request and returns its response, which describes the error if the request
+    /// failed.
     pub(crate) fn respond(&self, route: &Route, head: &RequestHead, body: &[u8]) -> HttpResponse {
         self.execute(route, head, body).unwrap_or_else(|problem| {
             if problem.was_restored() {
-                // This client learns of the restore. Later requests use the restored memory.
+                // The cluster was restored from a snapshot, so our cluster client fails every call
+                // until it reconnects. We report the restore once, to this HTTP client, and
+                // reconnect so that later requests see the restored memory.
                 self.cluster.reconnect();
             }
             problem.response()
@@ -169,7 +179,8 @@ impl RequestHandler {
         Ok(json_response(&json!({"tag": tag})))
     }
 
-    /// Checks the token. A gateway without a token rejects requests of web pages instead.
+    /// Authorizes a request by its bearer token. If the gateway runs without a token, we accept any
+    /// request except those that a browser sends on behalf of another site.
     pub(crate) fn check_access(&self, head: &RequestHead) -> Result<(), Problem> {
         match self.token {
             Some(expected) => check_token(head, expected, "send"),
@@ -178,7 +189,8 @@ impl RequestHandler {
     }
 }
 
-/// Checks the header `Authorization`. `remedy` begins the advice of the error.
+/// Checks the bearer token in the `Authorization` header. On failure, the error message ends with
+/// `remedy`, followed by the header that the client should send.
 fn check_token(head: &RequestHead, expected: blake3::Hash, remedy: &str) -> Result<(), Problem> {
     let sent = head
         .field("authorization")
@@ -225,8 +237,10 @@ fn ask_dashboard(
     Ok(HttpResponse::new(200, JSON, printable::json(&json).into()))
 }
 
-/// Parses the body of a POST, which has this form. A form of another site cannot send the content
-/// type of JSON.
+/// Parses the JSON body of a POST request. `form` describes the expected JSON in the error message.
+///
+/// We insist on the JSON content type to prevent cross-site request forgery, since an HTML form on
+/// another site can't send that type.
 fn json_body<T: DeserializeOwned>(
     head: &RequestHead,
     body: &[u8],
@@ -249,7 +263,8 @@ fn json_body<T: DeserializeOwned>(
         .map_err(|error| Problem::usage(format!("the body is not {form}: {error}")))
 }
 
-/// Rejects DNS names in `Host`.
+/// Rejects a `Host` header that contains a DNS name other than `localhost`. This defeats DNS
+/// rebinding, where an attacker points their own domain at our address.
 fn check_host(head: &RequestHead) -> Result<(), Problem> {
     let Some(host) = head.field("host") else {
         return Ok(());
@@ -269,8 +284,9 @@ fn check_host(head: &RequestHead) -> Result<(), Problem> {
     ))
 }
 
-/// Rejects requests of web pages of other sites. Even a read could reveal memory, or take the only
-/// report of a restore.
+/// Rejects requests that a browser sends on behalf of another site. This includes reads, which
+/// could leak memory contents. A read could also consume the error that we return only once after
+/// the cluster is restored from a snapshot, so that legitimate clients would miss the restore.
 fn check_site(head: &RequestHead) -> Result<(), Problem> {
     let is_own_origin = head.field("origin").is_none_or(|origin| {
         let host = origin.split_once("://").map(|(_, host)| host);

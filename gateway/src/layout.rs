@@ -1,141 +1,149 @@
-//! Byte layout of a register, and the steps of a write, without any IO.
+//! The byte layout of a register, and the algorithm for writing one. This module does no I/O.
 //!
-//! A register holds text of up to 1268 bytes and a tag. Register n is the block of 4096 bytes at
-//! address 4096·n. Any program that knows this layout can read and write registers, with or without
-//! a gateway.
+//! A *register* is a linearizable read/write register that holds up to 1268 bytes of text, together
+//! with a version number called its *tag*. Register n occupies the 4096-byte block at address
+//! 4096·n. The algorithm needs only an atomic read of a block and a 16-byte compare-and-swap (CAS),
+//! so any program that follows it can share registers with the gateways.
 //!
 //! # Layout
 //!
-//! Numbers are little-endian. A block of zeros is a register that was never written.
+//! Numbers are little-endian. An all-zero block is a register that has never been written.
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 0..8 | the tag: the number of writes so far |
-//! | 8..14 | the turn: odd during a write, otherwise even |
+//! | 0..8 | the tag: the number of completed writes |
+//! | 8..14 | the turn: a counter that is odd during a write and even otherwise, as in a seqlock |
 //! | 14..16 | the letters `RG` |
 //! | 16..2048 | slot 0: 127 words of 16 bytes |
-//! | 2048..4080 | slot 1: the same |
+//! | 2048..4080 | slot 1: 127 words of 16 bytes |
 //! | 4080..4096 | unused |
 //!
-//! The value of tag t is in slot t mod 2. A word consists of the turn of the write that stored it
-//! (6 bytes) and 10 bytes of content. The content of a slot is the length of the text (2 bytes),
-//! then the text.
+//! The first 16 bytes are the *head*. The text is double-buffered: the value with tag t is in slot
+//! t mod 2. Each word of a slot consists of the turn of the write that stored it (6 bytes) and 10
+//! bytes of payload. Concatenated, the payloads contain the length of the text (2 bytes), followed
+//! by the text.
 //!
-//! # A write
+//! # Writing
 //!
-//! 1. Read the block, which is atomic. If its turn is odd, another write is in progress: wait, but
-//!    not forever.
-//! 2. *Claim*: exchange the head (tag t, turn u) for (t, v), where v is the next odd number after
-//!    u.
-//! 3. *Stage*: exchange the words of slot (t + 1) mod 2 that the text needs, from their values in
-//!    step 1 to (v, content).
-//! 4. *Publish*: exchange the head (t, v) for (t + 1, v + 1).
+//! 1. Read the whole block atomically. If the turn is odd, another write is in progress, so wait
+//!    for it for a limited time.
+//! 2. *Claim* the register: CAS the head from (tag t, turn u) to (t, v), where v is the next odd
+//!    number after u.
+//! 3. *Stage* the text in the inactive slot, (t + 1) mod 2: CAS each word that the text needs from
+//!    the value seen in step 1 to (v, payload).
+//! 4. *Publish* the text: CAS the head from (t, v) to (t + 1, v + 1).
 //!
-//! Each exchange is a compare-and-swap of 16 bytes. If an exchange finds an unexpected value, the
-//! write starts again.
+//! If any CAS fails, the write starts over.
 //!
 //! # Correctness
 //!
-//! Only claims and publications change the head. Turns only rise, and each claim has a turn of its
-//! own: of two claims from one head, only one succeeds.
+//! Only the claim and publish steps change the head, and both increase the turn. If two writers try
+//! to claim the same head, only one succeeds, so the turn of a claim uniquely identifies a write.
 //!
-//! **Tags are unique and have no gaps.** Only a publication changes the tag, from t to t + 1, in a
-//! single exchange. So a reader never sees a lower tag than before.
+//! **Tags are unique and have no gaps.** Only the publish step changes the tag, from t to t + 1 in
+//! a single CAS. A reader therefore never sees the tag decrease.
 //!
-//! **A read returns the value that was written with the tag.** Let the write with turn v publish
-//! tag t + 1. The head was (t, v) from its claim to its publication. In between, v exchanged all
-//! its words in the slot of t + 1, each for the word that it had read there. Suppose that another
-//! write w changes one of these words while t + 1 is the tag:
-//! - If w read the block before v staged the word, w expects the old word. That word never returns,
-//!   because turns only rise. The exchange of w fails.
-//! - Otherwise w read the block after that, and claimed from a head with turn v or later. The head
-//!   (t, v) is impossible, because then either the claim of w or the publication of v would have
-//!   failed. So w claimed from (t + 1, v + 1) or later. It stages the slot that readers do not use,
-//!   and this slot only after tag t + 2 is published.
+//! **A read returns the text that was written with its tag.** Suppose that write V, with turn v,
+//! publishes tag t + 1. The head must have stayed (t, v) from V's claim until it published, and in
+//! that time V staged all its words in the slot for t + 1. No other write W can change one of these
+//! words while the tag is t + 1:
 //!
-//! **Reads and writes are linearizable**, because the read of a block and a compare-and-swap are. A
-//! read takes the whole block at one instant, at which the published slot is complete. A write
-//! takes effect at its publication.
+//! - If W read the block before V staged the word, W's CAS expects the old word. Turns only
+//!   increase, so the old word never reappears, and the CAS fails.
+//! - Otherwise, W claimed a head whose turn was v or later. That head can't be (t, v), because then
+//!   either W's claim or V's publish step would have failed. So W claimed (t + 1, v + 1) or a later
+//!   head. W stages its text in the slot that is inactive under that head, which can be V's slot
+//!   only once tag t + 2 has been published.
 //!
-//! **A writer that dies** leaves an odd turn and the published value intact. The next writer waits
-//! a moment and claims the block with a higher turn. Late exchanges of the dead writer do not
-//! change what is read. The waiting time affects only the speed.
+//! **Reads and writes are linearizable,** because block reads and CAS are. A read sees the whole
+//! block at one instant, and the active slot is complete at every instant. A write takes effect at
+//! its publish step.
 //!
-//! **A restore** resets turns. The servers reject requests that were sent before it. A write that
-//! continues after the restore may share its turn with another write. Both need the first word of
-//! the slot, and only one gets it.
+//! **A writer that crashes** leaves the turn odd, but the published text intact. The next writer
+//! waits briefly and then claims the register with a higher turn. Delayed CAS requests from the
+//! first writer can't change what readers see, so the length of the wait affects only performance.
 //!
-//! Leaves out writes to the block that ignore this layout. A block that cannot be a register is
-//! rejected. A block that merely begins with 16 zeros is taken for a register that was never
-//! written.
+//! **Restoring a snapshot** rolls the turn back. The servers reject requests that were sent before
+//! the restore, but a write that continues afterwards can end up with the same turn as another
+//! write. Both have to CAS the first word of the slot, and only one of them succeeds.
+//!
+//! # Limitations
+//!
+//! We can't protect a register from writes that ignore this algorithm. We reject a block that is
+//! clearly not a register, but treat any block that starts with 16 zero bytes as a register that
+//! has never been written.
 
-/// Length of a register's block in bytes.
+/// Size of the memory block that stores one register, in bytes.
 pub const BLOCK: usize = 4096;
-/// Maximum length of a text in bytes.
+/// Maximum length of a register's text, in bytes.
 pub const TEXT_LEN_MAX: usize = WORDS * CONTENT - 2;
-/// Length of a word in bytes: the unit of exchanges.
+/// Size of a word in bytes. Registers are modified one word at a time, by compare-and-swap.
 pub const WORD: usize = 16;
 
-/// Number of words in a slot.
+/// Number of words in each of a register's two text slots.
 const WORDS: usize = 127;
-/// Bytes of content in a word.
+/// Payload bytes per word. The other 6 bytes identify the write that stored the word.
 const CONTENT: usize = 10;
 const TURN_BITS: u32 = 48;
 const TURN_MASK: u64 = (1 << TURN_BITS) - 1;
-/// The letters `RG` at the end of a head.
+/// The letters `RG` in little-endian order. They mark a block as a register.
 const MAGIC: u128 = 0x4752;
 
-/// Contents of a register. Tag 0 means that it was never written.
+/// The value of a register: its text and its version number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TextRegister {
-    /// Number of writes so far.
+    /// The version number, which counts the completed writes. 0 means that the register has never
+    /// been written.
     pub tag: u64,
-    /// The text; `None` with tag 0.
+    /// The text, or `None` if the register has never been written.
     pub text: Option<String>,
 }
 
-/// First word of a block. Two blocks with the same head differ at most in the slot that is being
-/// written.
+/// The first word of a register's block. It contains the register's version (`tag`) and a
+/// seqlock-style counter (`turn`) that is odd during a write. While this word is unchanged, so is
+/// the text that readers see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockHead {
     tag: u64,
     turn: u64,
 }
 
-/// A block whose head is valid.
+/// The bytes of a register's block, with the head (its first word) already parsed and validated.
 #[derive(Debug)]
 pub struct Block<'a> {
     bytes: &'a [u8; BLOCK],
     head: BlockHead,
 }
 
-/// Compare-and-swap of one word.
+/// A compare-and-swap of one 16-byte word in a register's block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exchange {
     /// Index of the word in the block.
     pub at: usize,
-    /// Value that the word must have.
+    /// The swap succeeds only if the word currently has this value.
     pub expected: u128,
-    /// New value of the word.
+    /// The value to store in the word.
     pub new: u128,
 }
 
-/// The exchanges of one write: `claim`, then `stage` in any order, then `publish`. If one of them
-/// fails, readers see nothing of the write.
+/// The compare-and-swap operations that make up one register write. Execute `claim`, then `stage`
+/// in any order, then `publish`, and stop at the first failure. A write that fails is invisible to
+/// readers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
-    /// Marks the block as being written.
+    /// Marks the register as being written, by making its `turn` counter odd.
     pub claim: Exchange,
-    /// Fill the unused slot.
+    /// Store the new text in the slot that readers aren't using.
     pub stage: Vec<Exchange>,
-    /// Makes the text visible.
+    /// Increments the register's version, which makes the new text visible to readers.
     pub publish: Exchange,
-    /// Tag of the text after the write.
+    /// The register's version after this write.
     pub tag: u64,
 }
 
 impl<'a> Block<'a> {
-    /// Returns the block if its head is that of a register.
+    /// Interprets a block as a register. Returns `None` if its first word is neither zero nor
+    /// marked with the letters `RG`.
     pub fn parse(bytes: &'a [u8; BLOCK]) -> Option<Block<'a>> {
         Some(Block {
             bytes,
@@ -143,12 +151,12 @@ impl<'a> Block<'a> {
         })
     }
 
-    /// The head of the block.
+    /// Returns the block's first word, which changes whenever a write starts or completes.
     pub fn head(&self) -> BlockHead {
         self.head
     }
 
-    /// The published contents, or `None` if the slot does not contain a valid text.
+    /// Returns the register's current value, or `None` if the block doesn't contain a valid text.
     pub fn register(&self) -> Option<TextRegister> {
         let tag = self.head.tag;
         match tag {
@@ -160,12 +168,12 @@ impl<'a> Block<'a> {
         }
     }
 
-    /// Plans a write of `text`, which has at most [`TEXT_LEN_MAX`] bytes. The write takes over from
-    /// a writer that has claimed the block.
+    /// Computes the compare-and-swap operations that write `text`, which must be at most
+    /// [`TEXT_LEN_MAX`] bytes long. If another write is in progress, the plan preempts it.
     ///
-    /// Returns `None` if the tag or the turn has reached its maximum. Real registers never get
-    /// there, because that takes 2^47 writes, but foreign bytes that look like a register may have
-    /// any numbers.
+    /// Returns `None` if the register's `tag` or `turn` counter would overflow. A real register
+    /// would need 2^47 writes to get there, but unrelated data that happens to look like a register
+    /// can contain any values.
     pub fn plan(&self, text: &str) -> Option<WritePlan> {
         let BlockHead { tag, turn } = self.head;
         let claimed = BlockHead {
@@ -202,8 +210,9 @@ impl<'a> Block<'a> {
         })
     }
 
-    /// The text of the slot that begins at word `first`. It is valid if all its words have the same
-    /// odd turn.
+    /// Decodes the text in the slot that starts at word `first`. Returns `None` unless the text is
+    /// valid UTF-8 and all its words were stored by a single write, which means that they carry the
+    /// same odd `turn` counter.
     fn text(&self, first: usize) -> Option<String> {
         let slot = &self.bytes[first * WORD..][..WORDS * WORD];
         let content: Vec<u8> = slot
@@ -227,7 +236,7 @@ impl<'a> Block<'a> {
 }
 
 impl BlockHead {
-    /// Whether a write is in progress, or its writer has died.
+    /// Whether a write has started but not completed. The writer might have crashed.
     pub fn is_claimed(self) -> bool {
         !self.turn.is_multiple_of(2)
     }
@@ -246,12 +255,14 @@ impl BlockHead {
     }
 }
 
-/// Index of the first word in the slot of a tag.
+/// Returns the index of the first word of the slot that stores version `tag` of the text. Even and
+/// odd versions alternate between the two slots.
 fn first_word(tag: u64) -> usize {
     1 + (tag % 2) as usize * WORDS
 }
 
-/// The words of a slot that hold `text`.
+/// Encodes `text`, prefixed with its length, as 16-byte words. Each word is stamped with `turn`,
+/// which identifies the write.
 fn words_of(text: &str, turn: u64) -> Vec<u128> {
     let len = u16::try_from(text.len())
         .expect("callers check the length")

@@ -1,20 +1,25 @@
-//! HTTP/1.1 gateway: HTTP clients read and write the memory of a cluster through it.
+//! An HTTP/1.1 gateway that lets HTTP clients read and write a cluster's memory. It also serves a
+//! web page that shows the live state of the cluster.
 //!
 //! docs/gateway.md describes the interface, and docs/openapi.json lists all routes.
 //!
-//! Promises
-//! - A gateway is stateless. Any number of gateways serve one cluster, and a crash of one loses
-//!   only the charts of its web page.
-//! - Each connection has a thread of its own, and the number of connections is limited. Further
-//!   ones get status 503.
-//! - A gateway listens on loopback addresses. Any other address requires a secret of the cluster
-//!   and a token, because every HTTP client acts with the gateway's key.
-//! - A gateway that stops answers the requests in progress and starts no others.
+//! The gateway runs as a separate process and talks to the servers like any other client. This
+//! keeps the code that parses untrusted HTTP out of the processes that store the memory.
 //!
-//! Leaves out TLS: a proxy in front of the gateway provides it.
+//! # Guarantees
 //!
-//! `layout`, `range`, `request_head` and `route` parse untrusted bytes. They are public for the
-//! tests in `tests/fuzz`.
+//! - A gateway is stateless, so any number of them can serve one cluster. A crash loses only the
+//!   history shown in the web page's charts.
+//! - Each connection gets its own thread. Connections beyond the configured limit receive
+//!   status 503.
+//! - Every HTTP client acts with the gateway's own cluster credentials. We therefore listen only on
+//!   loopback addresses, unless the cluster has a secret and the gateway requires a bearer token.
+//! - Shutdown is graceful: we finish the requests in progress and accept no new ones.
+//!
+//! The gateway doesn't support TLS. Put a reverse proxy in front of it for that.
+//!
+//! The modules `layout`, `range`, `request_head` and `route` parse untrusted input. They are public
+//! so that `tests/fuzz` can fuzz them.
 
 mod connection;
 mod error;
@@ -52,35 +57,38 @@ use handler::RequestHandler;
 pub use page::{Action, ActionError, Dashboard};
 use problem::Problem;
 
-/// Delay after a failed accept, for example without free file descriptors.
+/// How long we pause after `accept` fails, for example because we ran out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Time that a stopping gateway gives the requests in progress, and after that the threads of its
-/// connections.
+/// How long shutdown waits for the requests in progress. If some are still running then, we close
+/// their sockets and wait this long again for their threads to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of rejected connections that stay open, so that the clients can read the response.
+/// Maximum number of rejected connections that we keep open. Closing one right away could reset it
+/// before the client has read our 503 response.
 const REJECTED_MAX: usize = 64;
 
-/// Settings of a gateway.
+/// Settings for starting a gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayOptions {
     /// Address to listen on, as `host:port`. Port 0 selects a free port.
     pub listen: String,
-    /// Sockets of the gateway before this one in the same process. Without them, the gateway opens
-    /// its own.
+    /// Listening sockets to take over from the previous gateway in this process, when it is
+    /// restarted for a reload. If there are none, the gateway opens its own.
     pub listeners: KeptListeners,
-    /// Maximum length of a body in bytes, for requests and responses.
+    /// Maximum size of a request or response body, in bytes.
     pub max_body: u64,
-    /// Maximum number of connections.
+    /// Maximum number of concurrent connections.
     pub max_connections: usize,
-    /// Time after which a connection without requests is closed.
+    /// How long a connection can be idle between requests before we close it.
     pub idle_timeout: Duration,
-    /// File with the token that every request must send.
+    /// A file containing the bearer token that clients must send. If `None`, the gateway listens
+    /// only on loopback, and requires a token only for the web page's buttons.
     pub token_file: Option<PathBuf>,
-    /// Token that only the buttons of the page need. `token_file` has precedence.
+    /// The bearer token that authorizes the web page's buttons. If `token_file` is set, the buttons
+    /// use that token instead.
     pub button_token: String,
-    /// Source of the data of the web page. Without it, there is no page.
+    /// Supplies the data for the web page. `None` disables the page.
     pub dashboard: Option<Arc<dyn Dashboard>>,
 }
 
@@ -94,7 +102,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway in threads of its own. The servers of the cluster may start later.
+    /// Starts a gateway on background threads. The cluster's servers don't have to be running yet.
     pub fn start(
         config: Config,
         cluster: Cluster,
@@ -149,7 +157,8 @@ impl Gateway {
         })
     }
 
-    /// Address of the gateway, with its actual port.
+    /// Returns the address that the gateway listens on. If port 0 was requested, this contains the
+    /// port that the operating system chose.
     pub fn address(&self) -> String {
         self.listener
             .tcp_address()
@@ -157,23 +166,25 @@ impl Gateway {
             .unwrap_or_default()
     }
 
-    /// The sockets, for [`GatewayOptions::listeners`] of the next gateway. They stay open after
-    /// [`Gateway::stop`].
+    /// Returns handles to the listening sockets, which keep them open after [`Gateway::stop`]. Pass
+    /// them to the next gateway in [`GatewayOptions::listeners`].
     pub fn keep_listeners(&self) -> KeptListeners {
         KeptListeners::of([&*self.listener])
     }
 
-    /// Reads the file of the token again, and returns whether it has another one by now.
+    /// Rereads the token file, and returns whether its token now differs from the one that this
+    /// gateway is using.
     pub fn has_old_token(&self) -> Result<bool, GatewayError> {
         Ok(self.token_file.as_deref().map(read_token).transpose()? != self.context.handler.token)
     }
 
-    /// Answers the requests in progress and stops. Returns whether all connections ended in time.
+    /// Shuts down gracefully, after finishing the requests in progress. Returns whether all
+    /// connections closed before the shutdown timed out.
     pub fn stop(mut self) -> bool {
         self.context.is_stopping.store(true, Ordering::SeqCst);
         self.listener.close();
         if let Some(acceptor) = self.acceptor.take() {
-            // A panic of this thread is on stderr already.
+            // If the thread panicked, the panic message has already been printed to stderr.
             let _ = acceptor.join();
         }
         self.context.watchdog.finish_reading_all();
@@ -185,7 +196,8 @@ impl Gateway {
     }
 }
 
-/// Listens on the address if that is safe.
+/// Opens the listening socket. We allow a non-loopback address only if the cluster has a secret and
+/// the gateway has a token.
 fn listen(
     address: String,
     kept: &KeptListeners,
@@ -200,7 +212,7 @@ fn listen(
     }
 }
 
-/// Returns the hash of the token in a file.
+/// Reads and validates the bearer token in a token file, and returns its hash.
 fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
     let text = std::fs::read_to_string(path).map_err(|source| GatewayError::ReadToken {
         path: path.to_owned(),
@@ -215,8 +227,8 @@ fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
     Ok(blake3::hash(token.as_bytes()))
 }
 
-/// Warns if other users can read or replace the token. It is no error, because containers get their
-/// secrets with such modes.
+/// Logs a warning if other users can read or replace the token file. This isn't an error, because
+/// container runtimes commonly mount secrets with such permissions.
 fn warn_if_exposed(path: &Path) {
     if let Err(why @ (UnsafeFile::Exposed { .. } | UnsafeFile::Foreign { .. })) =
         private::read(path, 0)
@@ -233,7 +245,7 @@ fn accept(listener: &Listener, context: &Arc<GatewayContext>) {
             Err(_) if context.is_stopping() => return,
             Err(error) => {
                 tracing::debug!(%error, "accept failed");
-                // Frees the descriptors of the rejected connections.
+                // We may have run out of file descriptors, so close the rejected connections.
                 rejected.clear();
                 thread::sleep(ACCEPT_RETRY_DELAY);
             }
@@ -241,10 +253,10 @@ fn accept(listener: &Listener, context: &Arc<GatewayContext>) {
     }
 }
 
-/// Serves a connection in a thread of its own. Without a permit or a thread, the client gets
-/// status 503.
+/// Spawns a thread to serve a new connection. If the connection limit is reached or the thread
+/// can't be spawned, we respond with status 503 instead.
 fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut VecDeque<Stream>) {
-    // The origin is missing if the client has left already.
+    // Looking up the peer's address fails if the client has already disconnected.
     let Ok(origin) = stream.origin() else { return };
     let socket = stream.handle();
     let Ok(permit) = context.limiter.take_or_evict(origin, &context.watchdog) else {
@@ -266,10 +278,12 @@ fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut
     }
 }
 
-/// Sends status 503 before any request has been read.
+/// Responds with status 503 without reading a request. The socket is parked in `rejected`, which
+/// keeps it open for a while so that the client can read the response.
 fn reject(mut socket: Stream, detail: String, rejected: &mut VecDeque<Stream>) {
     let response = Problem::new(503, "busy", detail).response();
-    // The response fits into every socket buffer. An error means that the client has left.
+    // This write can't block the accept loop, because the response fits into any socket buffer. An
+    // error only means that the client has disconnected.
     let _ = socket.write_all(&response.bytes(false, false));
     socket.finish_writing();
     rejected.push_back(socket);

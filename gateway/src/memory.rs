@@ -1,18 +1,22 @@
-//! Requests to `/v1/memory`: bytes at a place, with ranges and conditions.
+//! Handles `/v1/memory/{place}`: reads and writes of raw bytes, with HTTP ranges and preconditions.
+//! A *place* is an address or the name of an allocation, optionally with an offset (`NAME+64`) or a
+//! slice (`NAME[0:64]`).
 //!
-//! Promises
-//! - A request for a name uses the allocation that has the name when the request has arrived
-//!   completely, or fails. The response begins after all bytes are read, so a successful one is
-//!   complete.
-//! - `Mcomp-Generation` keeps a transfer of several requests in one allocation.
-//! - The ETag of a response is the BLAKE3 hash of the bytes in it. Equal tags mean equal bytes.
-//! - A conditional write inside 16 aligned bytes is one compare-and-swap. The condition holds at
-//!   the instant of the write, and the response has `mcomp-if-match: atomic`.
-//! - For longer ranges, the condition is checked just before the write. Another client may write in
-//!   between. The response has `mcomp-if-match: checked`. A lock (`mcomp lock`) prevents lost
-//!   updates.
+//! - We resolve a name once, after the whole request has arrived. The request then uses that
+//!   allocation or fails. We read all bytes before we start the response, so a successful response
+//!   is always complete.
+//! - A name can be given to a different allocation between two requests. Clients can detect this
+//!   with the `Mcomp-Generation` header, which contains the allocation's unique ID.
+//! - A response's ETag is the BLAKE3 hash of the bytes it contains, so equal ETags mean equal
+//!   bytes.
+//! - A conditional write that fits into one aligned 16-byte word is a single compare-and-swap, so
+//!   the precondition holds at the instant of the write. The response then has the header
+//!   `mcomp-if-match: atomic`.
+//! - For other conditional writes, we check the precondition just before writing, and the response
+//!   has `mcomp-if-match: checked`. Another client can write in between, so clients need a lock
+//!   (`mcomp lock`) to prevent lost updates.
 //!
-//! Leaves out ranges longer than the maximum body: clients split them.
+//! Clients have to split transfers that exceed the maximum body size.
 
 use std::time::{Duration, Instant};
 
@@ -24,13 +28,16 @@ use crate::range::{self, RequestedRange};
 use crate::request_head::RequestHead;
 use crate::response::OCTETS;
 
-/// Length of the largest compare-and-swap in bytes.
+/// Size of the widest compare-and-swap that the cluster supports, in bytes.
 const WORD: usize = 16;
 
-/// Header field with the generation of an allocation, in requests and responses.
+/// The request and response header that carries an allocation's generation, a unique ID that is
+/// never reused.
 const GENERATION: &str = "mcomp-generation";
 
-/// Opens the bytes that a path selects. Fails if the request names another generation.
+/// Resolves the address or allocation name from the URL to a range of memory. If the request has an
+/// `Mcomp-Generation` header, this fails unless the name still refers to the allocation with that
+/// ID.
 fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace, Problem> {
     let place = Place::parse(place)?;
     let target = place.open(cluster, None)?;
@@ -53,7 +60,8 @@ fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace,
     Ok(target)
 }
 
-/// Generation of the allocation, if the path has a name.
+/// Returns the generation (unique ID) of the target's allocation, or `None` if the target is a
+/// plain address.
 fn generation_of(target: &OpenPlace) -> Option<u64> {
     target
         .memory
@@ -61,7 +69,7 @@ fn generation_of(target: &OpenPlace) -> Option<u64> {
         .map(|allocation| allocation.generation)
 }
 
-/// Adds the generation of a named target to a response.
+/// Adds the `Mcomp-Generation` header to a response, unless the target is a plain address.
 fn with_generation(response: HttpResponse, target: &OpenPlace) -> HttpResponse {
     match generation_of(target) {
         Some(generation) => response.with(GENERATION, generation.to_string()),
@@ -69,7 +77,8 @@ fn with_generation(response: HttpResponse, target: &OpenPlace) -> HttpResponse {
     }
 }
 
-/// The `len` bytes from byte `first` of the target.
+/// Narrows `target` to the `len` bytes that start at offset `first`. Fails if they don't fit inside
+/// it.
 fn part(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
     if first.checked_add(len).is_some_and(|end| end <= target.len) {
         return Ok(OpenPlace {
@@ -85,7 +94,7 @@ fn part(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
     Err(Problem::new(400, "out_of_range", detail))
 }
 
-/// Handles GET and HEAD. A response has at most `max` bytes.
+/// Handles GET and HEAD requests for memory. Fails if the response body would exceed `max` bytes.
 pub(crate) fn get(
     cluster: &Cluster,
     place: &str,
@@ -93,8 +102,8 @@ pub(crate) fn get(
     max: u64,
 ) -> Result<HttpResponse, Problem> {
     let target = open(cluster, place, head)?;
-    // HEAD ignores ranges. With `If-Range`, the whole target is returned, because its version is
-    // unknown.
+    // We ignore `Range` in a HEAD request. We also ignore it if there is an `If-Range` header,
+    // because we keep no version for the target as a whole that we could compare it with.
     let has_range = head.method == "GET" && head.field("if-range").is_none();
     let field = if has_range { head.field("range") } else { None };
     let (first, len, status) = match range::parse_range(field, target.len) {
@@ -151,7 +160,8 @@ pub(crate) fn get(
     ))
 }
 
-/// Writes the body to the beginning of a place.
+/// Handles PUT: writes the request body at the start of the address or allocation that `place`
+/// names.
 pub(crate) fn put(
     cluster: &Cluster,
     place: &str,
@@ -168,7 +178,8 @@ pub(crate) fn put(
     write(&target, &Condition::of(head), body, timeout)
 }
 
-/// Writes the body to the part of a place that `Content-Range` selects.
+/// Handles PATCH: writes the request body at the offset given by `Content-Range`, relative to the
+/// address or allocation that `place` names.
 pub(crate) fn patch(
     cluster: &Cluster,
     place: &str,
@@ -193,7 +204,8 @@ pub(crate) fn patch(
     write(&target, &Condition::of(head), body, timeout)
 }
 
-/// Condition of a write on the bytes that it replaces.
+/// The HTTP preconditions of a write. They refer to the ETag of the bytes that would be
+/// overwritten.
 struct Condition<'a> {
     if_match: Option<&'a str>,
     if_none_match: Option<&'a str>,
@@ -258,8 +270,9 @@ fn write(
     Ok(written.with("mcomp-if-match", "checked"))
 }
 
-/// Writes the body at byte `at` of the word at `offset` if the condition holds. Repeats the
-/// compare-and-swap while other clients change the rest of the word.
+/// Atomically checks `condition` and writes `body`, which starts `at` bytes into the 16-byte word
+/// at `offset`. If another client changes the word concurrently, we check the condition again and
+/// retry the compare-and-swap until `timeout` expires.
 fn exchange(
     memory: &Cluster,
     offset: u64,
@@ -289,7 +302,8 @@ fn exchange(
     }
 }
 
-/// The condition is false for the current bytes, whose tag is `tag`.
+/// Builds the 412 error for a failed precondition. `tag` is the ETag of the bytes that are
+/// currently in memory.
 fn precondition_failed(tag: &str) -> Problem {
     Problem::new(
         412,
@@ -299,7 +313,8 @@ fn precondition_failed(tag: &str) -> Problem {
     .with("etag", tag)
 }
 
-/// The strong entity tag of bytes.
+/// Computes a strong ETag for `bytes`: the first 128 bits of their BLAKE3 hash, in hex and in
+/// quotes.
 fn tag_of(bytes: &[u8]) -> String {
     let hash = blake3::hash(bytes).to_hex();
     format!("\"{}\"", &hash[..32])

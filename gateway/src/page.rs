@@ -1,7 +1,8 @@
-//! The web page: its files, the source of its data, and its buttons.
+//! The web page that shows the live state of a cluster: its static files, and the [`Dashboard`]
+//! trait that supplies its data and executes its button presses.
 //!
-//! The files contain nothing about a cluster, so every client gets them. Data have the access
-//! checks of all other routes, and buttons always need a token.
+//! The static files reveal nothing about the cluster, so we serve them to anyone. Requests for data
+//! go through the same access check as all other routes, and the buttons always require a token.
 
 use std::fmt::Debug;
 
@@ -12,7 +13,8 @@ use crate::problem::Problem;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name, content type and text of each file.
+/// The page's static files, as (name, content type, contents). The empty name is the HTML page
+/// itself.
 const FILES: &[(&str, &str, &str)] = &[
     (
         "",
@@ -31,27 +33,30 @@ const FILES: &[(&str, &str, &str)] = &[
     ("views.js", SCRIPT, include_str!("../page/views.js")),
 ];
 
-/// The page runs only its own scripts and reaches only its gateway. No other site may put it into a
-/// frame, where a user could be misled to press a button.
+/// The page's Content Security Policy. It allows only our own scripts, and connections only to this
+/// gateway. It also forbids embedding the page in a frame, which prevents clickjacking.
 const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Source of the page's data, and executor of its buttons. Data are JSON texts, which
-/// docs/openapi.json describes.
+/// The backend of the web page, which supplies its data and executes its button presses. The data
+/// methods return serialized JSON, in the formats that docs/openapi.json describes.
 pub trait Dashboard: Debug + Send + Sync {
-    /// The present state. Waits for at most a second while its version is `seen`.
+    /// Returns the current state of the cluster. This is a long poll: if the state's version is
+    /// still `seen`, it waits up to a second for a change.
     fn live(&self, seen: u64) -> String;
-    /// Rates and events of the last hour.
+    /// Returns the request rates and server state changes of the last hour.
     fn history(&self) -> String;
-    /// All allocations, in a short form.
+    /// Returns a compact list of all allocations.
     fn allocations(&self) -> String;
-    /// Details and first bytes of the allocation that begins at `addr`, or has an extent that does.
+    /// Returns the details and first bytes of the allocation that starts at `addr`. For an
+    /// allocation that is split across servers, `addr` can be the start of any of its extents.
     fn allocation(&self, addr: u64) -> Option<String>;
-    /// Executes an action if the operator allows it, and returns a sentence about its result.
+    /// Executes a button's action, provided that the operator has enabled it. Returns a message
+    /// that tells the user the result.
     fn act(&self, action: Action) -> Result<String, ActionError>;
 }
 
-/// Effect of a button. The numbers are ids of servers.
+/// An action that a button on the web page triggers. The numbers are server IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(
     tag = "action",
@@ -64,22 +69,24 @@ pub enum Action {
     Snapshot,
     /// Kill a server.
     Kill(u32),
-    /// Pause a server.
+    /// Pause a server's process.
     Freeze(u32),
-    /// Resume a server.
+    /// Resume a paused server.
     Thaw(u32),
-    /// Start a dead server.
+    /// Start a server that isn't running.
     Start(u32),
 }
 
-/// Reason why an action has no result.
+/// An error from executing a button's action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActionError {
-    /// Stable word, as on the command line.
+    /// A stable, machine-readable error code such as `denied`. The `mcomp` command uses the same
+    /// codes.
     pub kind: &'static str,
-    /// Whether the action may have had its effect.
+    /// Whether the outcome is unknown, meaning that the action might have taken effect despite the
+    /// error.
     pub is_unknown: bool,
-    /// Description.
+    /// The error message for the user.
     pub text: String,
 }
 
@@ -92,7 +99,7 @@ impl From<ActionError> for Problem {
     }
 }
 
-/// The response with one file of the page.
+/// Serves the static file `name` of the web page.
 pub(crate) fn file(name: &str) -> Result<HttpResponse, Problem> {
     let missing = || Problem::new(404, "not_found", format!("the page has no file {name:?}"));
     let (_, content_type, text) = FILES

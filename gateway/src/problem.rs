@@ -1,7 +1,8 @@
-//! Errors as `application/problem+json` (RFC 9457), and their HTTP status.
+//! Converts errors to HTTP responses, with a suitable status code and an `application/problem+json`
+//! body (RFC 9457).
 //!
-//! Promises: an error has the same kind, outcome and text as on the command line and in the shell.
-//! The outcome is `unknown` whenever the memory may have changed.
+//! An error has the same kind, outcome and message as it would in the `mcomp` command or its shell.
+//! The outcome is `unknown` whenever the request might have modified memory, and `fail` otherwise.
 
 use mcomp_client::{Error, Outcome};
 use mcomp_net::http::{HttpResponse, MAX_HEAD_BYTES, reason_phrase};
@@ -12,17 +13,18 @@ use crate::response::json_line;
 
 const CONTENT_TYPE: &str = "application/problem+json";
 
-/// Seconds after which a client may repeat a request that failed with status 503.
+/// The `Retry-After` value of our 503 responses, in seconds.
 const RETRY_AFTER_S: u32 = 1;
 
-/// Error of a request.
+/// An error that we report to the HTTP client, in the "problem details" format of RFC 9457.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub(crate) status: u16,
     pub(crate) kind: &'static str,
     pub(crate) detail: String,
     outcome: Outcome,
-    /// Whether the memory was restored since the gateway's last request.
+    /// Whether the request failed because the cluster has been restored from a snapshot since the
+    /// gateway last used it.
     was_restored: bool,
     fields: Vec<(&'static str, String)>,
 }
@@ -38,7 +40,7 @@ struct ProblemBody<'a> {
 }
 
 impl Problem {
-    /// An error of a request that had no effect.
+    /// Creates an error for a request that definitely had no effect.
     pub(crate) fn new(status: u16, kind: &'static str, detail: impl Into<String>) -> Problem {
         let fields = if status == 503 {
             vec![("retry-after", RETRY_AFTER_S.to_string())]
@@ -55,7 +57,8 @@ impl Problem {
         }
     }
 
-    /// An error of the cluster. `is_unknown` tells whether the request may have had an effect.
+    /// Creates an error from a failed cluster operation, and derives the HTTP status from `kind`.
+    /// If the operation might have taken effect anyway (`is_unknown`), the status is always 504.
     pub(crate) fn of_kind(kind: &'static str, is_unknown: bool, detail: String) -> Problem {
         if is_unknown {
             Problem {
@@ -67,12 +70,12 @@ impl Problem {
         }
     }
 
-    /// An invalid request.
+    /// Creates a 400 error for an invalid request.
     pub(crate) fn usage(detail: impl Into<String>) -> Problem {
         Problem::new(400, "usage", detail)
     }
 
-    /// A request without `Content-Length`.
+    /// Creates the error for a request that needs a `Content-Length` header but has none.
     pub(crate) fn length_required() -> Problem {
         Problem::new(
             411,
@@ -81,7 +84,7 @@ impl Problem {
         )
     }
 
-    /// A request body that exceeds the gateway's maximum.
+    /// Creates the error for a request body that exceeds the gateway's size limit.
     pub(crate) fn body_too_large(len: u64, max: u64) -> Problem {
         Problem::new(
             413,
@@ -90,13 +93,14 @@ impl Problem {
         )
     }
 
-    /// Adds a header field to the response.
+    /// Adds an HTTP header to the error response.
     pub(crate) fn with(mut self, name: &'static str, value: impl Into<String>) -> Problem {
         self.fields.push((name, value.into()));
         self
     }
 
-    /// Whether the memory was restored since the gateway's last request.
+    /// Whether the request failed because the cluster has been restored from a snapshot since the
+    /// gateway last used it.
     pub(crate) fn was_restored(&self) -> bool {
         self.was_restored
     }
@@ -152,7 +156,7 @@ impl From<Error> for Problem {
     }
 }
 
-/// The status of an error without an effect.
+/// Maps an error kind to an HTTP status code, for a request that definitely had no effect.
 fn status_of(kind: &str) -> u16 {
     match kind {
         "usage" | "out_of_range" | "unaligned" => 400,
@@ -162,8 +166,8 @@ fn status_of(kind: &str) -> u16 {
         "unavailable" | "busy" | "restoring" | "memory_lost" | "full" | "stopping"
         | "no_session" => 503,
         "timeout" => 504,
-        // The HTTP client cannot correct other errors, such as damaged memory or a rejected key of
-        // the gateway.
+        // The HTTP client can't do anything about the remaining errors, such as damaged memory or
+        // the servers rejecting the gateway's key.
         _ => 500,
     }
 }

@@ -1,21 +1,21 @@
-//! Parsers of the header fields `Range`, `Content-Range`, `If-Match` and `If-None-Match`.
+//! Parsers for the HTTP headers `Range`, `Content-Range`, `If-Match` and `If-None-Match`.
 //!
-//! Leaves out requests for several ranges at once. They are rejected.
+//! We don't support several ranges in one request, and treat them as unsatisfiable.
 
-/// The bytes that a `Range` field selects.
+/// The bytes that a request's `Range` header selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestedRange {
-    /// All bytes: there is no `Range`, or its unit is unknown, which RFC 9110 tells servers to
-    /// ignore.
+    /// The whole resource. Either there is no `Range` header, or its unit isn't `bytes`, in which
+    /// case RFC 9110 tells us to ignore it.
     Whole,
-    /// First byte and length.
+    /// A part of the resource, as (offset, length).
     Part(u64, u64),
-    /// The range is invalid, or lies outside the representation.
+    /// The range is malformed or lies outside the resource.
     Unsatisfiable,
 }
 
-/// Parses a `Range` field for a representation of `size` bytes. As in RFC 9110, the range is cut
-/// off at the end of the representation.
+/// Parses a `Range` header for a resource of `size` bytes. As RFC 9110 specifies, a range that
+/// extends past the end of the resource is truncated.
 pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
     let Some(field) = field else {
         return RequestedRange::Whole;
@@ -32,7 +32,8 @@ pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
     }
 }
 
-/// First byte and length of `a-b`, `a-` or `-n`.
+/// Parses a byte range of the form `a-b`, `a-` or `-n` into (offset, length), truncated to a
+/// resource of `size` bytes.
 fn part(spec: &str, size: u64) -> Option<(u64, u64)> {
     let (first, last) = spec.split_once('-')?;
     if first.is_empty() {
@@ -51,8 +52,8 @@ fn part(spec: &str, size: u64) -> Option<(u64, u64)> {
     Some((first, last.min(size - 1) - first + 1))
 }
 
-/// First byte and length of a `Content-Range` field such as `bytes 0-4/*`. If the field has a size
-/// in place of the star, the range must lie inside it.
+/// Parses a `Content-Range` header such as `bytes 0-4/*` into (offset, length). If the header gives
+/// a total size instead of `*`, the range must lie within that size.
 pub fn parse_content_range(field: &str) -> Option<(u64, u64)> {
     let (unit, rest) = field.split_once(' ')?;
     let (bytes, size) = rest.trim().split_once('/')?;
@@ -64,14 +65,14 @@ pub fn parse_content_range(field: &str) -> Option<(u64, u64)> {
     (unit.eq_ignore_ascii_case("bytes") && fits).then_some((first, len))
 }
 
-/// Whether a list of entity tags contains `tag`, or is `*`. This is the strong comparison of RFC
-/// 9110 for `If-Match`: weak tags never match.
+/// Whether a comma-separated list of ETags contains `tag` or is the wildcard `*`. This is the
+/// strong comparison that RFC 9110 prescribes for `If-Match`, so weak ETags never match.
 pub fn has_tag(list: &str, tag: &str) -> bool {
     list.trim() == "*" || list.split(',').any(|one| one.trim() == tag)
 }
 
-/// Like [`has_tag`], with the weak comparison of RFC 9110 for `If-None-Match`: `W/"a"` matches
-/// `"a"`.
+/// Like [`has_tag`], but with the weak comparison that RFC 9110 prescribes for `If-None-Match`,
+/// where `W/"a"` matches `"a"`.
 pub fn has_tag_weakly(list: &str, tag: &str) -> bool {
     has_tag(list, tag)
         || list
@@ -79,7 +80,7 @@ pub fn has_tag_weakly(list: &str, tag: &str) -> bool {
             .any(|one| one.trim().strip_prefix("W/") == Some(tag))
 }
 
-/// Parses digits only, without a sign.
+/// Parses a decimal number. Unlike `str::parse`, this rejects a leading `+`.
 fn number(text: &str) -> Option<u64> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

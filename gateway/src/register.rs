@@ -1,12 +1,13 @@
-//! Reads and writes of registers in the memory of a cluster. [`crate::layout`] defines their bytes
-//! and the steps of a write, and proves them correct.
+//! Reads and writes *registers*: short, versioned texts that each occupy one block of the cluster's
+//! memory. [`crate::layout`] defines their format and the write algorithm, and proves it correct.
+//! This module runs that algorithm against the cluster.
 //!
-//! Promises
-//! - Reads and writes are linearizable, also among several gateways and if one of them dies. Each
-//!   write raises the tag by one, and a read returns the value that was written with its tag.
-//! - A write that fails before its publication had no effect.
-//! - Conflicting writers wait for random times. A writer that never succeeds fails as `busy` after
-//!   a timeout.
+//! - Reads and writes are linearizable, even across several gateways and if a gateway crashes. Each
+//!   write increments the register's version (its *tag*) by one, and a read returns a tag together
+//!   with the text that was written with it.
+//! - A write that fails before its final compare-and-swap has no visible effect.
+//! - Conflicting writers retry after a random backoff. A writer that keeps losing eventually times
+//!   out with the error `busy`.
 
 use std::slice;
 use std::time::{Duration, Instant};
@@ -16,13 +17,14 @@ use mcomp_client::{BatchOutcome, Cluster, Error, Outcome};
 use crate::layout::{BLOCK, Block, Exchange, TEXT_LEN_MAX, TextRegister, WORD, WritePlan};
 use crate::problem::Problem;
 
-/// Time after which a write takes over a register whose writer makes no progress.
+/// How long we wait for another writer's unfinished write to a register. After that, we assume that
+/// the writer has crashed, and preempt it.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Range of the random delay between two attempts, in microseconds.
+/// Range of the random backoff between write attempts, in microseconds.
 const RETRY_DELAY_US: std::ops::Range<u64> = 50..1000;
 
-/// Reads register `number`.
+/// Reads the text and version of the register that is stored in block `number`.
 pub(crate) fn read(cluster: &Cluster, number: u64) -> Result<TextRegister, Problem> {
     let bytes = read_block(cluster, addr_of(cluster, number)?)?;
     Block::parse(&bytes)
@@ -30,8 +32,8 @@ pub(crate) fn read(cluster: &Cluster, number: u64) -> Result<TextRegister, Probl
         .ok_or_else(|| not_a_register(number))
 }
 
-/// Writes `text` to register `number`, and returns its new tag. Repeats conflicting attempts until
-/// `timeout`.
+/// Writes `text` to the register in block `number`, and returns the register's new version. If
+/// other writers interfere, we retry until `timeout` expires.
 pub(crate) fn write(
     cluster: &Cluster,
     number: u64,
@@ -73,8 +75,11 @@ pub(crate) fn write(
     }
 }
 
-/// Executes a write, and returns whether the text is published. Only the last step has a visible
-/// effect, so an unknown outcome of an earlier step counts as a conflict.
+/// Makes one attempt at a register write. Returns `true` if it succeeded, and `false` if the caller
+/// should retry.
+///
+/// Only the final step, `publish`, is visible to readers. If an earlier step fails with an unknown
+/// outcome, it is therefore safe to treat that like a conflict and retry.
 fn execute(cluster: &Cluster, addr: u64, plan: &WritePlan) -> Result<bool, Error> {
     for step in [slice::from_ref(&plan.claim), &plan.stage] {
         match exchange_all(cluster, addr, step) {
@@ -86,7 +91,8 @@ fn execute(cluster: &Cluster, addr: u64, plan: &WritePlan) -> Result<bool, Error
     exchange_all(cluster, addr, slice::from_ref(&plan.publish))
 }
 
-/// Executes the exchanges, and returns whether all of them succeeded.
+/// Sends compare-and-swaps for the block at `addr` as one batch, and returns whether they all
+/// succeeded.
 fn exchange_all(cluster: &Cluster, addr: u64, exchanges: &[Exchange]) -> Result<bool, Error> {
     let mut batch = cluster.batch();
     for Exchange { at, expected, new } in exchanges {

@@ -1,16 +1,16 @@
-//! Parser of request heads: the header fields that the gateway supports, and the end of a request.
+//! Parses the head of an HTTP request (the request line and headers), extracts the headers that the
+//! gateway supports, and determines where the request ends.
 //!
-//! Promises
-//! - The end of a request is unambiguous. Requests that two parsers could frame differently are
-//!   rejected: two lengths, a length with a transfer coding, or a sign in a length.
-//! - A field with a single value occurs once. Lists that were sent in several lines are joined.
-//!
-//! Leaves out chunked bodies: a client must send the length of its body.
+//! - To prevent request smuggling, we reject any request that a proxy could frame differently: one
+//!   with two `Content-Length` headers, a `Transfer-Encoding` header, or a sign in its length.
+//!   Chunked bodies are therefore not supported.
+//! - A supported header that takes a single value must not be repeated. If a header that takes a
+//!   list is repeated, we join the values.
 
 use mcomp_net::http::{HttpHead, HttpHeadError};
 
-/// The header fields that the gateway reads, and whether each is a list that may be sent in several
-/// lines.
+/// The headers that the gateway reads. The flag says whether a header takes a list of values, in
+/// which case it can be repeated.
 const FIELDS: [(&str, bool); 14] = [
     ("authorization", false),
     ("connection", true),
@@ -28,39 +28,41 @@ const FIELDS: [(&str, bool); 14] = [
     ("sec-fetch-site", false),
 ];
 
-/// Head of a request.
+/// The parsed request line and headers of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHead {
-    /// Method, in the case in which it was sent.
+    /// The HTTP method, exactly as the client sent it.
     pub method: String,
-    /// Percent-encoded path, without the query.
+    /// The URL path, still percent-encoded and without the query string.
     pub path: String,
-    /// Whether the client may send another request on the connection.
+    /// Whether the connection should stay open for another request.
     pub keep_alive: bool,
-    /// Value of `Content-Length`.
+    /// The value of the `Content-Length` header, if there is one.
     pub body_len: Option<u64>,
-    /// Whether the client sends the body only after a response with status 100.
+    /// Whether the client waits for a `100 Continue` response before it sends the body.
     pub waits_for_continue: bool,
-    /// Length of the head itself in bytes.
+    /// Size of the request line and headers, in bytes.
     pub len: usize,
     fields: Vec<(&'static str, String)>,
 }
 
-/// Reason why a head is rejected. The connection ends with the response.
+/// Why we rejected a request's head. We close the connection after sending the error response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadRequest {
-    /// The bytes are not a valid HTTP/1 request, for this reason.
+    /// The bytes are not a valid HTTP/1 request. The string gives the reason.
     Malformed(&'static str),
-    /// The head exceeds the maximum length or number of header lines.
+    /// The head is too long or has too many headers.
     TooLong,
-    /// The body has a transfer coding in place of a length.
+    /// The request has a `Transfer-Encoding` header. We only support bodies with a
+    /// `Content-Length`.
     NoLength,
-    /// `Expect` has a value other than `100-continue`.
+    /// The `Expect` header has a value other than `100-continue`.
     Expectation,
 }
 
 impl RequestHead {
-    /// Parses the head at the beginning of `bytes`. Returns `None` while its end is missing.
+    /// Parses the request head at the start of `bytes`. Returns `None` if the head is incomplete,
+    /// so that the caller has to read more.
     pub fn parse(bytes: &[u8]) -> Result<Option<RequestHead>, BadRequest> {
         let Some(http) = HttpHead::parse(bytes)? else {
             return Ok(None);
@@ -78,7 +80,8 @@ impl RequestHead {
         Ok(Some(head))
     }
 
-    /// The value of a header field. `name` is lowercase, and one of those that the gateway reads.
+    /// Returns the value of a header. `name` must be lowercase and listed in `FIELDS`, because we
+    /// discard all other headers while parsing.
     pub fn field(&self, name: &str) -> Option<&str> {
         self.fields
             .iter()
@@ -86,7 +89,8 @@ impl RequestHead {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Sets the members that decide where the request ends, and whether another one may follow.
+    /// Interprets the headers that control framing, and sets `keep_alive`, `body_len` and
+    /// `waits_for_continue` from them.
     fn read_framing(&mut self, is_http_1_1: bool) -> Result<(), BadRequest> {
         let mut options = self.field("connection").unwrap_or_default().split(',');
         self.keep_alive =
@@ -112,7 +116,8 @@ impl From<HttpHeadError> for BadRequest {
     }
 }
 
-/// Selects the header fields of [`FIELDS`].
+/// Extracts the headers listed in [`FIELDS`], and joins the values of repeated list headers. Fails
+/// if another listed header is repeated, or if the request has a `Transfer-Encoding`.
 fn known_fields(headers: &[(&str, &[u8])]) -> Result<Vec<(&'static str, String)>, BadRequest> {
     let mut fields: Vec<(&'static str, String)> = Vec::new();
     for (sent, value) in headers {
@@ -145,7 +150,8 @@ fn known_fields(headers: &[(&str, &[u8])]) -> Result<Vec<(&'static str, String)>
     Ok(fields)
 }
 
-/// Parses digits only: other parsers could read a sign or a blank differently.
+/// Parses a `Content-Length` value. We accept only digits, because a proxy might interpret a sign
+/// or a space differently and then disagree with us about where the request ends.
 fn parse_length(text: &str) -> Result<u64, BadRequest> {
     let has_only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     match text.parse() {

@@ -1,7 +1,9 @@
-//! Routes of the gateway. A test compares them with docs/openapi.json.
+//! Maps a request's method and path to a route. A test checks that the routes match
+//! docs/openapi.json.
 
-/// Path, methods and constructor of every route. Braces stand for one segment of the path, which
-/// becomes the argument of the constructor. HEAD is allowed wherever GET is.
+/// The routing table, as (path template, allowed methods, constructor). A placeholder in braces
+/// matches one path segment, which is percent-decoded and passed to the constructor. HEAD is
+/// allowed wherever GET is.
 const ROUTES: &[(&str, &[&str], Make)] = &[
     ("/read/{addr}", &["GET"], Route::Register),
     ("/registers/{addr}", &["GET"], Route::Register),
@@ -34,53 +36,55 @@ const ROUTES: &[(&str, &[&str], Make)] = &[
 
 type Make = fn(String) -> Route;
 
-/// A route, with the decoded segment of its path.
+/// The endpoint that a request is addressed to. A string argument is the percent-decoded parameter
+/// from the URL path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// Read the register with this number.
+    /// Read a register (a short, versioned text). The argument is the register's number.
     Register(String),
-    /// Write a register.
+    /// Write a register. Its number and new text are in the request body.
     Write,
-    /// Status of all processes of the cluster.
+    /// Get the status of all processes in the cluster.
     Status,
-    /// Read or write bytes at this place.
+    /// Read or write raw bytes at an address or in a named allocation.
     Memory(String),
-    /// The OpenAPI description.
+    /// Get the OpenAPI description of the gateway.
     OpenApi,
-    /// The file of the web page with this name. The name of the page itself is empty.
+    /// Get a static file of the web page by name. The empty name is the HTML page itself.
     PageFile(String),
-    /// Data and buttons of the web page.
+    /// Get data for the web page, or handle one of its buttons.
     Dashboard(DashboardRoute),
 }
 
-/// A route to a method of [`Dashboard`](crate::Dashboard).
+/// An endpoint that the web page calls. Each one maps to a method of
+/// [`Dashboard`](crate::Dashboard).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DashboardRoute {
-    /// The state after this version.
+    /// Long-poll for the cluster's state. The argument is the last version that the page has seen.
     Live(String),
-    /// The last hour.
+    /// Get the request rates and server state changes of the last hour.
     History,
-    /// All allocations.
+    /// List all allocations.
     Allocations,
-    /// The allocation at this address.
+    /// Get the details of the allocation at this address.
     Allocation(String),
-    /// Execute an action.
+    /// Execute a button's action, such as creating a snapshot.
     Action,
 }
 
-/// Reason why a request has no route.
+/// Why a request matches no route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteError {
-    /// No route has this path.
+    /// No route matches the path.
     NotFound,
-    /// The route does not support the method.
+    /// A route matches the path, but doesn't support the request's method.
     Method {
-        /// The supported methods, as in the field `Allow`.
+        /// The supported methods, formatted for the `Allow` header.
         allowed: String,
     },
 }
 
-/// Finds the route of a request.
+/// Looks up the route for a request's method and path.
 pub fn find(method: &str, path: &str) -> Result<Route, RouteError> {
     let found = ROUTES
         .iter()
@@ -96,7 +100,7 @@ pub fn find(method: &str, path: &str) -> Result<Route, RouteError> {
     }
 }
 
-/// The value of the field `Allow`.
+/// Formats a route's methods for the `Allow` header, adding HEAD if GET is allowed.
 fn allowed(methods: &[&str]) -> String {
     let head = methods.contains(&"GET").then_some("HEAD");
     methods
@@ -107,8 +111,8 @@ fn allowed(methods: &[&str]) -> String {
         .join(", ")
 }
 
-/// Matches a path with a template. Returns the decoded segment in place of the braces, or an empty
-/// text without braces.
+/// Matches `path` against a path template. On a match, returns the percent-decoded segment that
+/// corresponds to the template's placeholder, or an empty string if there is no placeholder.
 fn matched(template: &str, path: &str) -> Option<String> {
     let Some((before, _)) = template.split_once('{') else {
         return (template == path).then(String::new);
@@ -121,7 +125,7 @@ fn matched(template: &str, path: &str) -> Option<String> {
     }
 }
 
-/// Decodes `%XX`. Returns `None` if an escape is incomplete or the result is not UTF-8.
+/// Percent-decodes `text`. Returns `None` if an escape is malformed or the result is not UTF-8.
 fn decoded(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

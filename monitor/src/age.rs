@@ -1,8 +1,9 @@
-//! Ages as text.
+//! Formats durations for people.
 
 use std::time::Duration;
 
-/// A duration in the unit of the web page.
+/// Formats a duration in whole seconds, minutes, hours or days, rounding down. The web page's
+/// JavaScript uses the same thresholds.
 pub(crate) fn rounded(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..100 => format!("{seconds} s"),

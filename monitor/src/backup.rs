@@ -1,5 +1,6 @@
-//! State of the backup, from the status of all snapshot processes. Each one reports on the
-//! snapshots in its own folder.
+//! Summarizes the state of the backup, the second folder or object store to which snapshots are
+//! copied. Each snapshot process reports only on the snapshots in its own folder, so we combine
+//! their reports.
 
 use std::time::Duration;
 
@@ -10,16 +11,17 @@ use serde::Serialize;
 use crate::age::rounded;
 use crate::process::ProcessStatus;
 
-/// The copies of snapshots in the backup.
+/// How up to date the backup of the cluster's snapshots is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BackupSummary {
-    /// Time of the newest snapshot with a verified copy, in microseconds since 1970. None if there
-    /// is no such copy.
+    /// Creation time of the newest snapshot whose backup copy has been verified, in microseconds
+    /// since the Unix epoch. `None` if no copy has been verified yet.
     pub verified_us: Option<i64>,
 }
 
 impl BackupSummary {
-    /// None if no snapshot process with a backup replies.
+    /// Combines the reports of the snapshot processes. Returns `None` if none of the processes that
+    /// replied has a backup configured.
     pub(crate) fn of(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> Option<BackupSummary> {
         let verified_us = statuses(snapshotters)
             .map(|(_, backup)| backup.verified_us)
@@ -27,7 +29,7 @@ impl BackupSummary {
         Some(BackupSummary { verified_us })
     }
 
-    /// A sentence with the age of the newest verified copy.
+    /// Returns a line of text that gives the age of the newest verified backup copy.
     pub fn line(&self) -> String {
         let Some(verified_us) = self.verified_us else {
             return "the backup has no verified copy yet".to_owned();
@@ -40,7 +42,8 @@ impl BackupSummary {
     }
 }
 
-/// Ids of the snapshot processes whose copies fail, each with a description.
+/// Returns an ID and an error message for each snapshot process that is failing to copy its
+/// snapshots to the backup.
 pub(crate) fn failures(
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
 ) -> impl Iterator<Item = (u32, String)> {

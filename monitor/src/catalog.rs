@@ -1,7 +1,7 @@
-//! Allocations, leases and locks, as of the last time that they were listed.
+//! A cached listing of the cluster's allocations, leases and locks.
 //!
-//! The id of a session or lease gives the right to use it. So viewers get only the first digits of
-//! session ids.
+//! Session and lease IDs are capabilities: anyone who knows one can use the session or lease. We
+//! therefore show viewers only the first digits of a session ID.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,32 +12,35 @@ use mcomp_client::meta::{Allocation, LockReport, Owner, SessionReport};
 use mcomp_client::{Cluster, Error};
 use uuid::Uuid;
 
-/// Allocations and locks of a cluster, with their owners.
+/// A cached listing of a cluster's allocations and locks, with their owners.
 #[derive(Debug, Default)]
 pub struct Catalog {
-    /// Hash of the places, names and owners of the allocations; 0 until the first list has arrived.
+    /// A hash of the allocations' addresses, sizes, names and owners, which lets viewers detect
+    /// changes. It is 0 until the first listing has been fetched.
     pub revision: u64,
-    /// By address.
+    /// All allocations, sorted by address.
     pub allocations: Vec<Allocation>,
-    /// The memory of the allocations, by address.
+    /// The address ranges that the allocations occupy, sorted by address.
     pub ranges: Vec<AllocatedRange>,
     pub(crate) allocated_bytes: u64,
-    /// Indices of the allocations with a lease, the next to end first.
+    /// Indices into `allocations` of the leased allocations, sorted by lease expiry, earliest
+    /// first.
     pub(crate) leased: Vec<usize>,
     pub(crate) locks: Vec<LockReport>,
-    /// Description of each session.
+    /// A short description of each client session for display, by session ID.
     sessions: HashMap<Uuid, String>,
     fetched: Option<Instant>,
 }
 
-/// All bytes of an allocation, or one extent of a split one.
+/// A contiguous range of allocated memory: either a whole allocation, or one extent of an
+/// allocation that is split across servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AllocatedRange {
-    /// First address.
+    /// Start address of the range.
     pub addr: u64,
-    /// Number of bytes.
+    /// Length of the range in bytes.
     pub size: u64,
-    /// Index of its allocation in [`Catalog::allocations`].
+    /// Index in [`Catalog::allocations`] of the allocation that the range belongs to.
     pub allocation: usize,
 }
 
@@ -98,11 +101,12 @@ impl Catalog {
             } = &self.allocations[*allocation];
             (addr, size, first, name, self.owner(*owner), lease.is_some()).hash(&mut hasher);
         }
-        // Numbers of JavaScript have 53 bits.
+        // Keep 53 bits, so that the web page's JavaScript can represent the hash exactly. Setting
+        // the lowest bit avoids 0, which means "not fetched yet".
         (hasher.finish() >> 11) | 1
     }
 
-    /// The allocations and extents that have bytes in a range.
+    /// Returns the allocated ranges that overlap the address range `range`.
     pub fn overlapping(&self, range: Range<u64>) -> &[AllocatedRange] {
         let first = self
             .ranges
@@ -111,7 +115,7 @@ impl Catalog {
         &rest[..rest.partition_point(|one| one.addr < range.end)]
     }
 
-    /// Description of an owner.
+    /// Describes an allocation's or lock's owner for display.
     pub fn owner(&self, owner: Owner) -> &str {
         match owner {
             Owner::Session(id) => self
@@ -123,7 +127,8 @@ impl Catalog {
         }
     }
 
-    /// Seconds until the lease of an allocation ends, if it has one.
+    /// Returns the seconds left until an allocation's lease expires, allowing for the time since
+    /// the catalog was fetched. Returns `None` if the allocation has no lease.
     pub fn lease_left_s(&self, allocation: &Allocation) -> Option<u64> {
         let passed_ms = self.fetched?.elapsed().as_millis() as u64;
         let lease = allocation.lease.as_ref()?;

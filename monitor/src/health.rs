@@ -1,5 +1,5 @@
-//! Health of the cluster, and whether a server may be stopped. Both follow from the problems that
-//! the servers report.
+//! Derives the cluster's health from the problems that its processes report. The same availability
+//! rule also tells us whether a set of servers can be stopped safely.
 
 use std::time::Duration;
 
@@ -21,35 +21,37 @@ use crate::process::{NoStatus, ProcessStatus};
 use crate::recovery::{blockers, recent_rollback};
 use crate::topology::Topology;
 
-/// Kind of the problem of a server that sent no status.
+/// Problem kind: a server didn't return its status.
 const UNREACHABLE: &str = "unreachable";
-/// Kind of the problems of snapshot processes.
+/// Problem kind: a snapshot process is unreachable, its last snapshot failed, or several processes
+/// claim to be the master.
 const SNAPSHOTS: &str = "snapshots";
-/// Kind of the problem of missing copies in the backup.
+/// Problem kind: snapshots can't be copied to the backup.
 const BACKUP: &str = "backup";
-/// Kind of the problem of an automatic restore that cannot begin yet.
+/// Problem kind: something is blocking the automatic restore of lost memory.
 const RESTORE_WAITS: &str = "restore_waits";
-/// Kind of the problem of a snapshot with poisoned blocks.
+/// Problem kind: the newest snapshot contains poisoned blocks, whose true contents were unknown
+/// when it was taken.
 const POISONED_SNAPSHOT: &str = "poisoned_snapshot";
-/// Kind of the problem of a snapshot file that cannot be read.
+/// Problem kind: a snapshot file can't be read, which prevents pruning.
 const UNREADABLE_SNAPSHOT: &str = "unreadable_snapshot";
-/// Kind of the problem of a schedule whose snapshot is missing.
+/// Problem kind: a scheduled snapshot is overdue.
 const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
 
-/// Health of a cluster.
+/// The overall health of a cluster, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Level {
-    /// There is no problem.
+    /// There are no problems.
     Ok,
-    /// The cluster works, and something needs attention.
+    /// The cluster is available, but something needs attention.
     Degraded,
-    /// Some memory or the metadata cannot be used.
+    /// Part of the memory, or the metadata service, is unavailable.
     Down,
 }
 
 impl Level {
-    /// The word in capitals, as in JSON.
+    /// Returns the level's name in uppercase, as it appears in JSON.
     pub fn word(self) -> &'static str {
         match self {
             Level::Ok => "OK",
@@ -59,60 +61,71 @@ impl Level {
     }
 }
 
-/// Health of a cluster with the reasons.
+/// A cluster's health level, together with the problems that explain it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterHealth {
-    /// The verdict.
+    /// The overall level: OK, DEGRADED or DOWN.
     pub health: Level,
-    /// Problems of all processes, without those that follow from others.
+    /// The problems of all processes, except for duplicates and mere consequences of other
+    /// problems.
     pub problems: Vec<ClusterProblem>,
-    /// Voters, zones and changes in progress.
+    /// The Raft voters, the zones, and any membership changes in progress.
     #[serde(flatten)]
     pub members: MemberSummary,
-    /// State of the pagers, also if it is no problem.
+    /// A summary of the pagers, the processes that cache mapped memory. It is included even if
+    /// nothing is wrong.
     pub pagers: PagerSummary,
-    /// Age of the newest snapshot of the processes that have replied, in milliseconds.
+    /// Age of the newest snapshot in milliseconds, considering only the snapshot processes that
+    /// replied.
     pub snapshot_age_ms: Option<u64>,
-    /// State of the backup, also if it is no problem. None without a backup.
+    /// The state of the snapshot backup, which is included even if nothing is wrong. `None` if no
+    /// snapshot process reports a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSummary>,
-    /// The automatic restore of the last day. It is no problem, because the cluster works again.
+    /// The automatic restore from a snapshot, if there was one in the last 24 hours. It doesn't
+    /// count as a problem, because the cluster is working again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
-    /// Warning that one of two zones has a majority. It is no problem, because no order of the
-    /// servers avoids it.
+    /// A warning that the cluster has only two zones (failure domains), so that one of them holds a
+    /// majority of the replicas or voters. It doesn't count as a problem, because no placement of
+    /// the servers in two zones could avoid it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone_warning: Option<String>,
 }
 
-/// A problem, with the process that has it.
+/// A problem in the cluster, with the process that it concerns and a suggested remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterProblem {
-    /// The first server that reports the problem.
+    /// ID of the server or snapshot process that the problem concerns. If several report the same
+    /// problem, this is the first of them.
     pub server: u32,
-    /// Word of a [`ProblemKind`], or `unreachable`.
+    /// A stable, machine-readable name for the problem. It is either the name of a [`ProblemKind`]
+    /// that a server reported, or a kind that the monitor detects itself, such as `unreachable`.
     pub kind: &'static str,
-    /// Description, with the values.
+    /// A description of the problem for the operator.
     pub text: String,
-    /// The next step: a command, or an event to wait for.
+    /// What the operator should do next: a command to run, or an event to wait for.
     pub remedy: String,
-    /// Set if a process has sent no status. Its remedy depends on the installation.
+    /// Set if the problem is that a process didn't return its status. We choose the remedy for that
+    /// later, because it depends on how the cluster is installed.
     #[serde(skip)]
     missing_status: Option<MissingStatus>,
 }
 
-/// The reason why a process has sent no status.
+/// Why we couldn't get a process's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MissingStatus {
-    /// The credentials of this process cannot be loaded, or were rejected.
+    /// Our own credentials couldn't be loaded, or the process rejected them.
     Credentials,
-    /// The process does not reply.
+    /// The process didn't reply.
     NoReply(ClusterProcess, Cause),
 }
 
 impl ClusterHealth {
-    /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg has
-    /// a schedule or a backup, which need all snapshot processes.
+    /// Computes the cluster's health from the statuses of all its processes.
+    ///
+    /// `is_scheduled` says whether mcomp.cfg configures scheduled snapshots or a backup. Only then
+    /// is an unreachable snapshot process a problem.
     pub fn of(
         topology: &Topology,
         servers: &[ProcessStatus<ServerStatus>],
@@ -166,7 +179,9 @@ impl ClusterHealth {
         }
     }
 
-    /// Gives the remedies the commands of an installation. Call it once.
+    /// Rewrites the commands in the remedies so that they can be run as printed on this
+    /// installation, for example by adding `--config` or `sudo`. This isn't idempotent, so call it
+    /// only once.
     pub fn adapt_remedies(&mut self, installation: &Installation) {
         for problem in &mut self.problems {
             problem.remedy = match problem.missing_status {
@@ -179,7 +194,7 @@ impl ClusterHealth {
         }
     }
 
-    /// A sentence with the age of the newest snapshot.
+    /// Returns a line of text that gives the age of the newest snapshot.
     pub fn snapshot_line(&self) -> String {
         match self.snapshot_age_ms {
             Some(age_ms) => format!(
@@ -190,7 +205,8 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether the backup has a verified copy, and no problem.
+    /// Whether the backup contains a verified copy of a snapshot, and no snapshot process reports a
+    /// backup failure.
     pub fn has_working_backup(&self) -> bool {
         let has_copy = self
             .backup
@@ -199,7 +215,8 @@ impl ClusterHealth {
         has_copy && self.problems.iter().all(|problem| problem.kind != BACKUP)
     }
 
-    /// Adds the reasons why lost memory is not restored yet.
+    /// If memory is lost or being restored, adds a problem for each thing that is blocking the
+    /// automatic restore from a snapshot.
     pub(crate) fn add_blockers(
         &mut self,
         config: &Config,
@@ -208,7 +225,9 @@ impl ClusterHealth {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
             let blockers = blockers(config, snapshotters);
             if blockers.iter().any(|(_, blocker)| blocker.is_waiting) {
-                // A plain restore would fail too, and an accepted loss would end the automatic one.
+                // The automatic restore is waiting for a reply, so the usual remedies for lost
+                // memory are bad advice. A manual restore would fail for the same reason, and
+                // accepting the loss would cancel the automatic restore.
                 for lost in self
                     .problems
                     .iter_mut()
@@ -235,7 +254,7 @@ impl ClusterHealth {
             .any(|problem| problem.kind == kind.word())
     }
 
-    /// One line for each problem.
+    /// Formats each problem as one line of text, including its remedy.
     pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
             let ClusterProblem {
@@ -298,14 +317,14 @@ impl ClusterProblem {
         }
     }
 
-    /// Whether the problem is that a process has sent no status.
+    /// Whether the problem is that a process didn't return its status.
     pub fn is_unresponsive(&self) -> bool {
         self.missing_status.is_some()
     }
 }
 
-/// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second
-/// master.
+/// Collects the problems of the snapshot processes: one is unreachable, its last snapshot failed or
+/// contains poisoned blocks, or more than one claims to be the master.
 fn snapshot_problems(
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
     is_scheduled: bool,
@@ -326,7 +345,8 @@ fn snapshot_problems(
             }
             Err(_) => {}
             Ok(status) => {
-                // Other processes make snapshots only while the master is away.
+                // Other snapshot processes only create snapshots while the master is unreachable.
+                // Once the master is back, their last results are out of date, so we ignore them.
                 let is_in_charge = status.master || !has_master;
                 if status.poisoned_blocks > 0 && is_in_charge {
                     problems.push(poisoned_snapshot(process.id, status.poisoned_blocks));
@@ -387,8 +407,8 @@ fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
     ))
 }
 
-/// A schedule for which no process has a recent snapshot. Without the master, the newest one is
-/// unknown.
+/// Reports a problem if every snapshot process that replied considers a scheduled snapshot overdue.
+/// We report nothing if the master didn't reply, because it probably has the newest snapshot.
 fn overdue_snapshot(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> Option<ClusterProblem> {
     let master = replies(snapshotters).find(|status| status.master)?;
     let unsaved_ms = replies(snapshotters)
@@ -409,8 +429,11 @@ fn replies(
     snapshotters.iter().flat_map(|process| &process.status)
 }
 
-/// Keeps one problem of those with the same text. Leaves out that other servers wait for one that
-/// has a problem itself, and that closed memory has no new snapshot.
+/// Removes duplicate problems, and problems that are only consequences of others:
+///
+/// - that a server misses a peer, if we already report an unreachable server;
+/// - that a peer lacks memory or metadata, if a server already reports this about itself;
+/// - that a new snapshot is needed, while memory is lost or being restored and none can be taken.
 fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     let has = |kind: &str| problems.iter().any(|problem| problem.kind == kind);
     let own: Vec<&str> = ProblemKind::ALL
@@ -435,16 +458,17 @@ fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     });
 }
 
-/// Copies of the memory of one server.
+/// The replicas of one server's share of the address space.
 pub(crate) struct Copies {
-    /// Servers that should have one.
+    /// The servers that should each store a replica.
     pub(crate) servers: Vec<u32>,
-    /// Those of them that have one.
+    /// The subset of `servers` that are reachable and have a complete replica.
     pub(crate) whole: Vec<u32>,
 }
 
 impl Copies {
-    /// Copies of the memory of server `home`.
+    /// Works out which servers replicate the address range of server `home`, and which of them
+    /// currently have a complete replica.
     pub(crate) fn of(replicas: u32, all: &[ProcessStatus<ServerStatus>], home: u32) -> Copies {
         let placement = ReplicaPlacement::new(
             ClusterSize {
@@ -460,13 +484,14 @@ impl Copies {
         Copies { servers, whole }
     }
 
-    /// Whether the whole copies are a majority.
+    /// Whether a majority of the replicas is complete, which is required to access the memory.
     pub(crate) fn are_usable(&self) -> bool {
         self.whole.len() > self.servers.len() / 2
     }
 }
 
-/// Whether a server counts as a copy of its blocks.
+/// Whether a server's memory is complete and in service, so that it counts toward the quorum for
+/// its blocks.
 pub(crate) fn has_memory(status: &ServerStatus) -> bool {
     use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
     has_none_of(
@@ -475,7 +500,8 @@ pub(crate) fn has_memory(status: &ServerStatus) -> bool {
     )
 }
 
-/// Whether a server counts as a copy of the metadata.
+/// Whether a server's Raft node is healthy and up to date, so that it can count toward the metadata
+/// quorum. This doesn't check that the server is a voter.
 pub(crate) fn votes(status: &ServerStatus) -> bool {
     use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
     has_none_of(status, &[Stopping, LogFailed, LogBehind, NoLeader])
@@ -488,8 +514,11 @@ fn has_none_of(status: &ServerStatus, kinds: &[ProblemKind]) -> bool {
         .any(|problem| kinds.contains(&problem.kind))
 }
 
-/// Parts of the cluster that cannot be used, or that could not without the servers `stopped`. All
-/// servers count as voters while the real ones are unknown.
+/// Returns a message for each part of the cluster (a server's memory, or the metadata) that lacks a
+/// quorum. The servers in `stopped` are treated as down, so an empty result means that they can be
+/// stopped safely.
+///
+/// If we don't know which servers are Raft voters, we assume that all are.
 pub fn unavailable(
     topology: &Topology,
     servers: &[ProcessStatus<ServerStatus>],

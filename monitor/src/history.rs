@@ -1,4 +1,4 @@
-//! Rates and events of the last hour.
+//! Records the last hour of request rates and server state changes, for the charts.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,17 +10,17 @@ const MAX_POINTS: usize = 360;
 const MAX_EVENTS: usize = 100;
 const SAMPLES_PER_POINT: u64 = 10;
 
-/// Data requests in a second.
+/// Throughput and latency of the requests that access memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Rates {
-    /// Bytes written.
+    /// Bytes written per second.
     pub written: u64,
-    /// Bytes read.
+    /// Bytes read per second.
     pub read: u64,
-    /// Requests of all kinds.
+    /// Requests per second, of all kinds.
     pub requests: u64,
-    /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum
-    /// has the longest one.
+    /// The 99th percentile of request latency in microseconds, rounded up to a power of two, or 0
+    /// if there were no requests. Summing `Rates` takes the maximum of this field.
     pub p99_us: u64,
 }
 
@@ -35,20 +35,20 @@ impl std::iter::Sum for Rates {
     }
 }
 
-/// The last hour, the oldest first.
+/// The request rates and server state changes of the last hour, oldest first.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct History {
-    /// Averages of ten seconds each.
+    /// The cluster's request rates, each averaged over ten seconds.
     pub points: VecDeque<Rates>,
     events: VecDeque<StateChange>,
-    /// Samples for the next point.
+    /// The one-second samples that haven't been averaged into `points` yet.
     #[serde(skip)]
     samples: Vec<Rates>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 struct StateChange {
-    /// Time since 1970.
+    /// Time of the change, in milliseconds since the Unix epoch.
     at_ms: i64,
     text: String,
 }

@@ -1,11 +1,12 @@
-//! The installation of a cluster, as this process sees it. It turns remedies into commands that run
+//! Works out how the cluster is installed, so that the commands in our remedies can be run exactly
 //! as printed.
 //!
-//! A command gets the `--config` and the `sudo` that it needs in any folder. A process is started
-//! by the program that supervises it: `mcomp up`, systemd, or none. The servers that reply say how
-//! they were started, and other machines are assumed to be like theirs.
+//! We add whatever `--config` flag and `sudo` prefix a command needs to work from any directory. To
+//! start a process, we recommend its supervisor (`mcomp up` or systemd) if it has one. The servers
+//! that replied tell us how they were started, and we assume that the other machines are set up the
+//! same way.
 //!
-//! The functions read /proc and unit files, so call them without a lock.
+//! These functions read /proc and systemd unit files, so don't call them while holding a lock.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -24,7 +25,7 @@ use crate::process::ProcessStatus;
 use crate::sockets::{abstract_names, holder_of_tcp, is_frozen};
 use crate::units;
 
-/// Subcommands that act on the machine of a server, and as its user.
+/// The `mcomp` subcommands that must be run on a server's machine, as the server's user.
 const MACHINE_SUBCOMMANDS: [&str; 7] = [
     "server",
     "snapshotter",
@@ -34,24 +35,25 @@ const MACHINE_SUBCOMMANDS: [&str; 7] = [
     "purge",
     "doctor",
 ];
-/// Subcommands that need the key of an admin, or the files of a server.
+/// The `mcomp` subcommands that need an admin key or access to a server's files.
 const ADMIN_SUBCOMMANDS: [&str; 4] = ["restore", "snapshot", "member", "map accept-loss"];
 
 const ROOT: u32 = 0;
 
-/// The installation of a cluster.
+/// What we know about how a cluster is installed: its configuration files, users and supervisors.
 #[derive(Clone, Debug)]
 pub struct Installation {
     config: Config,
-    /// The servers that have replied, with their ids.
+    /// How each server that replied was started, paired with the server's ID.
     launches: Vec<(u32, Launch)>,
-    /// Whether each server belongs to this machine. A name is resolved only once, because DNS may
-    /// be down as well.
+    /// Caches whether each server's address belongs to this machine, by server ID. We resolve each
+    /// host name only once, because lookups are slow if DNS is down too.
     are_here: Vec<OnceLock<bool>>,
 }
 
 impl Installation {
-    /// The installation according to mcomp.cfg, and to the replies of servers. There may be none.
+    /// Describes the installation based on mcomp.cfg and the servers' status replies. This also
+    /// works if no server replied.
     pub fn new(config: &Config, servers: &[ProcessStatus<ServerStatus>]) -> Installation {
         let launch = |server: &ProcessStatus<ServerStatus>| {
             Some((server.id, server.status.as_ref().ok()?.launch.clone()))
@@ -64,7 +66,8 @@ impl Installation {
         }
     }
 
-    /// The flags that give a command the configuration of this process.
+    /// Returns the command-line flags that make an `mcomp` command use the same configuration as
+    /// the current process.
     pub fn flags(&self) -> String {
         if !self.config.seeds().is_empty() {
             let seeds: Vec<&str> = self
@@ -82,8 +85,9 @@ impl Installation {
         )
     }
 
-    /// The remedy for a process that has sent no status. A process is started only if its address
-    /// is known to be free.
+    /// Returns the remedy for a process that didn't return its status. We advise resuming it if a
+    /// signal has stopped it, and starting it only if we know that nothing listens on its address.
+    /// Otherwise we refer to `mcomp doctor`.
     pub fn remedy_for_unresponsive(&self, process: ClusterProcess, cause: Cause) -> String {
         let remedy = match self.frozen_pid(process) {
             Some(pid) => Remedy::Continue(process, self.supervision(process), pid),
@@ -104,10 +108,12 @@ impl Installation {
         self.adapt(&format!("{remedy}{place}{join}"), process.id())
     }
 
-    /// The remedy for a process that does not run. Its commands still need [`Installation::adapt`].
+    /// Returns the remedy for a process that isn't running. The caller still has to complete its
+    /// commands with [`Installation::adapt`].
     pub fn remedy_for_absence(&self, process: ClusterProcess) -> Remedy {
         match self.supervision(process) {
-            // `mcomp up` would take running servers over, and end them when it ends.
+            // Suggest `mcomp up` only if no process of the cluster is running on this machine. It
+            // would take over the running servers, and stop them when it exits.
             Supervision::None if self.is_here(process.id()) && !has_listener(&self.config) => {
                 Remedy::StartOneOrAll(process)
             }
@@ -115,16 +121,18 @@ impl Installation {
         }
     }
 
-    /// The remedy for a process that was not asked, or has rejected the credentials. Its command
-    /// checks those of this process.
+    /// Returns the remedy for credentials that couldn't be loaded or were rejected. Its command
+    /// uses the configuration of the current process rather than the server's, because those are
+    /// the credentials to check.
     pub(crate) fn remedy_for_credentials(&self) -> String {
         map_commands(&Remedy::CheckCredentials.to_string(), |command| {
             format!("{command} {}", self.flags())
         })
     }
 
-    /// Completes the commands in backquotes, in a text about server `server` or its snapshot
-    /// process.
+    /// Applies [`Installation::command`] to every command in backticks in `text`. `server` is the
+    /// ID of the server or snapshot process that the text is about. If a command needs admin rights
+    /// that we lack here, we append advice to run it on a server's machine.
     pub fn adapt(&self, text: &str, server: u32) -> String {
         let adapted = map_commands(text, |command| self.command(command, server));
         let needs_admin = ADMIN_SUBCOMMANDS
@@ -136,7 +144,8 @@ impl Installation {
         adapted
     }
 
-    /// Completes a command for server `server` or its snapshot process.
+    /// Completes a shell command with the configuration flags and the `sudo` prefix that it needs.
+    /// `server` is the ID of the server or snapshot process that the command is about.
     pub fn command(&self, command: &str, server: u32) -> String {
         let Some(arguments) = command.strip_prefix("mcomp ") else {
             let is_foreign_process = command.starts_with("kill ") && self.other_user().is_some();
@@ -168,7 +177,8 @@ impl Installation {
         }
     }
 
-    /// The program that starts a process.
+    /// Determines which supervisor is responsible for starting `process`: `mcomp up`, a systemd
+    /// unit, or none.
     pub fn supervision(&self, process: ClusterProcess) -> Supervision {
         let launch = self.launch_like(process.id());
         let like_others = || {
@@ -189,7 +199,8 @@ impl Installation {
         unit.map_or(Supervision::None, Supervision::Systemd)
     }
 
-    /// The user of the servers on this machine, if it is not the user of this process.
+    /// Returns the ID of the user that runs the servers on this machine, unless that is the current
+    /// user or unknown.
     pub fn other_user(&self) -> Option<u32> {
         let running = self
             .launches
@@ -198,7 +209,8 @@ impl Installation {
             .map(|(_, launch)| launch.user);
         let of_segment =
             || (0..self.config.n()).find_map(|id| segment_owner(self.config.name(), id));
-        // Only this file is left after a reboot.
+        // After a reboot, the shared memory segment is gone, and only the metadata log on disk
+        // reveals the user.
         let of_metadata = || {
             (0..self.config.n())
                 .find_map(|id| Some(self.config.metadata_file(id).metadata().ok()?.uid()))
@@ -207,7 +219,8 @@ impl Installation {
         user.filter(|user| *user != own_user())
     }
 
-    /// Whether this process may do what an admin may.
+    /// Whether the current process has admin rights in the cluster. This takes an admin key if the
+    /// cluster has a secret, and otherwise being root or the servers' user.
     fn is_admin(&self) -> bool {
         match self.config.secret_file() {
             Some(file) => {
@@ -217,7 +230,7 @@ impl Installation {
         }
     }
 
-    /// Whether the mcomp.cfg of this process can run a server.
+    /// Whether the current process's mcomp.cfg has all the credentials needed to run a server.
     fn has_all_keys(&self) -> bool {
         let has_all = |keyring: Keyring| {
             Role::ALL
@@ -231,14 +244,17 @@ impl Installation {
                 .is_none_or(|file| Keyring::load(file).is_ok_and(has_all))
     }
 
-    /// Whether mcomp.cfg is that of `mcomp init`, which has the certificate of clients.
+    /// Whether our mcomp.cfg is the one that `mcomp init` writes for the operator. We recognize it
+    /// by its TLS certificate, which is a client's rather than a server's.
     fn has_operator_config(&self) -> bool {
         self.config
             .tls()
             .is_some_and(|files| files.cert.ends_with("certs/client/cert.pem"))
     }
 
-    /// The flags of the servers. Without any, a command finds the mcomp.cfg of its machine.
+    /// Returns the configuration flags for a command that must use the mcomp.cfg of `server`. If we
+    /// don't know that file, we return `None`, and the command falls back to the default mcomp.cfg
+    /// on its machine.
     fn flags_of_servers(&self, server: u32) -> Option<String> {
         let reported = self
             .launch_like(server)
@@ -261,7 +277,8 @@ impl Installation {
         }
     }
 
-    /// The launch of this server, or else that of another one.
+    /// Returns how `server` was started. If it didn't reply, we use another server as the best
+    /// guess.
     fn launch_like(&self, server: u32) -> Option<&(u32, Launch)> {
         self.launches
             .iter()
@@ -269,7 +286,8 @@ impl Installation {
             .or(self.launches.first())
     }
 
-    /// Whether the control socket of an `mcomp up` of this cluster exists.
+    /// Whether `mcomp up` is running for this cluster on this machine, judging by its control
+    /// socket.
     fn has_up(&self) -> bool {
         let own = format!(
             "mcomp.{}.up.{}",
@@ -294,7 +312,8 @@ impl Installation {
             .is_some_and(|is_here| *is_here.get_or_init(find))
     }
 
-    /// The process that listens on the address of `process`, if a signal has stopped it.
+    /// Returns the PID of the local process that listens on the address of `process`, if a signal
+    /// such as SIGSTOP has stopped it.
     fn frozen_pid(&self, process: ClusterProcess) -> Option<u32> {
         if !self.is_here(process.id()) {
             return None;
@@ -322,7 +341,8 @@ impl Installation {
     }
 }
 
-/// Whether a process of this machine may listen on an address of mcomp.cfg.
+/// Whether any process on this machine listens on one of the addresses in mcomp.cfg. If we can't
+/// read the kernel's socket table, we assume so.
 fn has_listener(config: &Config) -> bool {
     let endpoints = config
         .servers()
@@ -339,7 +359,8 @@ fn has_listener(config: &Config) -> bool {
     })
 }
 
-/// A command that runs as another user. Root needs no `sudo`, which may not be installed.
+/// Wraps a shell command so that it runs as `user`. If we are root, we avoid `sudo`, which might
+/// not be installed.
 pub fn as_user(user: u32, command: &str) -> String {
     if own_user() != ROOT {
         return format!("sudo -u '#{user}' {command}");
@@ -350,7 +371,7 @@ pub fn as_user(user: u32, command: &str) -> String {
     }
 }
 
-/// The name of a user in the text of /etc/passwd.
+/// Looks up the name for a user ID in `passwd`, the contents of /etc/passwd.
 fn name_in(passwd: &str, user: u32) -> Option<&str> {
     let has_id = |line: &&str| {
         line.split(':')
@@ -360,7 +381,7 @@ fn name_in(passwd: &str, user: u32) -> Option<&str> {
     passwd.lines().find(has_id)?.split(':').next()
 }
 
-/// Replaces each part of a text that stands in backquotes.
+/// Applies `replace` to each part of `text` that is enclosed in backticks, keeping the backticks.
 pub fn map_commands(text: &str, replace: impl Fn(&str) -> String) -> String {
     let parts = text.split('`').enumerate();
     let parts: Vec<String> = parts

@@ -1,18 +1,28 @@
-//! Status of all processes of a cluster, its health, and its live picture.
+//! Collects the status of a cluster's processes and judges the cluster's health, either once or
+//! continuously.
 //!
 //! | task | start with |
 //! |---|---|
-//! | request the status and the health once, as `mcomp status` does | [`ClusterStatus::request`] |
-//! | follow a cluster, as `mcomp top` and the web page do | [`Monitor::start`], [`Monitor::live`] |
-//! | find out whether servers may be stopped | [`unavailable`] |
-//! | print a remedy whose commands run on this installation | [`Installation`] |
+//! | get the status and health once, like `mcomp status` | [`ClusterStatus::request`] |
+//! | watch a cluster continuously, like `mcomp top` and the web page | [`Monitor::start`], [`Monitor::live`] |
+//! | check whether servers can be stopped safely | [`unavailable`] |
+//! | print a remedy with commands that work on this installation | [`Installation`] |
 //!
-//! Promises
-//! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].
-//! - The verdict covers the [`PresentServers`], whatever mcomp.cfg lists.
-//! - Nothing here changes a cluster.
+//! # Guarantees
 //!
-//! Leaves out all output. The types have a JSON form, and the callers draw them.
+//! - All tools agree on whether a cluster is OK, DEGRADED or DOWN, because they all use
+//!   [`ClusterHealth::of`].
+//! - The health covers the cluster's current members ([`PresentServers`]), even if mcomp.cfg is out
+//!   of date.
+//! - Nothing in this crate modifies the cluster.
+//!
+//! Each problem comes with a *remedy*, which tells the operator what to do next. Remedies are
+//! defined by [`mcomp_wire::Remedy`], and `tests/e2e/remedies.rs` runs their commands to check that
+//! they work. We advise a command that discards data only when the data is already known to be
+//! lost.
+//!
+//! This crate knows nothing about terminals or HTTP. Its types serialize to JSON, and the callers
+//! render them.
 
 mod age;
 mod backup;

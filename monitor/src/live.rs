@@ -1,4 +1,5 @@
-//! One frame of the picture. Its JSON form is the response to `GET /v1/live/{seen}`.
+//! The state that `mcomp top` and the web page display in one refresh. Serialized as JSON, it is
+//! the response to `GET /v1/live/{seen}`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,85 +17,93 @@ use crate::history::Rates;
 use crate::mapped::MappedRange;
 use crate::results::PollResults;
 
-/// Maximum number of locks, of leases and of snapshots in a frame.
+/// We show at most this many locks, this many leases, and this many snapshots.
 const MAX_ROWS: usize = 60;
 
-/// State of a cluster at one time.
+/// The state of a cluster at one moment, prepared for display.
 #[derive(Debug, Serialize)]
 pub struct Live {
-    /// Number that grows with each important change; see [`Monitor::live`](crate::Monitor::live).
+    /// Increases with every change that viewers should see immediately. Pass it to
+    /// [`Monitor::live`](crate::Monitor::live) to wait for the next such change.
     pub version: u64,
-    /// Time since 1970.
+    /// The current time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
     /// Name of the cluster.
     pub cluster: String,
-    /// Bytes of each server.
+    /// Bytes of memory that each server contributes.
     pub k: u64,
-    /// Number of copies of each block.
+    /// Number of replicas of each block.
     pub replicas: u32,
-    /// Verdict and problems, as in `mcomp health`.
+    /// The health level and problems, as `mcomp health` reports them.
     #[serde(flatten)]
     pub health: ClusterHealth,
-    /// Meaning of the health for programs, in a sentence.
+    /// A short explanation of how the cluster's health affects programs, such as "Every byte can be
+    /// used."
     pub summary: String,
-    /// Sum of the rates of all servers.
+    /// The request rates, summed over all servers.
     pub rates: Rates,
-    /// All servers, by id.
+    /// All servers, indexed by server ID.
     pub servers: Vec<LiveServer>,
-    /// See [`Catalog::revision`].
+    /// A hash of the allocation list, which tells the web page when to fetch that list again. See
+    /// [`Catalog::revision`].
     revision: u64,
-    /// Whether allocations, locks and leases could not be listed the last time.
+    /// Whether the allocations, locks and leases might be stale, because the last attempt to list
+    /// them failed.
     pub is_catalog_old: bool,
-    /// Sum of the sizes of all allocations.
+    /// Total size of all allocations, in bytes.
     pub allocated_bytes: u64,
-    /// The first locks, and the leases that end next.
+    /// The locks and leases to display. Both lists are truncated, and we keep the leases that
+    /// expire soonest.
     pub held: Vec<Held>,
-    /// Number of all locks and leases.
+    /// Total number of locks and leases, including those that didn't fit into `held`.
     held_total: usize,
-    /// The newest first.
+    /// The most recent snapshots, newest first.
     pub snapshots: Vec<ListedSnapshot>,
 }
 
-/// A server, and its part of the address space.
+/// The displayed state of one server, and of the address range that is assigned to it.
 #[derive(Debug, Serialize)]
 pub struct LiveServer {
     address: String,
-    /// State of `mcomp status`, or the reason why the server sent none.
+    /// The server's state as `mcomp status` shows it, or a short reason why we couldn't get its
+    /// status, such as "down".
     pub state: String,
-    /// Whether it is the leader of the metadata.
+    /// Whether the server is the Raft leader.
     pub is_leader: bool,
-    /// Its zone.
+    /// The server's zone (failure domain).
     zone: String,
-    /// Whether it counts as a copy of its blocks.
+    /// Whether the server's memory is complete and in service, so that it counts as a replica.
     has_memory: bool,
-    /// Whether it copies its blocks from other replicas.
+    /// Whether the server is rebuilding its memory from other replicas.
     is_rebuilding: bool,
     uptime_s: Option<u64>,
     connections: Option<u64>,
-    /// Its data requests.
+    /// The server's request rates.
     pub rates: Rates,
-    /// Servers that should have the copies of its part.
+    /// The servers that should each store a replica of this server's address range.
     copies: Vec<u32>,
-    /// Number of these servers that have their copy.
+    /// How many complete replicas of this server's address range currently exist.
     pub whole_copies: u32,
-    /// Whether that number is a majority.
+    /// Whether a majority of the replicas is complete, so that this server's address range is
+    /// accessible.
     pub is_usable: bool,
-    /// Recent writes in equal slices of its part, from any copy.
+    /// A heat map of recent writes to this server's address range, with one byte (0 to 255) for
+    /// each equally sized slice. Each value is the maximum over all complete replicas.
     #[serde(serialize_with = "as_base64")]
     pub heat: Vec<u8>,
-    /// Mapped ranges of its part.
+    /// The parts of this server's address range that programs have mapped.
     pub mapped: Vec<MappedRange>,
     pagers: Vec<PagerReport>,
 }
 
-/// A lock, semaphore, barrier or lease.
+/// A lock, semaphore, barrier or lease, formatted as a table row for display.
 #[derive(Debug, Serialize)]
 pub struct Held {
-    /// Name, or the address of a lease without a name.
+    /// The name of the lock or leased allocation. An unnamed allocation is shown by its address.
     pub name: String,
-    /// Description of the holder.
+    /// Who holds the lock or lease.
     pub holder: String,
-    /// Remaining time, or the number of waiters.
+    /// A short status, such as a lease's remaining time or the number of waiters for a lock.
     pub state: String,
 }
 
@@ -118,7 +127,7 @@ impl Live {
         let servers: Vec<_> = (0..config.n()).map(server).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
         snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
-        // Processes on one machine list the same folder.
+        // Snapshot processes on the same machine share a folder, so they report the same files.
         snapshots.dedup();
         let catalog = &*results.catalog;
         let locks = catalog

@@ -1,4 +1,4 @@
-//! Mapped memory by machine.
+//! Summarizes which machines have mapped which ranges of memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,24 +6,25 @@ use std::collections::BTreeMap;
 use mcomp_client::MappingReport;
 use serde::Serialize;
 
-/// Maximum number of ranges for one server.
+/// Maximum number of mapped ranges that we show per server.
 const MAX_RANGES: usize = 64;
 
-/// A range that programs of one machine have mapped.
+/// A range of cluster memory that one or more programs on a machine have mapped.
 #[derive(Clone, Debug, Serialize)]
 pub struct MappedRange {
-    /// First address.
+    /// Start address of the range.
     pub addr: u64,
-    /// Address after the last byte.
+    /// End address of the range (exclusive).
     pub end: u64,
-    /// Name of the machine.
+    /// Name of the machine that the programs run on.
     pub machine: String,
-    /// Faults that the server has served for these programs.
+    /// Number of page faults that the server has handled for these programs.
     faults: u64,
 }
 
 impl MappedRange {
-    /// Joins equal mappings of each machine. Keeps the largest ranges.
+    /// Merges mappings of the same range on the same machine, adding up their page faults. Returns
+    /// only the [`MAX_RANGES`] largest ranges.
     pub(crate) fn join(mappings: Vec<MappingReport>) -> Vec<MappedRange> {
         let mut ranges = BTreeMap::new();
         for MappingReport {

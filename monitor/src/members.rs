@@ -1,5 +1,5 @@
-//! Voters, zones, the cluster version and the changes in progress, as a part of health. None of
-//! them is a problem.
+//! The membership section of the health report: Raft voters, zones, the cluster version, and
+//! membership changes in progress. It is purely informational and doesn't affect the health level.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +11,23 @@ use serde::Serialize;
 use crate::process::ProcessStatus;
 use crate::topology::Topology;
 
-/// Maximum number of zones in a phrase.
+/// Maximum number of zone names that the one-line summary lists.
 const MAX_ZONES: usize = 8;
 
-/// The members of a cluster.
+/// A summary of a cluster's membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberSummary {
-    /// The servers that vote. `None` if no server has named them.
+    /// IDs of the Raft voters, or `None` if no server has reported them.
     pub voters: Option<Vec<u32>>,
-    /// All other servers. `None` if the voters are unknown.
+    /// IDs of the remaining servers, which receive the Raft log but don't vote. `None` if the
+    /// voters are unknown.
     pub learners: Option<Vec<u32>>,
-    /// The servers of each zone.
+    /// IDs of the servers in each zone (failure domain), by zone name.
     pub zones: BTreeMap<String, Vec<u32>>,
-    /// The active cluster version. `None` if no server has sent its list.
+    /// The active cluster version, which determines the formats that the servers use. `None` if no
+    /// server has returned the member list.
     pub cluster_version: Option<u16>,
-    /// Moves, additions and removals in progress.
+    /// The server moves, additions and removals that are in progress.
     pub changes: Vec<MemberChange>,
 }
 
@@ -63,7 +65,8 @@ impl MemberSummary {
         }
     }
 
-    /// A phrase such as "voters: 0, 1, 2; learners: 3; zones: a, b, c". A single zone is left out.
+    /// Returns a one-line summary such as "voters: 0, 1, 2; learners: 3; zones: a, b, c". The zones
+    /// are omitted if there is only one.
     pub fn phrase(&self) -> String {
         let mut parts = vec![format!(
             "voters: {}",
@@ -94,7 +97,7 @@ impl MemberSummary {
         printable::line(&parts.join("; "))
     }
 
-    /// One line for each change in progress.
+    /// Formats each membership change in progress as one line of text.
     pub fn change_lines(&self) -> impl Iterator<Item = String> {
         self.changes
             .iter()
@@ -102,7 +105,8 @@ impl MemberSummary {
     }
 }
 
-/// Ascending ids, with long runs in the form "5 to 99".
+/// Formats sorted IDs as a comma-separated list, abbreviating six or more consecutive IDs as in "5
+/// to 99".
 fn ranges(ids: &[u32]) -> String {
     let range = |range: &[u32]| match range {
         [first, _, _, _, _, .., last] => format!("{first} to {last}"),

@@ -1,16 +1,16 @@
-//! Live picture of a cluster, for the web page and for `mcomp top`.
+//! Polls a cluster in the background, for the web page and `mcomp top`. Each of their callers is a
+//! *viewer*.
 //!
-//! Promises
-//! - Each process is polled by a thread of its own, so a frozen one delays no news about the
+//! - Each process is polled by its own thread, so a frozen process doesn't delay updates about the
 //!   others.
-//! - The load on the servers is the same for any number of viewers. Without a viewer, servers are
-//!   polled once for each point of the history. Besides that, only the lists of servers and voters
-//!   are requested.
-//! - The health is that of `mcomp health`. The polls follow servers that are added, moved and
-//!   removed.
+//! - Viewers share the polling results, so the load on the servers doesn't depend on the number of
+//!   viewers. When there are none, we only poll each server once every ten seconds for the history,
+//!   and keep the member list and the Raft voters up to date.
+//! - The health is computed in the same way as for `mcomp health`. Polling adapts automatically
+//!   when servers are added, moved or removed.
 //!
-//! One lock guards all results. It is never held during a request. The threads end with the
-//! process.
+//! A single mutex guards all results, and we never hold it during a network request. The polling
+//! threads run until the process exits.
 
 use std::io;
 use std::sync::Arc;
@@ -34,34 +34,37 @@ use crate::process::{NoStatus, ProcessStatus};
 use crate::results::{PollResults, slices};
 use crate::server::WatchedServer;
 
-/// Time between two requests to a process while there is a viewer.
+/// How often we poll each process while someone is watching.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time limit for the reply of a server. It is short, so that a frozen server is shown within two
-/// seconds.
+/// Timeout for a server's reply to a poll. It is short so that a frozen server shows up as such
+/// within two seconds.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a viewer waits for news.
+/// The longest time that [`Monitor::live`] blocks waiting for a change. We also refresh the mapped
+/// ranges at this interval.
 const FRAME: Duration = Duration::from_secs(1);
-/// Pause after the allocations were listed, for each of them. It keeps long lists to a few percent
-/// of a server's time.
+/// After listing the allocations, we pause this long per allocation. This limits the cost of long
+/// listings to a few percent of a server's time.
 const PAUSE_PER_ALLOCATION: Duration = Duration::from_micros(100);
-/// Age at which a list of snapshots is requested again, because other programs may remove files.
+/// We refetch a snapshot listing after this time even if no new snapshot was created, because other
+/// programs can delete snapshot files.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// Polls the processes of a cluster.
+/// Polls all processes of a cluster in the background, and provides the latest results.
 #[derive(Clone, Debug)]
 pub struct Monitor(Arc<MonitorContext>);
 
 #[derive(Debug)]
 struct MonitorContext {
     results: Mutex<PollResults>,
-    /// Signalled after each poll.
+    /// Notified whenever a polling thread has stored a result.
     polled: Condvar,
-    /// Signalled when the first viewer arrives.
+    /// Notified when someone starts watching after a period without viewers, to wake the idle
+    /// polling threads.
     viewer_arrived: Condvar,
 }
 
 impl Monitor {
-    /// Starts the threads. The cluster may start later.
+    /// Starts the polling threads. The cluster doesn't have to be running yet.
     pub fn start(config: Config) -> Result<Monitor, Error> {
         let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
         let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
@@ -78,8 +81,9 @@ impl Monitor {
         Ok(Monitor(context))
     }
 
-    /// The present state. Waits for at most a second while its version is `seen`, which is 0 in the
-    /// first call.
+    /// Returns the current state of the cluster. This is a long poll: it waits up to a second for
+    /// the state's version to differ from `seen`, and for outdated polling results to be refreshed.
+    /// Pass 0 in the first call.
     pub fn live(&self, seen: u64) -> Live {
         let mut results = self.0.results.lock();
         if !results.has_viewer() {
@@ -104,15 +108,16 @@ impl Monitor {
         live
     }
 
-    /// Continues with the keys and settings of a reloaded mcomp.cfg, which lists the same servers.
-    /// The history stays.
+    /// Switches to the keys and settings of a reloaded mcomp.cfg, which must list the same servers
+    /// as before. The recorded history is kept.
     pub fn reload(&self, config: &Config) -> Result<(), Error> {
         loop {
             let known = self.0.present();
             let present = known.reloaded(config, POLL_TIMEOUT)?;
             let cluster = Cluster::connect(present.config())?;
             let mut results = self.0.results.lock();
-            // Otherwise the list has changed meanwhile.
+            // If a polling thread has replaced the member list in the meantime, our clients were
+            // built from a stale list, so we go around again.
             if Arc::ptr_eq(&results.present, &known) {
                 results.set_present(present);
                 results.cluster = cluster;
@@ -121,21 +126,23 @@ impl Monitor {
         }
     }
 
-    /// Allocations and locks. They are kept up to date while [`Monitor::live`] is called.
+    /// Returns the cached listing of allocations and locks. It is only refreshed as long as someone
+    /// keeps calling [`Monitor::live`].
     pub fn catalog(&self) -> Arc<Catalog> {
         Arc::clone(&self.0.results.lock().catalog)
     }
 
-    /// Rates and events of the last hour.
+    /// Returns the request rates and server state changes of the last hour.
     pub fn history(&self) -> History {
         self.0.results.lock().history.clone()
     }
 
-    /// Reads at most `max` bytes from the start of an allocation. Fails if the allocation has ended
-    /// since it was listed.
+    /// Reads up to `max` bytes from the start of an allocation. Fails if the allocation has been
+    /// freed since it was listed.
     ///
-    /// Uses the monitor's own client. So it does not take the report of a restore from another
-    /// client.
+    /// After a restore from a snapshot, a client's calls fail until it reconnects. We use the
+    /// monitor's own client here, so that reconnecting doesn't hide the restore from other users of
+    /// the cluster in this process.
     pub fn first_bytes(&self, allocation: &Allocation, max: u64) -> Result<Vec<u8>, Error> {
         let cluster = self.0.cluster();
         let bytes = cluster
@@ -155,7 +162,7 @@ impl MonitorContext {
         self.spawn(|context| context.record_history())
     }
 
-    /// Starts the threads of the servers that have none.
+    /// Spawns polling threads for any servers that don't have them yet.
     fn start_polling(self: &Arc<Self>) -> io::Result<()> {
         let mut results = self.results.lock();
         let new = results.polled_servers..results.present.config().n();
@@ -164,7 +171,7 @@ impl MonitorContext {
         for id in new {
             self.spawn(move |context| context.poll_snapshotter(id))?;
             self.spawn(move |context| context.poll_server(id))?;
-            // Only servers without replicas have a pager.
+            // Servers only track mappings in a cluster without replication.
             if self.present().config().replicas() == 1 {
                 self.spawn(move |context| context.poll_mappings(id))?;
             }
@@ -184,7 +191,8 @@ impl MonitorContext {
         Arc::clone(&self.results.lock().present)
     }
 
-    /// The list, as soon as it has server `id`.
+    /// Blocks until server `id` is a member of the cluster, and returns the member list. This parks
+    /// the polling threads of a removed server until it is added again.
     fn wait_for_server(&self, id: u32) -> Arc<PresentServers> {
         let mut results = self.results.lock();
         self.polled
@@ -196,7 +204,8 @@ impl MonitorContext {
         self.results.lock().cluster.clone()
     }
 
-    /// Stores a result. `change` returns whether viewers should see it at once.
+    /// Applies `change` to the shared results and wakes the waiting threads. `change` returns
+    /// whether viewers should see the update immediately, in which case we bump the version.
     fn store(&self, change: impl FnOnce(&mut PollResults) -> bool) {
         let mut results = self.results.lock();
         if change(&mut results) {
@@ -215,7 +224,8 @@ impl MonitorContext {
             let present = self.wait_for_server(id);
             let reply = request_activity(&present, id);
             let reply = self.results.lock().check_cluster(id, reply);
-            // The list comes first, because a viewer waits only for the replies of known servers.
+            // Refresh the member list before we store the reply. Viewers only wait for the servers
+            // that we know about, so they could otherwise be shown a cluster with missing members.
             if reply.is_ok() && self.is_list_due() {
                 self.renew_list(&present);
                 if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) {
@@ -247,8 +257,8 @@ impl MonitorContext {
         }
     }
 
-    /// Whether the caller should request the list of servers. It is true for one thread in each
-    /// interval.
+    /// Whether the calling thread should refresh the member list now. This returns true at most
+    /// once per polling interval across all threads.
     fn is_list_due(&self) -> bool {
         let mut results = self.results.lock();
         let is_due = results
@@ -260,7 +270,8 @@ impl MonitorContext {
         is_due
     }
 
-    /// Asks a server that has replied for the voters, and takes the zones from the list.
+    /// Refreshes the topology: asks `server`, which has just replied to a poll, for the Raft
+    /// voters, and reads the zones from the cached member list.
     fn renew_topology(&self, server: u32) {
         let present = self.present();
         let consensus = present.cluster().consensus(server).ok();
@@ -273,20 +284,21 @@ impl MonitorContext {
         });
     }
 
-    /// Asks for the present servers, and starts to poll the added ones. A later call repeats a
-    /// failed request.
+    /// Fetches the current member list, and starts polling any servers that were added. Errors are
+    /// ignored, because a later poll will try again.
     fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>) {
         let Some(present) = known.renewed() else {
             return;
         };
         let mut results = self.results.lock();
         if !Arc::ptr_eq(&results.present, known) {
-            // Another thread has renewed the list meanwhile.
+            // Another thread has replaced the member list in the meantime.
             return;
         }
         results.set_present(present);
         drop(results);
-        // The other client may stay idle until all addresses that it knows are gone.
+        // Update our second client too. It can be idle for so long that none of the server
+        // addresses it knows remain valid.
         let _ = self.cluster().renew_servers();
         if let Err(error) = self.start_polling() {
             tracing::warn!(
@@ -312,7 +324,8 @@ impl MonitorContext {
     }
 
     fn poll_snapshotter(&self, id: u32) {
-        // Time of the last list, and the process with its number of snapshots at that time.
+        // When we last listed this process's snapshots, with its PID and its count of successful
+        // snapshots at that time. If either changes, we list them again.
         let mut listed: Option<(Instant, (u32, u64))> = None;
         loop {
             self.wait_for_viewer();
@@ -390,7 +403,8 @@ impl MonitorContext {
     }
 }
 
-/// The part of a status that changes only with an event.
+/// Returns a snapshot process's status without the fields that change merely because time passes,
+/// so that comparing two statuses detects only real changes.
 fn without_ages(process: ProcessStatus<SnapshotterStatus>) -> Option<SnapshotterStatus> {
     process.status.ok().map(|status| SnapshotterStatus {
         age_ms: None,
@@ -403,7 +417,8 @@ fn request_activity(present: &PresentServers, id: u32) -> Result<(Activity, Opti
     let began = Instant::now();
     let request = || present.cluster().activity(id, slices(present));
     request().or_else(|error| match error {
-        // A client gives a replica only half of the time to connect.
+        // In a replicated cluster, the client gives up connecting to a server after only half of
+        // our polling timeout. If it timed out that early, we try once more.
         Error::Timeout(_) if began.elapsed() < POLL_TIMEOUT * 3 / 4 => request(),
         error => Err(error),
     })

@@ -1,5 +1,5 @@
-//! The pagers of all servers in two facts. They are shown beside the health, and are no problems by
-//! themselves.
+//! Summarizes the pagers, the processes that cache mapped memory on client machines. The summary is
+//! shown with the health report, but doesn't itself affect the health level.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +8,14 @@ use serde::Serialize;
 
 use crate::process::ProcessStatus;
 
-/// State of the pagers, according to the servers that have replied.
+/// The state of all pagers (the processes that cache mapped memory), according to the servers that
+/// replied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PagerSummary {
-    /// Machines with a pager that is expired at some server.
+    /// Names of the machines with a pager whose lease has expired on at least one server.
     pub expired_machines: BTreeSet<String>,
-    /// Age of the oldest store to mapped memory that no server has, in milliseconds.
+    /// Age in milliseconds of the oldest store to mapped memory that hasn't been written back to a
+    /// server yet.
     pub oldest_store_ms: Option<u64>,
 }
 
@@ -30,8 +32,8 @@ impl PagerSummary {
         }
     }
 
-    /// Both facts in one line, unless there is nothing to say. Names are escaped, because pagers
-    /// choose them.
+    /// Formats the summary as one line, or returns `None` if there is nothing to report. We escape
+    /// the machine names, because they are untrusted input from the pagers.
     pub fn line(&self) -> Option<String> {
         let mut parts = Vec::new();
         if let Some(age_ms) = self.oldest_store_ms {

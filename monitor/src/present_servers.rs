@@ -1,5 +1,8 @@
-//! The present servers of a cluster, with a client of them. The client keeps the list; this is its
-//! copy as a configuration.
+//! Tracks the current members of a cluster, which can differ from the servers in mcomp.cfg after
+//! servers were added, moved or removed.
+//!
+//! The client library maintains the member list. We keep a client, and mirror its list in a
+//! `Config` for code that expects one.
 
 use std::time::Duration;
 
@@ -10,24 +13,26 @@ use crate::health::votes;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
-/// mcomp.cfg with the servers that a client knows.
+/// A client for a cluster, together with a copy of the configuration that lists the cluster's
+/// current members instead of the servers in mcomp.cfg.
 #[derive(Clone, Debug)]
 pub struct PresentServers {
-    /// mcomp.cfg as it was read.
+    /// The configuration exactly as it was read from mcomp.cfg.
     listed: Config,
     config: Config,
     cluster: Cluster,
 }
 
 impl PresentServers {
-    /// Asks the servers of mcomp.cfg for the list. Without a reply, the list is that of mcomp.cfg.
+    /// Asks the servers in mcomp.cfg for the current member list. If none of them replies, we fall
+    /// back to the servers in mcomp.cfg.
     pub fn find(config: &Config) -> Result<PresentServers, Error> {
         let listed = PresentServers::listed(config, config.client().timeout)?;
         Ok(listed.renewed().unwrap_or(listed))
     }
 
-    /// Begins with the servers of mcomp.cfg, and sends nothing. `timeout` limits the wait for each
-    /// later reply.
+    /// Starts out with the servers in mcomp.cfg, without contacting them. `timeout` applies to each
+    /// later request.
     pub fn listed(config: &Config, timeout: Duration) -> Result<PresentServers, Error> {
         let cluster = Cluster::with_options(Options {
             timeout,
@@ -36,7 +41,7 @@ impl PresentServers {
         Ok(PresentServers::with_client(config, cluster))
     }
 
-    /// Begins with the servers that an existing client knows.
+    /// Starts out with the member list that an existing client already knows.
     pub(crate) fn with_client(config: &Config, cluster: Cluster) -> PresentServers {
         PresentServers {
             listed: config.clone(),
@@ -45,22 +50,22 @@ impl PresentServers {
         }
     }
 
-    /// mcomp.cfg with these servers.
+    /// Returns the configuration from mcomp.cfg, with its servers replaced by the current members.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// Client of these servers.
+    /// Returns the client for the cluster.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// Renews the list, and returns the status of each server on it.
+    /// Refreshes the member list, and fetches the status of each member.
     pub fn request_statuses(&mut self) -> Vec<ProcessStatus<ServerStatus>> {
         let mut statuses = self.cluster.statuses();
         if statuses.iter().any(Result::is_ok) {
-            // The records also have the snapshot processes and the zones. Without a reply, the old
-            // list stays.
+            // Fetch the full member list, which also contains the zones and the addresses of the
+            // snapshot processes. If that fails, we keep the old list.
             let _ = self.cluster.renew_servers();
         }
         self.config = self.cluster.config_with_servers(&self.listed);
@@ -74,8 +79,8 @@ impl PresentServers {
         (0..).zip(statuses).map(process).collect()
     }
 
-    /// Asks for the zones and the voters. `servers` has the replies of
-    /// [`PresentServers::request_statuses`].
+    /// Fetches the servers' zones and the Raft voters. `servers` is the result of
+    /// [`PresentServers::request_statuses`], which tells us which servers are worth asking.
     pub fn request_topology(&self, servers: &[ProcessStatus<ServerStatus>]) -> Topology {
         let listed = Topology::listed(&self.config);
         let replying = || servers.iter().filter(|server| server.status.is_ok());
@@ -86,7 +91,7 @@ impl PresentServers {
         let Some((asked, report)) = following.chain(replying().take(1)).find_map(ask) else {
             return listed;
         };
-        // Other servers learn of a change after the leader.
+        // Prefer the Raft leader's answer, because followers learn of a membership change later.
         let leader =
             replying().find(|server| Some(server.id) == report.leader && server.id != asked);
         let (asked, report) = leader.and_then(ask).unwrap_or((asked, report));
@@ -96,7 +101,8 @@ impl PresentServers {
         )
     }
 
-    /// The same servers, with the keys and settings of a reloaded mcomp.cfg.
+    /// Returns a copy that keeps the current member list, but uses the keys and settings of
+    /// `listed`, a reloaded mcomp.cfg.
     pub(crate) fn reloaded(
         &self,
         listed: &Config,
@@ -109,7 +115,8 @@ impl PresentServers {
         })
     }
 
-    /// Asks for the list, and returns it if it has changed.
+    /// Fetches the member list, and returns an updated copy of `self` if the list has changed.
+    /// Returns `None` if it is unchanged or the request fails.
     pub(crate) fn renewed(&self) -> Option<PresentServers> {
         self.cluster.renew_servers().ok()?;
         let config = self.cluster.config_with_servers(&self.listed);

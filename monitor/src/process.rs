@@ -1,44 +1,44 @@
-//! Status of one server or snapshot process, or the reason why it sent none.
+//! The result of asking one server or snapshot process for its status.
 
 use mcomp_client::{Cause, Error};
 use mcomp_snapshot::SnapshotError;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// State of a process that sent no status.
+/// The `state` that we report for a process that didn't return its status.
 pub const UNREACHABLE: &str = "unreachable";
 
-/// Status of one process, or the reason why there is none.
+/// The status of one server or snapshot process, or the reason why we couldn't get it.
 #[derive(Clone, Debug, Serialize)]
 #[serde(into = "Map<String, Value>", bound(serialize = "S: Clone + Serialize"))]
 pub struct ProcessStatus<S> {
-    /// Id of the server, or of the server on the machine of the snapshot process.
+    /// The server's ID. A snapshot process has the same ID as the server that it runs next to.
     pub id: u32,
-    /// Address to which the request was sent.
+    /// The address that we sent the status request to.
     pub address: String,
-    /// Reply of the process.
+    /// The process's reply, or the reason why there was none.
     pub status: Result<S, NoStatus>,
 }
 
-/// Reason why a process sent no status.
+/// Why we couldn't get a process's status.
 #[derive(Clone, Debug)]
 pub struct NoStatus {
-    /// Stable word, such as `unavailable`.
+    /// A stable, machine-readable error code such as `unavailable`.
     pub kind: &'static str,
-    /// Error as a sentence.
+    /// The error message for the operator.
     pub error: String,
-    /// Reason as a value.
+    /// The specific cause, which we use to choose a remedy.
     pub cause: Cause,
 }
 
 impl NoStatus {
-    /// The request was not sent, because the configuration is wrong.
+    /// The error kind for a request that we couldn't send because our configuration is invalid.
     pub const NOT_SENT: &str = "config";
 
-    /// The process rejected the secret or the certificate.
+    /// The error kind for a process that rejected our secret or certificate.
     pub const DENIED: &str = "denied";
 
-    /// A reason with [`Cause::Other`].
+    /// Creates a `NoStatus` without a specific cause ([`Cause::Other`]).
     pub fn new(kind: &'static str, error: impl Into<String>) -> NoStatus {
         NoStatus {
             kind,
@@ -47,7 +47,8 @@ impl NoStatus {
         }
     }
 
-    /// The first request to a process has not ended. `process` is its name.
+    /// The placeholder that we show until the first status request to a process completes.
+    /// `process` names it in the message, as in "server 2".
     pub(crate) fn not_yet(process: &str) -> NoStatus {
         NoStatus::new("timeout", format!("{process} has not replied yet"))
     }
@@ -83,7 +84,7 @@ impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {
         let mut map = Map::new();
         map.insert("state".into(), "running".into());
         match process.status.as_ref().map(serde_json::to_value) {
-            // The status of a server has a state, which replaces the one above.
+            // A server's status has its own `state` field, which overwrites the default "running".
             Ok(Ok(Value::Object(status))) => map.extend(status),
             Ok(other) => unreachable!("a status is an object, not {other:?}"),
             Err(no_status) => {

@@ -1,4 +1,5 @@
-//! The automatic restore as a part of health: the reasons why it waits, and the last rollback.
+//! The part of the health report that covers the automatic restore of lost memory from a snapshot:
+//! what is blocking it, and whether one has recently rolled the memory back.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,11 +11,12 @@ use mcomp_wire::lineage::Rollback;
 use crate::age::rounded;
 use crate::process::ProcessStatus;
 
-/// Time for which a rollback is shown, as in the alert `McompRolledBack`.
+/// How long we keep reporting an automatic restore. The Prometheus alert `McompRolledBack` uses the
+/// same period.
 const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// The reasons why lost memory is not restored yet, each with the id of the process that waits or
-/// is missing.
+/// Collects the reasons why lost memory hasn't been restored automatically yet. Each comes with the
+/// ID of the snapshot process that reported it, or of the master if that is unreachable.
 pub(crate) fn blockers(
     config: &Config,
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
@@ -51,7 +53,7 @@ pub(crate) fn blockers(
     blockers
 }
 
-/// The automatic restore of the last day, if there was one.
+/// Returns the automatic restore from a snapshot that happened in the last 24 hours, if any.
 pub(crate) fn recent_rollback(
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
 ) -> Option<Rollback> {
@@ -61,7 +63,8 @@ pub(crate) fn recent_rollback(
     rollbacks.find(|rollback| time_since(rollback) < SHOWN_FOR)
 }
 
-/// One line about a rollback.
+/// Describes an automatic restore in one line: when it happened, and how many seconds of writes it
+/// discarded.
 pub fn rollback_line(rollback: &Rollback) -> String {
     format!(
         "lost memory was rolled back {} ago, to a snapshot with an age of {} s: the writes of \

@@ -1,4 +1,4 @@
-//! The latest results of all threads of a monitor.
+//! The state that a monitor's polling threads share with its viewers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,40 +18,44 @@ use crate::server::WatchedServer;
 use crate::status::snapshotters;
 use crate::topology::Topology;
 
-/// Time after its last call for which a viewer counts as present.
+/// We consider someone to be watching for this long after the last call to `Monitor::live`.
 const VIEWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of slices of the whole address space in which writes are shown.
+/// Resolution of the write heat map: the maximum number of slices across the whole address space.
 const SLICES: u32 = 25_600;
 
-/// Everything that a monitor knows. `servers` has one entry for each server of `present`.
+/// The latest results of all polling threads. `servers` has one entry for each cluster member in
+/// `present`.
 #[derive(Debug)]
 pub(crate) struct PollResults {
-    /// Grows with each change that a viewer should see at once.
+    /// Incremented on every change that viewers should see immediately.
     pub(crate) version: u64,
     pub(crate) viewed: Option<Instant>,
-    /// Its client has a short time limit.
+    /// The current cluster members, with the client that we use for polling. That client has a
+    /// short timeout.
     pub(crate) present: Arc<PresentServers>,
-    /// Time of the last request for the list of servers.
+    /// When we last requested the member list.
     pub(crate) present_requested: Option<Instant>,
-    /// Number of servers that have threads. Those of a removed server wait for its return.
+    /// Number of servers for which we have spawned polling threads. It never decreases, because the
+    /// threads of a removed server just wait until that server is added again.
     pub(crate) polled_servers: u32,
-    /// A second client of these servers, with the time limit of mcomp.cfg.
+    /// A second client, with the normal timeout from mcomp.cfg. We use it to list and read
+    /// allocations.
     pub(crate) cluster: Cluster,
     pub(crate) servers: Vec<WatchedServer>,
     pub(crate) topology: Topology,
     pub(crate) snapshotters: BTreeMap<u32, ProcessStatus<SnapshotterStatus>>,
-    /// Snapshots by the process that has listed them.
+    /// The snapshot listings, by ID of the snapshot process that returned them.
     pub(crate) snapshots: BTreeMap<u32, Vec<ListedSnapshot>>,
-    /// Mapped memory by server.
+    /// The ranges that programs have mapped, by server ID.
     pub(crate) mapped: BTreeMap<u32, Vec<MappedRange>>,
     pub(crate) catalog: Arc<Catalog>,
-    /// Whether the last attempt to renew the catalog failed.
+    /// Whether `catalog` might be stale, because the last attempt to refresh it failed.
     pub(crate) is_catalog_old: bool,
     pub(crate) history: History,
 }
 
 impl PollResults {
-    /// Results before the first reply.
+    /// Creates the initial state, in which no process has replied yet.
     pub(crate) fn new(present: PresentServers, cluster: Cluster) -> PollResults {
         let mut results = PollResults {
             version: 1,
@@ -73,7 +77,7 @@ impl PollResults {
         results
     }
 
-    /// Replaces the list of servers. The results of the remaining servers stay.
+    /// Replaces the member list, and drops the results of any servers that were removed.
     pub(crate) fn set_present(&mut self, present: PresentServers) {
         let config = present.config();
         let has_process = |id: &u32| {
@@ -98,8 +102,9 @@ impl PollResults {
         }
     }
 
-    /// Records the cluster that a server has named. Its reply becomes an error if most servers
-    /// belong to another one.
+    /// Records the cluster ID in a server's reply, and returns the rest of the reply. Returns an
+    /// error instead if that ID isn't the most common one among the servers, since the server then
+    /// belongs to a different cluster.
     pub(crate) fn check_cluster(
         &mut self,
         server: u32,
@@ -122,14 +127,16 @@ impl PollResults {
         self.viewed.is_some_and(|at| at.elapsed() < VIEWER_TIMEOUT)
     }
 
-    /// Whether a reply is due without which the picture may be wrong.
+    /// Whether the results are too incomplete or old to show, because a process hasn't been polled
+    /// yet or a server's last reply is outdated.
     pub(crate) fn is_stale(&self) -> bool {
         let has_all_snapshotters =
             snapshotters(self.present.config()).all(|(id, _)| self.snapshotters.contains_key(&id));
         !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_stale)
     }
 
-    /// Status of each snapshot process, also of those that have not replied yet.
+    /// Returns the status of every snapshot process, with a placeholder error for any that haven't
+    /// replied yet.
     pub(crate) fn snapshotter_statuses(&self) -> Vec<ProcessStatus<SnapshotterStatus>> {
         let status = |(id, address): (u32, &HostPort)| {
             self.snapshotters.get(&id).cloned().unwrap_or_else(|| {
@@ -145,7 +152,8 @@ impl PollResults {
     }
 }
 
-/// Number of slices of the memory of one server.
+/// Returns the number of slices into which the write heat map divides each server's memory. A slice
+/// is never smaller than a block.
 pub(crate) fn slices(present: &PresentServers) -> u32 {
     let config = present.config();
     let share = (SLICES / config.n()).min(GetActivity::MAX_SLICES);

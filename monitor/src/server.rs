@@ -1,4 +1,5 @@
-//! State, rates and recent writes of one server, from the differences between its replies.
+//! Tracks one server across polls. Its replies contain cumulative counters, so we derive the
+//! request rates and the write heat map from the difference between consecutive replies.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,22 +10,23 @@ use mcomp_wire::ProblemKind;
 use crate::history::Rates;
 use crate::process::{NoStatus, ProcessStatus};
 
-/// Age above which a reply does not describe the present.
+/// A server's reply is considered stale once it is older than this.
 const MAX_AGE: Duration = Duration::from_secs(2);
-/// Share of the heat that is left after a second.
+/// The factor by which the values in the write heat map decay per second.
 const COOLING: f64 = 0.7;
 
 #[derive(Debug)]
 pub(crate) struct WatchedServer {
     pub(crate) process: ProcessStatus<ServerStatus>,
     pub(crate) rates: Rates,
-    /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for
-    /// thousands a second.
+    /// A heat map of recent writes for each address range that this server stores a replica of,
+    /// keyed by the ID of the server that the range is assigned to. There is one byte per slice of
+    /// the range, from 0 (no writes) to 255 (thousands per second).
     pub(crate) heat: BTreeMap<u32, Vec<u8>>,
     pub(crate) slices: usize,
-    /// The cluster that the server has named in its last reply.
+    /// The cluster ID that the server reported in its last reply.
     pub(crate) cluster_id: Option<u64>,
-    /// The reply to the last request.
+    /// The reply to the most recent poll, or `None` if that poll failed.
     reply: Option<Activity>,
     polled: Option<Instant>,
 }
@@ -49,10 +51,12 @@ impl WatchedServer {
         }
     }
 
-    /// Stores the reply to a request for this number of slices.
+    /// Records the result of a poll, and updates the rates and the heat map. `slices` is the heat
+    /// map resolution that the poll asked for.
     pub(crate) fn update(&mut self, address: String, slices: u32, reply: Result<Activity, Error>) {
         if self.slices != slices as usize {
-            // The counts of other slices cannot be compared.
+            // The heat map's resolution has changed, so the write counts in the previous reply
+            // aren't comparable with the new ones.
             self.slices = slices as usize;
             self.reply = None;
         }
@@ -87,7 +91,8 @@ impl WatchedServer {
                 .entry(*home)
                 .or_insert_with(|| vec![0; self.slices]);
             for ((heat, now), before) in slices.iter_mut().zip(now).zip(before) {
-                // A single write is visible, and each doubling adds the same.
+                // Use a logarithmic scale with a high floor, so that even a single write is
+                // visible.
                 let fresh = match now.wrapping_sub(*before) {
                     0 => 0.0,
                     writes => 100.0 + 13.0 * (f64::from(writes) / seconds).log2(),
@@ -97,12 +102,13 @@ impl WatchedServer {
         }
     }
 
-    /// Whether the first request has not ended yet.
+    /// Whether the first poll of this server has yet to complete.
     pub(crate) fn is_new(&self) -> bool {
         self.polled.is_none()
     }
 
-    /// Whether a reply is due that would replace an old one.
+    /// Whether we should wait for a fresh poll before showing this server, because it has never
+    /// been polled or its last reply is too old. A failed poll doesn't go stale.
     pub(crate) fn is_stale(&self) -> bool {
         self.polled
             .is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
@@ -125,7 +131,8 @@ impl WatchedServer {
             .collect()
     }
 
-    /// The state of `mcomp status`, with the reason in place of `unreachable`.
+    /// Returns the server's state for display. It is more specific than in `mcomp status`: for
+    /// example, "down" or "no reply" instead of `unreachable`.
     pub(crate) fn state(&self) -> &str {
         match &self.process.status {
             Ok(status) if status.state != ServerStatus::SERVING => &status.state,
@@ -143,7 +150,8 @@ impl WatchedServer {
         }
     }
 
-    /// The state without the progress of a rebuild.
+    /// Like `state`, but without the percentage of a rebuild, so that mere progress doesn't count
+    /// as a state change.
     pub(crate) fn state_word(&self) -> String {
         let word = if self.is_rebuilding() {
             ServerStatus::REBUILDING
@@ -182,7 +190,9 @@ fn rates(before: &Activity, now: &Activity, seconds: f64) -> Rates {
     }
 }
 
-/// Upper bound of the bucket with the 99th percentile, or 0 if all are empty.
+/// Estimates the 99th percentile of a latency histogram, in which bucket `i` counts requests that
+/// took up to 2^i µs. Returns the upper bound of that percentile's bucket, or 0 if the histogram is
+/// empty.
 fn p99_us(buckets: &[u64]) -> u64 {
     let total = buckets.iter().copied().fold(0, u64::saturating_add);
     let mut slower = 0u64;

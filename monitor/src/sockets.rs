@@ -1,7 +1,7 @@
-//! Processes behind ports and Unix sockets, read from /proc like `ss -lp` does.
+//! Finds out which process owns a TCP port or Unix socket, by reading /proc like `ss -lp` does.
 //!
-//! Only sockets of this process's network namespace are found. The process behind a socket is
-//! visible only with the right permissions.
+//! We only see sockets in our own network namespace, and can only identify an owner if we have
+//! permission to inspect its file descriptors.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,10 +12,10 @@ use std::path::PathBuf;
 
 use mcomp_net::{SocketEntry, tcp_sockets};
 
-/// A process that holds a socket.
+/// A process that has a socket open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Its id.
+    /// The process ID.
     pub pid: u32,
     name: String,
 }
@@ -26,7 +26,7 @@ impl Holder {
         self.name == "mcomp"
     }
 
-    /// User of the process. `None` if it has ended.
+    /// Returns the user ID of the process, or `None` if it has exited.
     pub fn user(&self) -> Option<u32> {
         fs::metadata(format!("/proc/{}", self.pid))
             .ok()
@@ -40,7 +40,8 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The process that listens on `address`, or on all addresses of its port.
+/// Finds the process that has bound the TCP address `address`, either directly or through a
+/// wildcard address with the same port. Listening sockets take precedence.
 pub fn holder_of_tcp(address: SocketAddr) -> Option<Holder> {
     let mut matching: Vec<SocketEntry> = open_tcp_sockets()
         .filter(|socket| socket.is_bound_to(address))
@@ -51,7 +52,8 @@ pub fn holder_of_tcp(address: SocketAddr) -> Option<Holder> {
         .find_map(|socket| holder_of(socket.inode))
 }
 
-/// Addresses on which a process listens; none without permission to see them.
+/// Returns the TCP addresses that a process listens on. The result is empty if we lack permission
+/// to inspect the process.
 pub fn addresses_of(pid: u32) -> Vec<SocketAddr> {
     let files: Vec<PathBuf> = open_files(pid).collect();
     let is_open =
@@ -62,15 +64,16 @@ pub fn addresses_of(pid: u32) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Sockets of the abstract namespace, by name, with their inodes.
+/// Returns the listening Unix sockets in Linux's abstract namespace, as a map from name to inode.
 pub fn abstract_names() -> HashMap<String, u64> {
-    // A name may have any bytes.
+    // Socket names can contain arbitrary bytes, so the file might not be valid UTF-8.
     parse_unix(&String::from_utf8_lossy(
         &fs::read("/proc/net/unix").unwrap_or_default(),
     ))
 }
 
-/// The process with this socket; the oldest of several, because the others inherited the socket.
+/// Finds the process that has the socket with this inode open. If there are several, we pick the
+/// lowest PID, since that is usually the parent from which the others inherited the socket.
 pub fn holder_of(inode: u64) -> Option<Holder> {
     let link = link_to(inode);
     let processes = fs::read_dir("/proc").ok()?.flatten();
@@ -97,7 +100,8 @@ pub fn is_frozen(pid: u32) -> bool {
         let stat = thread
             .and_then(|thread| fs::read_to_string(thread.path().join("stat")))
             .unwrap_or_default();
-        // The name before the state may contain spaces and brackets. It ends with the last bracket.
+        // The state follows the command name, which is in parentheses. The name can itself contain
+        // spaces and parentheses, so we search for the last `)`.
         let state = stat
             .rsplit(')')
             .next()
@@ -106,7 +110,8 @@ pub fn is_frozen(pid: u32) -> bool {
     })
 }
 
-/// Open files of a process, as links in /proc.
+/// Returns the targets of the symlinks in `/proc/PID/fd`, one for each file that the process has
+/// open.
 fn open_files(pid: u32) -> impl Iterator<Item = PathBuf> {
     let files = fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
@@ -115,12 +120,13 @@ fn open_files(pid: u32) -> impl Iterator<Item = PathBuf> {
     files.filter_map(|file| fs::read_link(file.path()).ok())
 }
 
-/// The link in /proc to an open socket.
+/// Returns the target that a symlink in `/proc/PID/fd` has for the socket with this inode.
 fn link_to(inode: u64) -> PathBuf {
     format!("socket:[{inode}]").into()
 }
 
-/// TCP sockets that a process has; none if the table cannot be read.
+/// Returns the TCP sockets that some process has open, which excludes those in TIME_WAIT, for
+/// example. The result is empty if the kernel's socket table can't be read.
 fn open_tcp_sockets() -> impl Iterator<Item = SocketEntry> {
     tcp_sockets()
         .into_iter()
@@ -128,15 +134,15 @@ fn open_tcp_sockets() -> impl Iterator<Item = SocketEntry> {
         .filter(|socket| socket.inode != 0)
 }
 
-/// Parses `Num: RefCount Protocol Flags Type St Inode Path`. A name in the abstract namespace
-/// starts with `@`.
+/// Extracts the listening abstract sockets from the contents of `/proc/net/unix`. Its columns are
+/// `Num: RefCount Protocol Flags Type St Inode Path`, and an abstract name starts with `@`.
 fn parse_unix(text: &str) -> HashMap<String, u64> {
     const STREAM: &str = "0001";
     const UNCONNECTED: &str = "01";
     let named = text.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
-        // Connections have the name of their listener too, and each type of socket has names of its
-        // own.
+        // Keep only unconnected stream sockets. Accepted connections appear under their listener's
+        // name, and a socket of another type can use the same name independently.
         let is_holder = (fields.nth(4)?, fields.next()?) == (STREAM, UNCONNECTED);
         if !is_holder {
             return None;

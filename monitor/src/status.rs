@@ -1,4 +1,5 @@
-//! Status of every server and snapshot process, and what it says about the cluster.
+//! Fetches the status of every server and snapshot process once, and derives the cluster's health
+//! from the replies.
 
 use std::thread;
 
@@ -14,31 +15,32 @@ use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
-/// Status of all processes of a cluster.
+/// The status of all processes in a cluster, as `mcomp status` reports it.
 #[derive(Debug, Serialize)]
 pub struct ClusterStatus {
     /// Name of the cluster.
     pub cluster: String,
-    /// Bytes of each server.
+    /// Bytes of memory that each server contributes.
     pub k: u64,
     /// Number of servers.
     pub n: u32,
-    /// Number of copies of each block.
+    /// Number of replicas of each block.
     pub replicas: u32,
-    /// All servers, by id.
+    /// The status of each server, indexed by server ID.
     pub servers: Vec<ProcessStatus<ServerStatus>>,
-    /// Snapshot processes of these servers.
+    /// The status of each snapshot process.
     pub snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
-    /// Zones and voters.
+    /// The servers' zones and the Raft voters.
     #[serde(skip)]
     pub topology: Topology,
-    /// Health that follows from the status of these processes.
+    /// The cluster's health, derived from the statuses of its processes.
     #[serde(flatten)]
     pub health: ClusterHealth,
 }
 
 impl ClusterStatus {
-    /// Requests the status of all processes at the same time, whatever servers mcomp.cfg lists.
+    /// Fetches the status of all processes concurrently. This covers the cluster's current members,
+    /// even if mcomp.cfg is out of date.
     pub fn request(config: &Config, cluster: &Cluster) -> ClusterStatus {
         let mut present = PresentServers::with_client(config, cluster.clone());
         let known = present.config().clone();
@@ -63,7 +65,8 @@ impl ClusterStatus {
         )
     }
 
-    /// Status without replies, because the wrong configuration `error` prevents all requests.
+    /// Builds the status for when an invalid configuration prevents us from sending any request.
+    /// Every process is reported as unreachable, with `error` as the reason.
     pub fn not_sent(config: &Config, error: &str) -> ClusterStatus {
         fn without_reply<S>(id: u32, address: &HostPort, error: &str) -> ProcessStatus<S> {
             let status = Err(NoStatus::new(NoStatus::NOT_SENT, error));
@@ -113,7 +116,7 @@ impl ClusterStatus {
     }
 }
 
-/// Snapshot processes of mcomp.cfg, with their addresses.
+/// Returns the ID and address of each snapshot process in `config`.
 pub(crate) fn snapshotters(config: &Config) -> impl Iterator<Item = (u32, &HostPort)> {
     (0..)
         .zip(config.servers())

@@ -1,26 +1,30 @@
-//! Zones and voters of a cluster. They decide which servers may fail or stop together.
+//! A cluster's zones and Raft voters, which determine the sets of servers that can fail or be
+//! stopped together without an outage.
 
 use mcomp_client::meta::{ConsensusReport, MembersReport};
 use mcomp_config::Config;
 use mcomp_wire::zones::ZoneWarning;
 
-/// Places of the copies of the memory and of the metadata.
+/// How a cluster's memory replicas and Raft voters are distributed over its servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// Number of copies of each block.
+    /// Number of replicas of each block.
     pub replicas: u32,
-    /// Zone of each server, by id.
+    /// The zone (failure domain) of each server, indexed by server ID.
     pub zones: Vec<String>,
-    /// The servers that vote. `None` if no server has named them.
+    /// IDs of the Raft voters, or `None` if no server has reported them.
     pub voters: Option<Vec<u32>>,
-    /// The list of servers, with the changes in progress. `None` if no server has sent one.
+    /// The member list, including any membership changes in progress. `None` if no server has
+    /// returned it.
     pub list: Option<MembersReport>,
-    /// Whether the leader waits until all servers have stored the final voters.
+    /// Whether the set of Raft voters is still changing: there is a leader, but not every server
+    /// has stored the final set yet.
     pub is_changing: bool,
 }
 
 impl Topology {
-    /// The topology according to a configuration, which does not know the voters.
+    /// Builds the topology from the configuration alone. The Raft voters remain unknown, because
+    /// only the servers know them.
     pub fn listed(config: &Config) -> Topology {
         let zones = config
             .servers()
@@ -36,7 +40,8 @@ impl Topology {
         }
     }
 
-    /// The topology according to the replies of a server. A missing reply changes nothing.
+    /// Updates the topology from a server's member list and Raft status. If either report is
+    /// missing, we keep the zones or voters that we knew before.
     #[must_use]
     pub(crate) fn with_reports(
         mut self,
@@ -63,7 +68,7 @@ impl Topology {
         }
     }
 
-    /// The servers of a zone.
+    /// Returns the IDs of the servers in `zone`.
     pub fn servers_in(&self, zone: &str) -> Vec<u32> {
         (0..)
             .zip(&self.zones)
@@ -72,7 +77,8 @@ impl Topology {
             .collect()
     }
 
-    /// The warning of zones that hold a majority.
+    /// Returns a warning if losing a single zone would cause an outage, because that zone holds a
+    /// majority of the Raft voters or of some block's replicas.
     pub fn zone_warning(&self) -> Option<ZoneWarning> {
         let zones: Vec<&str> = self.zones.iter().map(String::as_str).collect();
         ZoneWarning::find(&zones, self.replicas, self.voters.as_deref())

@@ -1,18 +1,19 @@
-//! The systemd unit of a process that does not reply, according to the unit files of this machine
-//! or to another server.
+//! Finds the systemd unit of a process that can't tell us itself because it isn't replying. We
+//! either search this machine's unit files, or infer the name from another server's unit.
 
 use std::fs;
 use std::path::Path;
 
 use mcomp_wire::ClusterProcess;
 
-/// The mcomp.cfg of a unit that names none.
+/// The configuration file that a systemd unit uses if it doesn't specify one.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/mcomp/mcomp.cfg";
 
-/// Folder with a link for each enabled unit.
+/// The directory that contains a symlink for each enabled systemd unit.
 pub const ENABLED_UNITS: &str = "/etc/systemd/system/multi-user.target.wants";
 
-/// Folders with units. A file hides those with its name in later folders.
+/// The directories that systemd searches for unit files. A file overrides any file with the same
+/// name in a later directory.
 const FOLDERS: [&str; 5] = [
     "/etc/systemd/system",
     "/run/systemd/system",
@@ -21,21 +22,23 @@ const FOLDERS: [&str; 5] = [
     "/lib/systemd/system",
 ];
 
-/// Whether systemd has booted this machine; see sd_booted(3).
+/// Whether this machine was booted with systemd; see sd_booted(3).
 pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// Whether a unit starts at each boot.
+/// Whether a systemd unit is enabled, so that it starts at boot.
 fn is_enabled(unit: &str) -> bool {
     Path::new(ENABLED_UNITS)
         .join(format!("{unit}.service"))
         .is_symlink()
 }
 
-/// The unit of this machine that runs a process with this mcomp.cfg. Its name begins with `mcomp`.
-/// The package has a plain unit and a template, so an enabled unit comes first, and then a plain
-/// one.
+/// Finds the systemd unit on this machine that runs `process` with the configuration file `config`.
+/// Only units whose names start with `mcomp` are considered.
+///
+/// Several units can match, because our package installs both a plain unit and a template. We
+/// prefer an enabled unit, and after that a plain one.
 pub(crate) fn installed(process: ClusterProcess, config: &str) -> Option<String> {
     let mut seen = Vec::new();
     let mut units = Vec::new();
@@ -63,7 +66,8 @@ pub(crate) fn installed(process: ClusterProcess, config: &str) -> Option<String>
         .min_by_key(|unit| (!is_enabled(unit), unit.contains('@')))
 }
 
-/// Whether the text of a unit runs a process with this mcomp.cfg.
+/// Whether the systemd unit file with the contents `text` runs `process` with the configuration
+/// file `config`.
 fn runs(text: &str, process: ClusterProcess, config: &str) -> bool {
     let Some(command) = text
         .lines()
@@ -83,7 +87,9 @@ fn runs(text: &str, process: ClusterProcess, config: &str) -> bool {
     words.contains(&process.subcommand()) && has_id && has_config
 }
 
-/// The unit of a process, if it is named like `unit`, which runs server `server`.
+/// Guesses the name of the systemd unit for `process`, by analogy with `unit`, which is known to
+/// run server `server`. For example, if server 0 runs as `mcomp-server@0`, snapshot process 2
+/// probably runs as `mcomp-snapshotter@2`.
 pub(crate) fn named_like(unit: &str, server: u32, process: ClusterProcess) -> Option<String> {
     let unit = match unit.strip_suffix(&server.to_string()) {
         Some(stem) => format!("{stem}{}", process.id()),

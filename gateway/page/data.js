@@ -1,11 +1,14 @@
-// Requests to the gateway, and the list of allocations.
+// Fetches data from the gateway, and provides lookups in the list of allocations.
 
 import { address, printable } from './text.js'
 
-/** Time after which a gateway counts as gone. */
+/** Timeout for GET requests, after which we report that the gateway isn't replying. */
 const TIMEOUT_MS = 10_000
 
-/** Sends a GET, or a POST if there is a body. An error of the gateway has its HTTP `status`. */
+/**
+ * Sends a GET request to the gateway, or a POST if there is a body, and returns the parsed JSON. An
+ * error response is thrown as an `Error` with the HTTP status code in `status`.
+ */
 export async function request(path, body) {
   const token = sessionStorage.getItem('token')
   const headers = token ? { authorization: `Bearer ${token}` } : {}
@@ -18,17 +21,24 @@ export async function request(path, body) {
   return json
 }
 
-/** All allocations by address, as the columns of `GET /v1/allocations`. Each extent of a split allocation has a row. */
+/**
+ * The cluster's allocations, sorted by address, in the column-oriented form that `GET
+ * /v1/allocations` returns. An allocation that is split across servers has one row for each of its
+ * extents.
+ */
 export class Allocations {
   constructor(columns = { revision: 0, addr: [], size: [], name: [], owner: [], owners: [], leased: [], split: [] }) {
     Object.assign(this, columns, { leased: new Set(columns.leased), length: columns.addr.length })
-    /** The rows of a split allocation, by each of them. */
+    /** Maps each row of a split allocation to the list of all that allocation's rows. */
     this.rows = new Map(columns.split.flatMap(rows => rows.map(row => [row, rows])))
-    /** Number of allocations. */
+    /** Number of allocations, counting a split allocation once rather than once per row. */
     this.count = this.length - this.rows.size + columns.split.length
   }
 
-  /** One row. `size` and `extents` are those of its whole allocation. */
+  /**
+   * Returns a row as an object. `addr` and `end` describe the row's own address range, while `size`
+   * and `extents` describe the whole allocation, which can span several rows.
+   */
   get(index) {
     if (!(index >= 0 && index < this.length)) return undefined
     const range = row => ({ addr: this.addr[row], end: this.addr[row] + this.size[row] })
@@ -42,7 +52,7 @@ export class Allocations {
     return this.rows.get(index) ?? [index]
   }
 
-  /** Index of the first allocation that ends after an address. */
+  /** Returns the index of the first row that ends after `addr`, by binary search. */
   indexFrom(addr) {
     let [low, high] = [0, this.length]
     while (low < high) {
@@ -53,13 +63,16 @@ export class Allocations {
     return low
   }
 
-  /** The first allocation with bytes in a range. */
+  /** Returns the first allocation that overlaps the address range, or `undefined`. */
   within(from, to = from + 1) {
     const found = this.get(this.indexFrom(from))
     return found?.addr < to ? found : undefined
   }
 
-  /** First rows of the allocations that contain this address, or have this text in their name or owner. */
+  /**
+   * Finds the allocations whose name or owner contains `text`. If `text` is a number, the
+   * allocation at that address matches too. Returns the index of each match's first row.
+   */
   search(text) {
     const word = text.trim().toLowerCase()
     const matches = name => !word || name.toLowerCase().includes(word)

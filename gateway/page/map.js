@@ -1,12 +1,13 @@
-// The address space, drawn like a page of text: addresses run from left to right and from top to bottom. A server is a
-// paragraph, an allocation is a word, and a write is fresh ink that fades within seconds.
+// Draws the memory map, which lays out the cluster's address space like a page of text. Addresses
+// run from left to right and top to bottom. Each server is a paragraph, each allocation is a word,
+// and a write is fresh ink that fades within seconds.
 //
-// The map has three canvases on top of each other, so that each is drawn only when its own content changes:
-// allocations, ink, and the frames of the selection.
+// The map consists of three stacked canvases, so that each is only redrawn when its own content
+// changes: the allocations, the recent writes and mappings, and the selection outlines.
 
 import { html, put } from './text.js'
 
-/** Height of a line with names, and the distance to the next one, in pixels. */
+/** The height of a full-size, labelled line of the map, and the gap below it, in pixels. */
 const [LINE, LINE_GAP] = [27, 3]
 const LABEL_HEIGHT = 14
 const FONT = '500 11px system-ui, sans-serif'
@@ -17,7 +18,10 @@ export class MemoryMap {
   #sheet
   #layers
   #colours = {}
-  /** Everything that the lowest canvas depends on, as a text. */
+  /**
+   * Cache keys for the three canvases (allocations, recent writes, selection outlines). Each
+   * serializes the inputs of the canvas's last drawing, so that we can skip an identical one.
+   */
   #drawn
   #inked
   #framed
@@ -36,7 +40,10 @@ export class MemoryMap {
     }).observe(this.#sheet)
   }
 
-  /** Draws what has changed. `open` is the server that gets lines with names even in a large cluster. */
+  /**
+   * Redraws the canvases whose inputs have changed. In a large cluster, each server gets only one
+   * thin line, except for the server `open`, which is expanded to show allocation names.
+   */
   draw({ live, allocations, open, selected, hovered, theme }) {
     if (!this.#width) return
     const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory])
@@ -61,7 +68,7 @@ export class MemoryMap {
     this.#framed = framed
   }
 
-  /** The server and the range of addresses under the pointer. */
+  /** Returns the server and the address range under the mouse pointer, if any. */
   under({ clientX, clientY }) {
     const box = this.#sheet.getBoundingClientRect()
     const [x, y] = [clientX - box.left, clientY - box.top]
@@ -71,12 +78,15 @@ export class MemoryMap {
     return { server: line.server, from, to: from + 2 / line.scale }
   }
 
-  /** Number of bytes in the line with an address. */
+  /** Returns how many bytes are represented by the map line that contains `addr`. */
   lineBytes(addr) {
     return this.#width / this.#lines.find(line => addr < line.to).scale
   }
 
-  /** A canvas does not understand `light-dark()`, so an element resolves the colours. */
+  /**
+   * Resolves the theme's CSS colour variables to RGB. A canvas doesn't understand `light-dark()`,
+   * so we apply each colour to an element and read back the computed value.
+   */
   #readColours() {
     for (const name of ['paper', 'text', 'soft', 'free', 'wash', 'wash-2', 'ink', 'trouble']) {
       this.#sheet.style.color = `var(--${name})`
@@ -84,7 +94,10 @@ export class MemoryMap {
     }
   }
 
-  /** Places the lines, and returns the band of each server. */
+  /**
+   * Computes the position and address range of each line of the map. Returns one band per server,
+   * which is the vertical span that the server's lines occupy.
+   */
   #layOut({ servers, k }, open) {
     const pitch = 460 / servers.length
     const isDense = servers.length > 9
@@ -108,7 +121,10 @@ export class MemoryMap {
     return bands
   }
 
-  /** Names of the servers at the left, as far as there is room, and their copies at the right. */
+  /**
+   * Renders the server labels to the left of the map, and the replica status bars to its right. If
+   * labels would overlap, those of expanded or unhealthy servers take priority.
+   */
   #label({ servers, replicas }, bands) {
     const isImportant = band => band.isWide || servers[band.server].state !== 'serving'
     const isRegular = band => band.height >= LABEL_HEIGHT || band.server % 10 === 0
@@ -137,7 +153,7 @@ export class MemoryMap {
     put(this.#root.querySelector('.copies'), bands.map(bars))
   }
 
-  /** Empties a canvas, and returns its pen, which draws in CSS pixels. */
+  /** Clears a canvas, and returns its 2D context, scaled so that we can draw in CSS pixels. */
   #clear(layer) {
     const canvas = this.#layers[layer]
     const [width, height] = [this.#width, this.#height].map(length => Math.round(length * devicePixelRatio))
@@ -153,7 +169,7 @@ export class MemoryMap {
     pen.fillRect(...rectangle)
   }
 
-  /** Left edge and width of the part of a range that is in a line. */
+  /** Clips an address range to one line of the map, and returns `[left, width]` in pixels. */
   #span(line, from, to) {
     const left = Math.max(0, (from - line.from) * line.scale)
     return [left, Math.min(this.#width, (to - line.from) * line.scale) - left]
@@ -170,13 +186,16 @@ export class MemoryMap {
     })
   }
 
-  /** An image with one row for each line. The shade of a pixel is the share of its bytes that is allocated. */
+  /**
+   * Renders the map's background as an image with one pixel row per line. Each pixel is shaded
+   * according to the fraction of its bytes that is allocated.
+   */
   #shades(allocations) {
     const width = Math.ceil(this.#width)
     const [free, even, odd] = ['free', 'wash', 'wash-2'].map(name => this.#colours[name].match(/\d+/g).map(Number))
     const image = new ImageData(width, this.#lines.length)
     this.#lines.forEach((line, row) => {
-      // Neighbours have two tones, so that their edges need no lines.
+      // Adjacent allocations alternate between two tones, so that they need no borders.
       const shares = [new Float32Array(width), new Float32Array(width)]
       for (let index = allocations.indexFrom(line.from); allocations.addr[index] < line.to; index++) {
         const left = (allocations.addr[index] - line.from) * line.scale
@@ -188,7 +207,7 @@ export class MemoryMap {
       for (let x = 0, at = row * width * 4; x < width; x++) {
         const share = shares[0][x] + shares[1][x]
         const tone = share && shares[1][x] / share
-        // The smallest allocation is visible.
+        // Start at 40% intensity, so that even a tiny allocation is visible.
         const depth = share && 0.4 + 0.6 * share
         for (let c = 0; c < 3; c++) image.data[at++] = free[c] + (even[c] + (odd[c] - even[c]) * tone - free[c]) * depth
         image.data[at++] = 255
@@ -199,13 +218,14 @@ export class MemoryMap {
     return canvas
   }
 
-  /** Edge, lease and name of an allocation. */
+  /** Draws an allocation's right edge, its name, and a dotted underline if it is leased. */
   #drawWord(pen, line, { addr, end, name, isLeased }) {
     const [left, width] = this.#span(line, addr, end)
     if (end < line.to) this.#fill(pen, 'paper', Math.floor(left + width), line.y, 1, line.height)
     for (let x = 1; isLeased && x < width - 2; x += 4) this.#fill(pen, 'text', left + x, line.y + LINE - 2, 2, 2)
     const room = Math.floor((width - 10) / LETTER_WIDTH)
-    // A name is repeated only at the next server, or if its first line had little room.
+    // If an allocation spans several lines, we repeat its name only on a server's first line, or if
+    // there was little room for the name on the allocation's first line.
     const isFirst = (line.from - addr) * line.scale < 60 || this.#lines.find(one => one.server === line.server) === line
     if (room < 3 || !isFirst) return
     pen.fillStyle = this.#colours.text
@@ -225,7 +245,11 @@ export class MemoryMap {
     pen.globalAlpha = 1
   }
 
-  /** Recent writes: strokes from below in lines with names, and depth of colour in thin ones. Mappings are lines above. */
+  /**
+   * Draws recent writes and mapped ranges. On a full-size line, the write rate is shown as bars
+   * that rise from the bottom, and on a thin line only as colour intensity. A mapped range is
+   * marked along the top edge.
+   */
   #drawInk({ servers, k }) {
     const pen = this.#clear(1)
     pen.fillStyle = this.#colours.ink
@@ -248,7 +272,7 @@ export class MemoryMap {
     }
   }
 
-  /** A frame around an allocation or an extent. It is open where the range continues in another line. */
+  /** Outlines an address range, leaving a side open where it wraps to another line. */
   #frame(pen, { addr, end }, thickness) {
     for (const line of this.#lines.filter(line => addr < line.to && end > line.from)) {
       const [left, exact] = this.#span(line, addr, end)

@@ -1,34 +1,41 @@
-// State of the page: requests and input change it, and `render` shows it.
+// The page's entry point. All UI state lives in `state`: gateway responses and user input change it
+// through `update`, and `render` redraws the page from it.
 
 import { Allocations, request } from './data.js'
 import { MemoryMap } from './map.js'
 import { capital, html, put } from './text.js'
 import * as views from './views.js'
 
-/** Pause after a response, and after an error. The gateway itself delays a response until there are news. */
+/**
+ * Delays before the next poll, after a response and after an error. The first can be short, because
+ * the gateway holds each request until something changes (long polling).
+ */
 const [PAUSE_MS, RETRY_MS] = [100, 1000]
 
 const $ = id => document.getElementById(id)
 const systemIsDark = matchMedia('(prefers-color-scheme: dark)')
 
 const state = {
-  /** Responses of the gateway, and the error of the last request. */
+  /** The latest responses from the gateway, and the error if the last poll failed. */
   live: undefined,
   allocations: new Allocations(),
   history: { points: [], events: [] },
   details: undefined,
   error: undefined,
-  /** Indices of the allocations that match the search, and the first one in the list. */
+  /**
+   * `found` has the rows of the allocations that match the search box, and `first` is the index in
+   * `found` at which the visible page of results starts.
+   */
   found: [],
   first: 0,
-  /** Address of the selected allocation, and id of the open server. */
+  /** The address of the selected allocation, and the ID of the server that is expanded. */
   addr: undefined,
   open: undefined,
-  /** Position of the pointer on the map, and on the charts. */
+  /** What the mouse is over: an address range on the map, or a time in the charts (0 to 1). */
   place: undefined,
   pointed: undefined,
   isPaused: false,
-  /** Whether the gateway has rejected the token of the last button. */
+  /** Whether the last button press was rejected because the token was missing or wrong. */
   needsToken: false,
   theme: localStorage.getItem('theme'),
 }
@@ -84,7 +91,11 @@ function renderHead() {
   put($('reasons'), live && !error && views.reasons(live))
 }
 
-/** Wraps a request that runs beside the main loop, at most one at a time. The next round repeats a failed one. */
+/**
+ * Wraps an async loader so that it runs in the background and merges its result into the state.
+ * Calls while it is already running start no second request. Failures are only logged, because the
+ * polling loop calls it again later.
+ */
 function inBackground(load) {
   let running
   return () => (running ??= load().then(update, console.debug).finally(() => (running = undefined)))
@@ -104,7 +115,7 @@ const loadDetails = inBackground(async () => {
   return { details: { ...details, before: state.details?.addr === details.addr && state.details.bytes } }
 })
 
-/** Follows the cluster. A hidden or paused page sends no requests. */
+/** Polls the gateway forever, except while the tab is hidden or the user has paused updates. */
 async function follow() {
   const step = live => `${live?.version} ${Math.floor(live?.now_ms / 1000 / views.STEP_S)}`
   for (;;) {
@@ -142,7 +153,10 @@ async function act(action, id) {
   if (needsToken) $('token').focus()
 }
 
-/** Moves the token out of the address. Unlike a cookie, it then reaches no other port of the machine. */
+/**
+ * Moves the access token from the URL fragment into session storage. We avoid a cookie, because the
+ * browser would also send it to servers on other ports of the same host.
+ */
 function takeToken() {
   const token = new URLSearchParams(location.hash.slice(1)).get('token')
   if (!token) return
@@ -201,7 +215,7 @@ sheet.addEventListener('click', event => {
   const allocation = place && state.allocations.within(place.from, place.to)
   if (allocation) select(allocation)
   else if (place) openServer(place.server)
-  // On a narrow screen the panel is below the map.
+  // On a narrow screen, the details panel is below the map and might be out of view.
   $('panel').firstElementChild.scrollIntoView({ block: 'nearest' })
 })
 

@@ -1,6 +1,9 @@
-// Numbers as short texts, and markup that texts of the cluster cannot break out of.
+// Number formatting, and HTML templates that escape untrusted text from the cluster.
 
-/** Three digits and a unit, so that a value keeps its width while it changes. */
+/**
+ * Scales a value to about three digits, and returns `[digits, unit]`. The fixed precision keeps the
+ * width steady while the value changes.
+ */
 function scaled(value, units, base) {
   let step = 0
   for (; value >= 999.5 && step < units.length - 1; step++) value /= base
@@ -27,7 +30,10 @@ export function time(seconds) {
 
 export const capital = text => text.charAt(0).toUpperCase() + text.slice(1)
 
-/** Characters that act on the text around them, as in crates/wire/src/printable.rs. */
+/**
+ * Control characters, line separators and bidirectional controls, which could disguise the
+ * surrounding text. crates/wire/src/printable.rs has the same list.
+ */
 const UNSAFE = /[\p{Cc}\u061c\u200e\u200f\u2028-\u202e\u2066-\u206f]/gu
 
 export const printable = text => text.replace(UNSAFE, letter => `\\u{${letter.charCodeAt(0).toString(16)}}`)
@@ -45,13 +51,16 @@ function escaped(value) {
   return printable(String(value ?? '')).replace(/[&<>"']/g, letter => `&#${letter.charCodeAt(0)};`)
 }
 
-/** Template tag that escapes every value, except its own results. */
+/** A template tag that HTML-escapes every interpolated value, except nested `html` templates. */
 export const html = (parts, ...values) =>
   new Markup(parts.reduce((all, part, index) => all + escaped(values[index - 1]) + part))
 
 const shown = new WeakMap()
 
-/** Sets the content of an element. It is the only place that parses markup. */
+/**
+ * Replaces an element's content, escaping anything that didn't come from an `html` template. To
+ * prevent cross-site scripting, this is the only place where we parse HTML.
+ */
 export function put(element, content) {
   const text = escaped(content)
   if (shown.get(element) === text) return
@@ -61,7 +70,10 @@ export function put(element, content) {
   patch(element, template.content)
 }
 
-/** Changes only the nodes that differ. So focus, selected text and a click in progress survive an update. */
+/**
+ * Makes the children of `parent` match those of `wanted`, touching only the DOM nodes that differ.
+ * This preserves focus, text selection and clicks in progress across updates.
+ */
 function patch(parent, wanted) {
   const [old, fresh] = [[...parent.childNodes], [...wanted.childNodes]]
   old.slice(fresh.length).forEach(node => node.remove())

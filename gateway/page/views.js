@@ -1,10 +1,10 @@
-// Markup of everything except the map. Each function depends only on its arguments.
+// HTML templates for everything on the page except the memory map. These are pure functions.
 
 import { address, bytes, capital, count, html, micros, perSecond, size, time } from './text.js'
 
-/** Seconds between two points of the history. */
+/** Seconds between two data points in the history charts. */
 export const STEP_S = 10
-/** Number of allocations on one page of their list. */
+/** Number of allocations per page in the allocation list. */
 export const PAGE_ROWS = 10
 const MAX_REASONS = 4
 
@@ -40,13 +40,13 @@ function changeLine({ kind, server, address, percent, state }) {
 
 export function reasons({ problems, changes }) {
   const reason = ({ server, kind, text, remedy }) => {
-    // The error of an unreachable server begins with its name.
+    // The message for an unreachable server already starts with the server's name.
     const subject = kind !== 'unreachable' && `Server ${server}: `
     return html`<li>${subject}${withCode(subject ? text : capital(text))}. ${withCode(capital(remedy))}.</li>`
   }
   const more = problems.length - MAX_REASONS
   const rest = more > 0 && html`<li><code>mcomp health</code> lists ${more} more.</li>`
-  // A missing server is the likely cause of the other problems.
+  // List unreachable servers first, because they are the likely cause of the other problems.
   const sorted = problems.toSorted((a, b) => (b.kind === 'unreachable') - (a.kind === 'unreachable'))
   return [changes.map(changeLine), sorted.slice(0, MAX_REASONS).map(reason), rest]
 }
@@ -82,7 +82,10 @@ export function allocationList({ live, allocations, found, first }) {
     ${found.length > PAGE_ROWS && pages}`
 }
 
-/** The machines that have mapped memory in some ranges, with their faults. */
+/**
+ * Builds the "Mapped on" row of the details panel, which lists the machines that have mapped any
+ * part of `ranges`, with their page fault counts.
+ */
 function mappedOn({ servers }, ranges) {
   const machines = new Map()
   for (const { addr, end, machine, faults } of servers.flatMap(server => server.mapped)) {
@@ -105,7 +108,7 @@ function pagerNote({ expired_machines, oldest_store_ms }) {
   return [age, expired].filter(Boolean).join(' ')
 }
 
-/** The servers of a range, in words. */
+/** Names the servers that store an address range, as in "servers 2 to 4". */
 function serversOf({ k }, { addr, end }) {
   const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / k))
   return first === last ? `server ${first}` : `servers ${first} to ${last}`
@@ -126,7 +129,7 @@ export function allocationPanel(live, { addr, size, extents, name, owner }, deta
     ${known}<div>${details?.bytes ? hexdump(details) : details?.error}</div><div class="act">${close}</div>`
 }
 
-/** Bytes that have changed since the last request are marked. */
+/** Renders a hex dump of `bytes`, highlighting those that differ from the previous poll. */
 function hexdump({ bytes, before }) {
   const hex = byte => byte.toString(16).padStart(2, '0')
   const letter = byte => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : '·')
@@ -171,7 +174,10 @@ export function serverPanel(live, id) {
     ${known}<div class="act">${faultButtons(live, id)}${close}</div>`
 }
 
-/** The rows keep their order, so that a button never comes to mean another server. */
+/**
+ * Renders the table of servers. Rows are always in ID order, so that a button such as "Kill" can't
+ * switch to another server just as the user clicks it.
+ */
 export function servers(live) {
   const hasButtons = live.allowed.includes('faults')
   const row = (server, id) => {
@@ -204,7 +210,10 @@ export function snapshots(live) {
   return [backup, table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')]
 }
 
-/** The time axis grows with the history, up to an hour. `pointed` is a position on it from 0 to 1. */
+/**
+ * Renders the history charts. The time axis grows with the available history, up to an hour.
+ * `pointed` is the mouse position on that axis, from 0 (oldest) to 1 (now).
+ */
 export function charts(live, { points, events }, pointed) {
   const span = [120, 300, 900, 1800].find(seconds => seconds >= points.length * STEP_S) ?? 3600
   const x = age => Math.round(((span - age) * 360) / span)

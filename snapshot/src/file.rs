@@ -1,24 +1,32 @@
-//! The snapshot file: the memory of a cluster at one cut.
+//! Reads, writes and manages snapshot files. Each file captures a cluster's memory at one instant,
+//! the *cut*. `docs/snapshot.md` specifies the format byte by byte.
 //!
-//! A file contains the blocks of one cut in chunks of at most 1 MiB. A full file stands alone. An
-//! incremental one contains the blocks that have changed since its parent, which is the file with
-//! the parent's cut id in the same folder. Each file can also contain the allocation table of its
-//! cut, and marks of blocks that were torn or lost. `docs/snapshot.md` describes every byte.
+//! A file stores memory in compressed *chunks* of at most 1 MiB, and ends with a *chunk table* that
+//! indexes them. A full snapshot is self-contained. An incremental snapshot contains only the
+//! blocks that changed since its *parent*, which it identifies by a random *cut ID* and which must
+//! be in the same folder. A file can also contain the cluster's allocation table, and a list of
+//! *poisoned* blocks, whose true contents were unknown at the cut.
 //!
-//! Promises:
-//! - A file gets its final name when it is complete and synced, or never.
-//! - Every byte is covered by a checksum or has one valid value. So [`SnapshotFile::verify`]
-//!   rejects a file with any byte changed, removed or added.
-//! - Each length, count and name in a file is checked before memory is allocated for it or it is
-//!   used.
-//! - Without the key, a signed file cannot be changed unnoticed.
-//! - Memory is limited to the chunk table, the marks, the names of the allocations, and 1 MiB for
-//!   each file of a chain. The chunk table needs 64 bytes for each chunk. Chunks that are not full
-//!   are at least [`GAP_BLOCKS`] blocks apart.
+//! [`SnapshotWriter`] creates a file, [`SnapshotFile`] reads one, [`Chain`] merges an incremental
+//! snapshot with the files that it builds on, and [`Folder`] lists and prunes snapshots.
 //!
-//! Leaves out: sockets, shared memory, the lifetime of allocations, and the origin of keys. A user
-//! with write access to the folder can write a valid file without a MAC, and replace a file by an
-//! older one.
+//! # Guarantees
+//!
+//! - A file appears under its final name only after it has been completely written and synced.
+//! - Every byte is either covered by a checksum or has only one valid value. Opening a file and
+//!   calling [`SnapshotFile::verify`] therefore detects any modified, removed or added byte.
+//! - We validate every length, count and name in a file before we use it or allocate memory for it.
+//! - Nobody can tamper with a signed file undetected, unless they have the key.
+//! - A reader keeps in memory only the chunk table, the poisoned ranges, the allocation names, and
+//!   about one chunk for each file of a chain. The chunk table takes 64 bytes per chunk. It stays
+//!   small because writers bridge gaps of fewer than [`GAP_BLOCKS`] blocks instead of starting a
+//!   new chunk.
+//!
+//! Someone with write access to the folder can still create a valid unsigned file, or replace a
+//! file with an older one.
+//!
+//! This module knows nothing about servers, shared memory, the lifetime of allocations, or where
+//! keys come from.
 
 mod allocation_table;
 mod calls;
@@ -85,8 +93,8 @@ pub use runs::{ChunkSlice, MemoryRun, RunContents, Runs};
 
 pub use writer::{FinishedSnapshot, SnapshotWriter};
 
-/// Bytes of a block, the unit of memory in a snapshot.
+/// Size of a block in bytes. Snapshots store memory in whole blocks.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// Called with the progress of a long operation: bytes done, and bytes in total.
+/// A callback that reports the progress of a long operation, as (bytes done, total bytes).
 pub type ProgressFn<'a> = &'a mut dyn FnMut(u64, u64);

@@ -1,12 +1,13 @@
-//! The allocation table of a cut: the allocated ranges, with their names and labels.
+//! Encodes and decodes a snapshot's allocation table, which lists the allocated address ranges with
+//! their names and labels.
 //!
-//! The table has a count, one record for each allocation in address order, the missing allocations,
-//! and a CRC-32. The length of a record depends on its name, labels and extents. The table is read
-//! in parts, and each record is checked before the next one. So a wrong length or count cannot
-//! allocate much memory. The hash in the trailer covers the table.
+//! The table consists of a count, one variable-length record per allocation in address order, the
+//! list of allocations that had to be omitted, and a CRC-32. The hash in the file's trailer covers
+//! it too. We read the table in pieces and validate each record before moving on, so a corrupt
+//! length or count can't make us allocate much memory.
 //!
-//! Leaves out: owners, leases and generations, because they end with a restore. Only one fact about
-//! them is saved: whether the allocation is an orphan then.
+//! Owners, leases and generations (allocation IDs) are not saved, because they don't survive a
+//! restore. We only record whether an allocation will be an orphan after the restore.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -21,42 +22,44 @@ use super::error::{FilePart, FormatError, ensure};
 use super::format::bytes::{ALLOCATION_BYTES, AllocationBytes};
 use super::source::SnapshotSource;
 
-/// Bytes that are read or written at a time.
+/// We read and write the allocation table in pieces of about this many bytes.
 const PART_BYTES: u64 = 1 << 20;
-/// Bytes of the count at the beginning.
+/// Size of the record count at the start of the table.
 const COUNT_BYTES: usize = 8;
-/// Bytes of the CRC at the end.
+/// Size of the CRC at the end of the table.
 const CRC_BYTES: usize = 4;
-/// Bytes of the two lengths before a label.
+/// Size of a label's prefix, which contains the lengths of its key and value.
 const LABEL_HEAD_BYTES: usize = 4;
-/// Bytes of an extent: its address and its size.
+/// Encoded size of one extent (address and length) of an allocation that is split across servers.
 const EXTENT_BYTES: usize = 16;
-/// Maximum length of the name, labels and extents of a record.
+/// Maximum size of a record's variable-length part: the allocation's name, labels and extents.
 const REST_BYTES_MAX: usize = limits::MAX_NAME
     + limits::MAX_LABELS * LABEL_HEAD_BYTES
     + limits::MAX_LABEL_BYTES
     + limits::MAX_EXTENTS * EXTENT_BYTES;
 
-/// The allocations at the time of the cut.
+/// The allocation table that is stored in a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTable {
-    /// The saved allocations, in address order.
+    /// The allocations that existed when the snapshot was taken, sorted by address.
     pub allocations: Vec<SavedAllocation>,
-    /// The allocations that are left out, because they changed during the cut.
+    /// The allocations that had to be omitted, for example because they were created or resized
+    /// just as the snapshot was taken.
     pub missing: Vec<MissingAllocation>,
 }
 
-/// An allocation that a snapshot lacks. Its text is for people: a name may look like an address.
+/// An allocation that had to be omitted from a snapshot. Don't parse the `Display` output, since a
+/// name can look like an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MissingAllocation {
-    /// First address of an allocation without a name.
+    /// An unnamed allocation, identified by its start address.
     At(u64),
-    /// Name of an allocation.
+    /// A named allocation.
     Named(String),
 }
 
 impl MissingAllocation {
-    /// Its name, if it has one.
+    /// Returns the allocation's name, if it has one.
     pub fn name(&self) -> Option<&str> {
         match self {
             MissingAllocation::At(_) => None,
@@ -64,7 +67,8 @@ impl MissingAllocation {
         }
     }
 
-    /// Its bytes in the table. No name is empty, so the length 0 announces an address.
+    /// Encodes the entry as a length-prefixed name. Names are never empty, so a length of 0 signals
+    /// that an address follows instead.
     fn to_bytes(&self) -> Vec<u8> {
         match self {
             MissingAllocation::At(addr) => [&0u16.to_le_bytes()[..], &addr.to_le_bytes()].concat(),
@@ -91,41 +95,46 @@ impl fmt::Display for MissingAllocation {
     }
 }
 
-/// One allocation at the time of the cut.
+/// An allocation as it is recorded in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedAllocation {
-    /// Its first address. Only the first extent of a split allocation is there.
+    /// The start address. If the allocation is split across servers, this is the start of its first
+    /// extent.
     pub addr: u64,
-    /// Requested bytes.
+    /// The size that was requested, in bytes.
     pub size: u64,
-    /// Allocated bytes, at least `size`.
+    /// The number of bytes actually reserved, which is at least `size`.
     pub capacity: u64,
-    /// Time of its creation, in milliseconds of its cluster's time.
+    /// When the allocation was created, in milliseconds on the cluster's clock.
     pub created_ms: u64,
-    /// Its name, if it has one.
+    /// The allocation's name, if it has one.
     pub name: Option<String>,
-    /// Labels for people.
+    /// Key-value pairs that clients attached to the allocation, such as an array's dtype and shape.
     pub labels: Vec<(String, String)>,
-    /// Whether it is an orphan after a restore, because it had a lease or its session had died.
+    /// Whether the allocation will be an orphan after a restore, so that `mcomp gc` can free it.
+    /// This is the case if it was leased, was meant to be freed with its client's session, or was
+    /// already an orphan.
     pub is_orphan: bool,
-    /// The memory of a split allocation, in the order of its contents. Empty for all others.
+    /// If the allocation is split across servers, the address ranges that make it up, in logical
+    /// order. Otherwise empty.
     pub extents: Vec<Extent>,
 }
 
-/// Facts about the allocation table of an open file.
+/// The location and a summary of an open file's allocation table. We don't keep the records in
+/// memory, but reread them on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AllocationTable {
-    /// Offset of the table.
+    /// File offset of the table.
     pub(super) at: u64,
-    /// Bytes of the table.
+    /// Size of the table in bytes.
     pub(super) bytes: u64,
-    /// Number of allocations.
+    /// Number of allocations in the table.
     pub(super) count: u64,
-    /// Address after the last allocated byte.
+    /// The end address of the highest allocation (exclusive).
     pub(super) end: u64,
-    /// See [`SavedTable::missing`].
+    /// The allocations that were omitted from the snapshot; see [`SavedTable::missing`].
     pub(super) missing: Vec<MissingAllocation>,
-    /// Hash of the table.
+    /// Hash of the table's bytes, which lets us detect a change when we reread them.
     pub(super) hash: blake3::Hash,
 }
 
@@ -156,7 +165,8 @@ impl From<Allocation> for SavedAllocation {
 }
 
 impl From<SavedAllocation> for Allocation {
-    /// The allocation belongs to the whole cluster, or is an orphan.
+    /// Sessions and leases don't survive a restore, so the restored allocation is either owned by
+    /// the cluster as a whole or an orphan.
     fn from(saved: SavedAllocation) -> Allocation {
         let SavedAllocation {
             addr,
@@ -189,7 +199,8 @@ impl From<SavedAllocation> for Allocation {
     }
 }
 
-/// Checks the allocations for a memory of `space_bytes`, and returns the size of their table.
+/// Validates an allocation table for an address space of `space_bytes` bytes, and returns its
+/// encoded size.
 pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatError> {
     let SavedTable {
         allocations,
@@ -209,7 +220,8 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
     Ok(bytes)
 }
 
-/// Writes the table of allocations that were checked.
+/// Encodes an allocation table and passes the bytes to `put`, piece by piece. The table must
+/// already have passed [`check`].
 pub(super) fn write(
     SavedTable {
         allocations,
@@ -233,8 +245,8 @@ pub(super) fn write(
     put(&part)
 }
 
-/// Reads and checks the table of `bytes` at offset `at`. Passes its bytes to `hash`, and its
-/// allocations to `take`.
+/// Reads and validates the allocation table that occupies `bytes` bytes at file offset `at`. The
+/// raw bytes are passed to `hash`, and each decoded allocation to `take`.
 pub(super) fn read(
     source: &SnapshotSource,
     at: u64,
@@ -284,13 +296,14 @@ pub(super) fn read(
     })
 }
 
-/// Checks the allocations of one table, one after another.
+/// Validates the records of an allocation table one at a time, in address order.
 struct TableCheck {
     space_bytes: u64,
-    /// Address after the first range of the previous allocation.
+    /// End address of the previous allocation, or of its first extent if it is split across
+    /// servers.
     end: u64,
-    /// Start and end of all ranges so far. Extents are in any order, so they are compared at the
-    /// end.
+    /// The (start, end) addresses of all ranges seen so far. The extents of split allocations
+    /// aren't in address order, so we can only check for overlaps at the end.
     ranges: Vec<(u64, u64)>,
     names: HashSet<String>,
 }
@@ -355,7 +368,7 @@ impl TableCheck {
         require(limits::are_labels(&allocation.labels), "has invalid labels")
     }
 
-    /// Rejects extents that overlap. Returns the address after the last allocated byte.
+    /// Checks that no two allocated ranges overlap, and returns the end address of the highest one.
     fn finish(mut self) -> Result<u64, FormatError> {
         self.ranges.sort_unstable();
         let mut end = 0;
@@ -404,7 +417,9 @@ impl SavedAllocation {
         }
     }
 
-    /// Parses a record. None if its lengths do not match, or a text is not UTF-8.
+    /// Decodes an allocation record from its fixed-size `head` and the variable-length `rest`.
+    /// Returns `None` if the record is malformed, for example if its lengths don't add up or a
+    /// string isn't UTF-8.
     fn parse(head: &AllocationBytes, mut rest: &[u8]) -> Option<SavedAllocation> {
         let mut text = |len: usize| {
             let (text, behind) = rest.split_at_checked(len)?;
@@ -447,23 +462,25 @@ fn string(bytes: &[u8]) -> Option<String> {
     std::str::from_utf8(bytes).ok().map(str::to_owned)
 }
 
-/// The table while it is read.
+/// A buffered reader for the allocation table, which hashes and checksums the bytes as it goes.
 struct TableReader<'a, H> {
     source: &'a SnapshotSource,
-    /// Offset of the next part, and the number of bytes from there.
+    /// The file offset of the next read. `left` is the number of bytes from there to the end of the
+    /// table.
     at: u64,
     left: u64,
     part: Vec<u8>,
-    /// Processed bytes of the part.
+    /// Number of bytes in the buffer `part` that have already been consumed.
     processed: usize,
     hash: H,
     hasher: blake3::Hasher,
-    /// CRC of the processed bytes.
+    /// Running CRC of all bytes consumed so far.
     crc: crc32fast::Hasher,
 }
 
 impl<H: FnMut(&[u8])> TableReader<'_, H> {
-    /// The next `len` bytes, which are few.
+    /// Consumes and returns the next `len` bytes of the table. `len` must not exceed
+    /// [`PART_BYTES`], because we refill the buffer only once.
     fn next(&mut self, len: usize) -> Result<&[u8], FileError> {
         if self.part.len() - self.processed < len {
             self.refill()?;
@@ -504,7 +521,7 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
     fn next_missing(&mut self) -> Result<MissingAllocation, FileError> {
         let missing = match u16::from_le_bytes(self.next_array()?) {
             0 => MissingAllocation::At(u64::from_le_bytes(self.next_array()?)),
-            // Bytes that are not UTF-8 become the empty name, which is invalid.
+            // Invalid UTF-8 becomes an empty name, which the check below rejects.
             len => MissingAllocation::Named(string(self.next(len.into())?).unwrap_or_default()),
         };
         missing

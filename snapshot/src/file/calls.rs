@@ -1,11 +1,12 @@
-//! Every system call of the snapshot file that reads or changes a disk, one function each.
+//! Thin wrappers around the system calls with which we access snapshot files on disk.
 //!
-//! They are in one module so that a test can make each of them fail, write less, or kill the
-//! process: see [`fault`](super::fault). Without the feature `faults`, these functions only make
-//! the system call.
+//! All disk access goes through this module, so that tests can make any call fail, write only part
+//! of its data, or kill the process; see [`fault`](super::fault). Without the `faults` feature, the
+//! wrappers just make the system call.
 //!
-//! Leaves out: looking up a path from the command line, because that changes nothing, and the file
-//! is checked after it was opened. Also streams, which belong to the caller.
+//! There are two exceptions. Resolving a path from the command line changes nothing, and we
+//! validate the file after opening it anyway. Writing to an output stream is the business of the
+//! caller that supplied the stream.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -20,7 +21,7 @@ use rustix::path::Arg;
 
 use super::fault::{self, Call};
 
-/// Opens `path` relative to `dir`. New files are accessible to their owner only.
+/// Opens `path` relative to `dir`. If this creates a file, it gets mode 0600.
 pub(super) fn open(
     dir: BorrowedFd<'_>,
     path: impl Arg + Copy,
@@ -32,7 +33,7 @@ pub(super) fn open(
     })
 }
 
-/// Creates a folder and its missing parents, accessible to their owner only.
+/// Creates a folder and any missing parents, with mode 0700.
 pub(super) fn create_folders(path: &Path) -> io::Result<()> {
     fault::check(Call::Mkdir)?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)
@@ -49,8 +50,8 @@ pub(super) fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::
     file.read_exact_at(buffer, offset)
 }
 
-/// Writes all bytes at the current position, in steps that are short enough for other threads on
-/// the same core.
+/// Writes all bytes at the current file position. We keep each system call short, because a kernel
+/// without preemption would otherwise delay the other threads on this core.
 pub(super) fn write_all(mut file: &File, bytes: &[u8]) -> io::Result<()> {
     write_in_pieces(bytes, |rest, _| {
         file.write(&rest[..rest.len().min(STEP_BYTES)])
@@ -64,44 +65,47 @@ pub(super) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result
     })
 }
 
-/// Sets the length of a file, with a hole after its old end.
+/// Sets the length of a file. Extending a file this way creates a sparse hole.
 pub(super) fn set_len(file: &File, bytes: u64) -> io::Result<()> {
     fault::check(Call::Truncate)?;
     file.set_len(bytes)
 }
 
-/// Makes a file, or the names in a folder, survive a power failure.
+/// Calls `fsync` on a file or folder, so that its contents or entries survive a power failure.
 pub(super) fn sync(file: impl AsFd) -> Result<(), Errno> {
     fault::check(Call::Sync)?;
     retry_on_intr(|| rustix::fs::fsync(&file))
 }
 
-/// Writes the data of a file to the disk.
+/// Flushes a file's data to disk with `fdatasync`.
 pub(super) fn sync_data(file: &File) -> io::Result<()> {
     fault::check(Call::Sync)?;
     file.sync_data()
 }
 
-/// Removes a file from the page cache. This is only advice, which some file systems ignore.
+/// Asks the kernel to evict a file from the page cache. This is only a hint, and some file systems
+/// ignore it.
 pub(super) fn leave_cache(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
 }
 
-/// Renames a file within a folder, and replaces a file with the new name.
+/// Renames a file within a folder, replacing any existing file named `to`.
 pub(super) fn rename_over(dir: BorrowedFd<'_>, from: &str, to: &str) -> Result<(), Errno> {
     fault::check(Call::Rename)?;
     rustix::fs::renameat(dir, from, dir, to)
 }
 
-/// Renames a file within a folder. Fails if the new name exists.
+/// Renames a file within a folder. Fails if `to` already exists.
 pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &str, to: &str) -> Result<(), Errno> {
     fault::check(Call::Rename)?;
     match rustix::fs::renameat_with(dir, from, dir, to, RenameFlags::NOREPLACE) {
-        // Some file systems, such as NFS, do not support this. A link never replaces a file either.
+        // Some file systems, such as NFS, don't support `RENAME_NOREPLACE`. We fall back to a hard
+        // link, which also fails if the target exists.
         Err(Errno::INVAL | Errno::NOSYS) => {
             fault::check(Call::Rename)?;
             rustix::fs::linkat(dir, from, dir, to, AtFlags::empty())?;
-            // The old name is now a second name. If this fails, a sweep removes it.
+            // The file now has both names. If we fail to remove the temporary one, the next cleanup
+            // of temporary files will do it.
             let _ = remove(dir, from);
             Ok(())
         }
@@ -114,18 +118,19 @@ pub(super) fn remove(dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
     rustix::fs::unlinkat(dir, name, AtFlags::empty())
 }
 
-/// Locks a file exclusively, without waiting.
+/// Takes an exclusive `flock` on a file. Fails instead of blocking if the file is already locked.
 pub(super) fn lock(file: &File) -> Result<(), Errno> {
     lock_as(file, FlockOperation::NonBlockingLockExclusive)
 }
 
-/// Locks a file with a non-blocking operation.
+/// Calls `flock` on a file. `how` must be one of the non-blocking operations.
 pub(super) fn lock_as(file: impl AsFd, how: FlockOperation) -> Result<(), Errno> {
     fault::check(Call::Lock)?;
     rustix::fs::flock(file, how)
 }
 
-/// Calls `write` with the remaining bytes and the number of written ones, until all are written.
+/// Calls `write` until all bytes are written, retrying after short writes and interrupts. `write`
+/// receives the bytes to write next, and the number of bytes written so far.
 fn write_in_pieces(
     bytes: &[u8],
     mut write: impl FnMut(&[u8], usize) -> io::Result<usize>,

@@ -1,11 +1,12 @@
-//! A snapshot with all its ancestors.
+//! Opens a snapshot together with all the files that it builds on.
 //!
-//! The chain of a full snapshot has one file. The parent of an incremental one is the file with the
-//! parent's cut id in the same folder, with any name. Parent and child must have the same cluster,
-//! N, k and segments, and no gap between their epochs. An open chain is complete. [`Chain::verify`]
-//! also checks its chunks.
+//! A *chain* leads from an incremental snapshot through its parent, its parent's parent and so on,
+//! to a full snapshot. We find a parent by searching the headers of the files in the same folder
+//! for its cut ID, so file names don't matter. We then check that parent and child come from the
+//! same cluster and the same shared memory segments, and that no changes are missing between them.
 //!
-//! Leaves out: files that are still being written, and the search for parents in other folders.
+//! Opening a chain validates everything except the chunks of memory, which [`Chain::verify`]
+//! checks. Files that are still being written are ignored.
 
 use std::ops::Range;
 use std::path::Path;
@@ -22,38 +23,40 @@ use super::{
 };
 use crate::s3::is_in_object_store;
 
-/// Maximum number of files in a chain. Each needs an open file, and up to 1 MiB while it is read.
-/// So writers of incremental snapshots must make a full one long before.
+/// Maximum number of files in a chain of incremental snapshots. Reading a chain takes a file
+/// descriptor and a 1 MiB buffer for each file, so writers should start over with a full snapshot
+/// well before this limit.
 pub const MAX_CHAIN_FILES: usize = 256;
 
-/// A snapshot and its ancestors, all open.
+/// An open snapshot, together with all the older snapshots that it builds on.
 ///
-/// - There is at least one file. The newest comes first, and the last is full.
-/// - Each file except the last is followed by its parent, which was checked, and has an earlier
-///   epoch.
+/// `files` is never empty. It starts with the newest snapshot and ends with a full one, and every
+/// other file is followed by its validated parent.
 #[derive(Debug)]
 pub struct Chain {
     files: Vec<SnapshotFile>,
-    /// The marks of the newest file, unless they were accepted.
+    /// The newest snapshot's poisoned blocks, whose saved bytes might be stale.
+    /// [`Chain::accept_loss`] clears this set.
     poison: PoisonedBlocks,
 }
 
 impl Chain {
-    /// Opens the snapshot at `path` and its ancestors in the same folder.
+    /// Opens the snapshot at `path`. If it is incremental, this also opens the snapshots that it
+    /// builds on, which must be in the same folder.
     ///
     /// # Errors
     ///
-    /// [`FileError::Chain`] when an ancestor is missing, broken, or does not fit. Otherwise those
-    /// of [`SnapshotFile::open`].
+    /// Returns [`FileError::Chain`] if one of those older snapshots is missing, is damaged, or
+    /// doesn't match its child. See [`SnapshotFile::open`] for other errors.
     pub fn open(path: impl AsRef<Path>) -> Result<Chain, FileError> {
         Chain::of(SnapshotFile::open(path)?)
     }
 
-    /// Opens the ancestors of an open snapshot.
+    /// Like [`Chain::open`], but starts from a snapshot file that is already open.
     ///
     /// # Errors
     ///
-    /// The errors of [`Chain::open`].
+    /// See [`Chain::open`].
     pub fn of(snapshot: SnapshotFile) -> Result<Chain, FileError> {
         let poison = snapshot.poison().clone();
         if snapshot.meta().is_full() {
@@ -62,7 +65,7 @@ impl Chain {
                 poison,
             });
         }
-        // The ancestors are in the folder of the file, not in that of a link to it.
+        // If the path is a symlink, look for the parent snapshots next to its target.
         let path = match snapshot.path() {
             path if is_in_object_store(path) => path.to_owned(),
             path => path.canonicalize().map_err(io_error("resolve", path))?,
@@ -75,8 +78,9 @@ impl Chain {
         Ok(Chain { files, poison })
     }
 
-    /// A chain of open files, which may be in several folders. The newest comes first, and the last
-    /// is full.
+    /// Builds a chain from files that are already open and can be in different folders. They must
+    /// be ordered newest first, ending with a full snapshot. Fails if a file isn't followed by its
+    /// parent.
     pub(crate) fn of_files(files: Vec<SnapshotFile>) -> Result<Chain, FileError> {
         assert!(
             files.last().is_some_and(|last| last.meta().is_full()),
@@ -95,32 +99,36 @@ impl Chain {
         })
     }
 
-    /// The newest snapshot.
+    /// Returns the newest snapshot in the chain.
     pub fn newest(&self) -> &SnapshotFile {
         &self.files[0]
     }
 
-    /// The facts of the newest snapshot. All files have the same cluster, N and k.
+    /// Returns the newest snapshot's metadata. The cluster name and memory size are the same for
+    /// all files in the chain.
     pub fn meta(&self) -> &Meta {
         self.newest().meta()
     }
 
-    /// The blocks that have no value in this snapshot.
+    /// Returns the poisoned blocks, whose true contents were unknown when the snapshot was taken.
     pub fn poison(&self) -> &PoisonedBlocks {
         &self.poison
     }
 
-    /// Lets the saved bytes of all poisoned blocks pass for their value.
+    /// Clears the list of poisoned blocks, so that their saved bytes are treated as valid even
+    /// though they might be stale.
     pub fn accept_loss(&mut self) {
         self.poison = PoisonedBlocks::default();
     }
 
-    /// Fails if there are marks. `target` describes the destination that would lose them.
+    /// Fails if the snapshot has poisoned blocks. Call this before copying the memory to a
+    /// destination that can't record which blocks are poisoned. `target` names that destination in
+    /// the error message.
     pub(crate) fn reject_poisoned(&self, target: &'static str) -> Result<(), FileError> {
         self.reject_poisoned_in(0..self.meta().space_bytes(), target)
     }
 
-    /// Like [`Chain::reject_poisoned`], for a range of the memory.
+    /// Like [`Chain::reject_poisoned`], but only considers the blocks that overlap `range`.
     pub(super) fn reject_poisoned_in(
         &self,
         range: Range<u64>,
@@ -139,14 +147,17 @@ impl Chain {
         })
     }
 
-    /// Like [`Meta::is_foreign_to`]. A date in the future shows nothing.
+    /// Whether the snapshot belongs to an unrelated cluster; see [`Meta::is_foreign_to`]. That test
+    /// relies on the snapshot's timestamp, so we return false if the timestamp is in the future and
+    /// thus can't be trusted.
     pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
         let meta = self.meta();
         meta.is_foreign_to(cluster_id) && meta.created_us < jiff::Timestamp::now().as_microsecond()
     }
 
-    /// A hash of all that the MACs cover, as hex digits. Another process can recognize the files by
-    /// it, without a key.
+    /// Returns a hex-encoded hash that identifies the files in this chain. It is derived from the
+    /// same hashes that their MACs sign, but needs no key, so another process can use it to check
+    /// that it has opened the same files.
     pub fn fingerprint(&self) -> String {
         let mut hasher = blake3::Hasher::new();
         for file in &self.files {
@@ -155,30 +166,31 @@ impl Chain {
         hasher.finalize().to_string()
     }
 
-    /// All files, the newest first.
+    /// Returns the chain's files, newest first.
     pub fn files(&self) -> &[SnapshotFile] {
         &self.files
     }
 
-    /// Bytes of all files together.
+    /// Returns the total size of the chain's files, in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.files.iter().map(SnapshotFile::file_bytes).sum()
     }
 
-    /// Removes all files from the page cache, because a newer snapshot needs none of them.
+    /// Evicts the chain's files from the page cache. This is useful once a new full snapshot has
+    /// superseded them.
     pub fn leave_cache(&self) {
         for file in &self.files {
             file.leave_cache();
         }
     }
 
-    /// Checks the MAC of every file, and returns the results, the newest file first. Without
-    /// `keys`, no file is rejected.
+    /// Checks the MAC of every file in the chain, and returns the results, newest file first. If
+    /// `keys` is `None`, all files are accepted.
     ///
     /// # Errors
     ///
-    /// [`FileError::Bad`] when a MAC is wrong. [`FileError::Unproved`] when a MAC is missing or its
-    /// key is unknown, unless `unsigned` accepts that.
+    /// Returns [`FileError::Bad`] if a MAC is wrong. Returns [`FileError::Unproved`] if a file is
+    /// unsigned or signed with an unknown key, unless `unsigned` is [`Unsigned::Accept`].
     pub fn authenticate(
         &self,
         keys: Option<&FileKeys>,
@@ -190,11 +202,12 @@ impl Chain {
             .collect()
     }
 
-    /// Reads and checks every chunk of every file. Progress is in bytes of files.
+    /// Reads and verifies every chunk of every file in the chain. Progress is measured against the
+    /// total size of the files.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotFile::verify`].
+    /// See [`SnapshotFile::verify`].
     pub fn verify(&self, progress: ProgressFn<'_>) -> Result<(), FileError> {
         let total = self.file_bytes();
         let mut before = 0;
@@ -205,29 +218,34 @@ impl Chain {
         Ok(())
     }
 
-    /// The recorded memory in ascending order. For each byte, the newest file that contains it is
-    /// right. Other memory is zero. This needs at most 1 MiB for each file. The runs include the
-    /// bytes of [poisoned blocks](Chain::poison).
+    /// Returns a cursor over the snapshot's memory in address order, which takes each byte from the
+    /// newest file that contains it. Addresses that no file contains are skipped, and their memory
+    /// is zero.
+    ///
+    /// The cursor buffers about 1 MiB per file. It doesn't check for [poisoned
+    /// blocks](Chain::poison), and returns their saved bytes like any others.
     pub fn runs(&self) -> Runs<'_> {
         Runs::of(&self.files)
     }
 
-    /// Address after the last byte that is not zero, or 0. The snapshot fits into a memory of that
-    /// size.
+    /// Returns the address just past the last nonzero byte, or 0 if the memory is all zeros. The
+    /// snapshot's data fits into any address space of at least this size.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotFile::read_chunk`], for the chunks that must be read.
+    /// This has to read some chunks; see [`SnapshotFile::read_chunk`].
     pub fn non_zero_end(&self) -> Result<u64, FileError> {
         non_zero_end(&self.files)
     }
 }
 
-/// The snapshot files of a folder, by the cut id in their header.
+/// An index of the snapshot files in a folder by their unique cut ID, which we use to find the
+/// parents of incremental snapshots.
 struct FolderIndex {
     dir: Dir,
     files_by_cut: Vec<(Uuid, String)>,
-    /// Error of a file that could not be read. Any missing parent may be that file.
+    /// An I/O error from a file that we couldn't read. If we don't find a parent, we report this
+    /// error, because that file might be the parent.
     read_error: Option<FileError>,
 }
 
@@ -241,13 +259,14 @@ impl FolderIndex {
         let mut read_error = None;
         for name in names {
             match peek(dir, &name) {
-                // A file with its original name comes first, because a copy may be damaged.
+                // The folder can contain several copies of a snapshot. Try the one with the
+                // original name first, because a renamed copy is more likely to be damaged.
                 Ok(meta) if meta.name().as_str() == name => {
                     files_by_cut.insert(0, (meta.cut, name))
                 }
                 Ok(meta) => files_by_cut.push((meta.cut, name)),
                 Err(error @ FileError::Io { .. }) => read_error = Some(error),
-                // A file without a valid header cannot be a parent.
+                // A file without a valid header can't be a parent snapshot, so skip it.
                 Err(_) => {}
             }
         }
@@ -258,7 +277,8 @@ impl FolderIndex {
         })
     }
 
-    /// Opens the parent of the last file of `files`. None if that file is full.
+    /// Opens and validates the parent of the last snapshot in `files`. Returns `None` if that is a
+    /// full snapshot, which has no parent.
     fn parent_of(&mut self, files: &[SnapshotFile]) -> Result<Option<SnapshotFile>, FileError> {
         let child = files.last().expect("a chain has a file");
         let Some(parent) = child.meta().parent else {
@@ -287,8 +307,8 @@ impl FolderIndex {
         Ok(Some(snapshot))
     }
 
-    /// Opens the parent of `child`, which has the id `cut`. If there are several copies, it takes
-    /// the first valid one.
+    /// Opens the snapshot with the ID `cut`, which is the parent of `child`. If the folder contains
+    /// several copies, we use the first valid one.
     fn open(&mut self, cut: Uuid, child: &Path) -> Result<SnapshotFile, FileError> {
         let mut why = format!(
             "its parent, cut {cut}, is not in {}; put it there",
@@ -309,7 +329,7 @@ impl FolderIndex {
     }
 }
 
-/// Checks the MAC of one file. The errors are those of [`Chain::authenticate`].
+/// Checks the MAC of a single file, by the same rules as [`Chain::authenticate`].
 pub(crate) fn authenticate(
     file: &SnapshotFile,
     keys: Option<&FileKeys>,
@@ -327,7 +347,8 @@ pub(crate) fn authenticate(
     }
 }
 
-/// Reason why a file without a verified MAC is not accepted, although there is a secret.
+/// Explains why we reject a file that is unsigned or signed with an unknown key, in a cluster that
+/// has a secret.
 fn unproved(mac: Mac, keys: Option<&FileKeys>) -> &'static str {
     match mac {
         Mac::None => "it is not signed, but the cluster has a secret",
@@ -339,8 +360,9 @@ fn unproved(mac: Mac, keys: Option<&FileKeys>) -> &'static str {
     }
 }
 
-/// Whether a file with this name can be a snapshot. A person may have renamed it, but control
-/// characters would garble a listing.
+/// Whether a file with this name could be a snapshot. We don't insist on the generated form of the
+/// name, because users are allowed to rename snapshots. We do exclude control characters, which
+/// would garble listings.
 pub(super) fn is_snapshot_name(name: &str) -> bool {
     name.ends_with(SUFFIX) && !name.starts_with('.') && !name.contains(char::is_control)
 }

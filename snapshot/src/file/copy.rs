@@ -1,8 +1,9 @@
-//! Copies of snapshots in another folder. A copy has the same bytes, so its signature stays valid.
+//! Copies snapshot files to the backup, which is another folder or an object store. Copies are
+//! byte-identical, so their signatures remain valid.
 //!
-//! A copy is *verified* when the original has passed all its checksums, and each byte of the copy
-//! was read back and found equal. An upload that fails this check is removed, because its header
-//! and footer may look complete.
+//! A copy counts as *verified* once the original has passed all its checksums, and the copy has
+//! been read back and compared with it in full. If the comparison keeps failing, we delete the
+//! copy. Its header and footer might be intact, which would make it look complete in listings.
 
 use std::io::{self, ErrorKind};
 
@@ -14,32 +15,37 @@ use super::temp::{Publish, TempFile};
 use super::{Dir, FileError, FilePart, SnapshotFile, calls};
 use crate::s3::Location;
 
-/// Bytes that are copied or compared at a time.
+/// Number of bytes that we copy or compare at a time.
 const STEP_BYTES: u64 = 8 << 20;
 
-/// Number of times that a copy is written while it arrives with other bytes.
+/// How many times we write a copy before giving up, if it keeps reading back with different
+/// contents.
 const MAX_WRITES: usize = 2;
 
-/// The caller's part in a copy.
+/// Callbacks that let the caller track or cancel the copying of a snapshot file.
 pub(crate) trait CopyObserver {
-    /// Called before each step. An error aborts the copy.
+    /// Called periodically while we copy or compare a file. Returning an error aborts the
+    /// operation.
     fn check_continue(&self) -> io::Result<()>;
 
-    /// The folder has no valid copy with this name, so one will be written.
+    /// Called when the destination turns out to have no valid copy of the file `name`.
     fn on_missing_copy(&self, name: &str);
 
-    /// The upload with this id has begun, or none is unfinished. After a failure, parts stay until
-    /// [`Dir::abort_upload`].
+    /// Called with an upload ID when a multipart upload to an object store starts, and with `None`
+    /// once the file has been written. If an upload fails, its parts remain in the store until the
+    /// caller passes the ID to [`Dir::abort_upload`].
     fn on_upload(&self, name: &str, id: Option<&str>);
 }
 
 impl SnapshotFile {
-    /// Makes sure that `dir` has a verified copy. A copy that exists is only read.
+    /// Ensures that `dir` contains a verified copy of this snapshot file. If an identical copy
+    /// already exists, we only read it for comparison.
     pub(crate) fn copy_to(&self, dir: &Dir, observer: &dyn CopyObserver) -> Result<(), FileError> {
         let name = self.meta().name();
         let name = name.as_str();
         if let Err(damage) = self.verify(&mut |_, _| drop(observer.check_continue())) {
-            // A damaged original must not replace a good copy.
+            // The original is damaged, so we must not overwrite the copy with it. If there already
+            // is an intact copy, we still count that as success.
             if let Some(copy) = self.open_copy(dir)? {
                 let verified = copy.verify(&mut |_, _| drop(observer.check_continue()));
                 if unless_absent(verified)?.is_some() {
@@ -52,7 +58,8 @@ impl SnapshotFile {
         match self.equals(dir, name, observer) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            // With narrow permissions, a store denies the read of a missing object.
+            // With restrictive permissions, an object store reports a missing object as "access
+            // denied". The listing tells us whether it really is missing.
             Err(error) if error.is_denied() && !dir.has(name)? => {}
             Err(error) => return Err(error),
         }
@@ -72,12 +79,13 @@ impl SnapshotFile {
                 return Ok(());
             }
         }
-        // The credentials may allow no removal.
+        // Delete the bad copy if we can. Our credentials might not allow deletion.
         let _ = dir.remove(name);
         Err(differs(dir, name))
     }
 
-    /// The copy in `dir`, if it is valid outside its chunks.
+    /// Opens this snapshot's copy in `dir`. Returns `None` if the copy is missing, is damaged, or
+    /// differs in metadata or size. This doesn't verify the chunks of memory in the copy.
     pub(crate) fn open_copy(&self, dir: &Dir) -> Result<Option<SnapshotFile>, FileError> {
         let copy = unless_absent(SnapshotFile::open_in(dir, self.meta().name().as_str()))?;
         Ok(
@@ -99,7 +107,8 @@ impl SnapshotFile {
         if copy.file_bytes != self.file_bytes() {
             return Ok(false);
         }
-        // The bytes must come from the disk or the file server.
+        // Evict the copy from the page cache, so that we compare what actually reached the disk or
+        // file server.
         copy.leave_cache();
         let mut ours = Vec::new();
         let mut theirs = Vec::new();
@@ -121,7 +130,7 @@ impl SnapshotFile {
 }
 
 impl Dir {
-    /// Removes the parts of an unfinished upload to an object store.
+    /// Aborts an unfinished multipart upload, so that the object store deletes its parts.
     pub(crate) fn abort_upload(&self, name: &str, id: &str) -> Result<(), FileError> {
         let path = self.path_of(name);
         Location::of(&path)
@@ -129,8 +138,9 @@ impl Dir {
             .map_err(io_error("abort the upload of", &path))
     }
 
-    /// Lists the folder, writes a small file, reads it, finds it in a listing, and removes it. The
-    /// inner result is that of the removal, without which a backup still works.
+    /// Tests whether this folder is usable as a backup: lists it, writes a small file, reads the
+    /// file back, finds it in a listing, and deletes it. The deletion's result is returned
+    /// separately as the inner `Result`, because a backup also works without permission to delete.
     pub(crate) fn probe(&self) -> Result<Result<(), FileError>, FileError> {
         self.names()?;
         let name = format!(".mcomp-probe-{}", Uuid::new_v4().simple());
@@ -152,12 +162,12 @@ impl Dir {
         Ok(())
     }
 
-    /// Whether the listing has this name.
+    /// Whether listing the folder shows a file with this name.
     pub(crate) fn has(&self, name: &str) -> Result<bool, FileError> {
         Ok(self.names()?.iter().any(|listed| listed == name))
     }
 
-    /// Replaces a small file as a whole.
+    /// Atomically creates or replaces a small file.
     pub(super) fn write_bytes(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
         let read = |buffer: &mut [u8], offset: u64| {
             buffer.copy_from_slice(&bytes[offset as usize..][..buffer.len()]);
@@ -166,7 +176,7 @@ impl Dir {
         self.write(name, bytes.len() as u64, read, |_| ())
     }
 
-    /// The first `max` bytes of a file.
+    /// Reads a file into memory, truncated to `max` bytes.
     pub(super) fn read_bytes(&self, name: &str, max: u64) -> Result<Vec<u8>, FileError> {
         let source = SnapshotSource::open_in(self, name)?;
         let mut bytes = vec![0; source.file_bytes.min(max) as usize];
@@ -199,14 +209,15 @@ impl Dir {
     }
 }
 
-/// Offsets and lengths of the steps through a file.
+/// Splits a file of `size` bytes into (offset, length) pieces of at most [`STEP_BYTES`].
 fn steps(size: u64) -> impl Iterator<Item = (u64, usize)> {
     (0..size)
         .step_by(STEP_BYTES as usize)
         .map(move |offset| (offset, STEP_BYTES.min(size - offset) as usize))
 }
 
-/// None if the file is missing or damaged. An error if that is unknown.
+/// Converts a "not found" or "damaged file" error into `Ok(None)`. Other errors are passed on,
+/// because they leave open whether a valid file exists.
 fn unless_absent<T>(opened: Result<T, FileError>) -> Result<Option<T>, FileError> {
     match opened {
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),

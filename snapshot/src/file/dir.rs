@@ -1,11 +1,12 @@
-//! An open folder, whose files are accessed by name and never by path.
+//! A handle to a folder of snapshot files. The folder can be local, in an object store, or owned by
+//! another snapshot process.
 //!
-//! The folder is opened once. Every file is opened, renamed and removed relative to it, without
-//! following links. So a write cannot be redirected by renaming the folder or replacing a part of
-//! its path.
+//! We open a local folder once, and then open, rename and delete files relative to its descriptor,
+//! without following symlinks. An attacker therefore can't redirect our writes by renaming the
+//! folder or replacing part of its path.
 //!
-//! A folder `s3://BUCKET/PREFIX` is in an object store. Its files can be listed, read and removed,
-//! and arrive as copies.
+//! A path of the form `s3://BUCKET/PREFIX` refers to an object store. We can list, read and delete
+//! files there and upload finished ones, but can't write a new snapshot directly.
 
 use std::fs::File;
 use std::io;
@@ -20,33 +21,35 @@ use super::error::io_error;
 use super::{FileError, FilePart, calls};
 use crate::s3::{Location, is_in_object_store};
 
-/// Read-only access to the snapshot folder of another process.
+/// Read-only network access to the snapshot folder of another snapshot process.
 pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
     /// Lists the names of the snapshot files in the folder.
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Fills the whole buffer from `offset` of a file, and returns the file's size. Fails with
-    /// `InvalidData` if the file is not a regular file, and with `UnexpectedEof` if it is too
+    /// Fills `buffer` with the bytes at `offset` in the file `name`, and returns the file's size.
+    /// Fails with `InvalidData` if it isn't a regular file, and with `UnexpectedEof` if it is too
     /// short.
     fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64>;
 }
 
-/// An open folder. Clones share it.
+/// A handle to a folder, which can be local, in an object store, or owned by another snapshot
+/// process. Clones share the same file descriptor.
 #[derive(Debug, Clone)]
 pub struct Dir {
-    /// None in an object store.
+    /// The descriptor of a local folder. `None` for an object store or another process's folder.
     fd: Option<Arc<OwnedFd>>,
-    /// Set for the folder of another process, which has no descriptor either.
+    /// Set if the folder belongs to another snapshot process, which we access over the network.
     peer: Option<Arc<dyn PeerFolder>>,
     path: PathBuf,
 }
 
 impl Dir {
-    /// Opens an existing folder.
+    /// Opens an existing folder. A path in an object store is accepted without contacting the
+    /// store.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when it does not exist, is no folder, or cannot be read.
+    /// Returns [`FileError::Io`] if the path doesn't exist, isn't a folder, or can't be read.
     pub fn open(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
         if is_in_object_store(path) {
@@ -65,11 +68,11 @@ impl Dir {
         })
     }
 
-    /// Opens a folder. If it is missing, creates it with access for its owner only.
+    /// Opens a folder, first creating it with mode 0700 if it doesn't exist.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when it can be neither opened nor created.
+    /// Returns [`FileError::Io`] if the folder can't be created or opened.
     pub fn open_or_create(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
         if !is_in_object_store(path) && !path.is_dir() {
@@ -79,7 +82,8 @@ impl Dir {
         Dir::open(path)
     }
 
-    /// The folder of another process. `path` names it in messages.
+    /// Creates a read-only handle to another snapshot process's folder. `path` is only used to
+    /// describe the folder in messages.
     pub(crate) fn of_peer(peer: Arc<dyn PeerFolder>, path: PathBuf) -> Dir {
         Dir {
             fd: None,
@@ -92,23 +96,24 @@ impl Dir {
         self.peer.as_ref()
     }
 
-    /// Path by which the folder was opened.
+    /// Returns the path that the folder was opened with.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Path of a file in the folder, for messages.
+    /// Returns the full path of the file `name` in this folder. Local files are accessed through
+    /// the folder's descriptor instead, so this is mainly for messages.
     pub(super) fn path_of(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Opens a file for reading. This does not block if the file is a pipe, which the reader then
-    /// rejects.
+    /// Opens a file for reading. We pass `O_NONBLOCK` so that opening a named pipe can't hang; the
+    /// caller then rejects it for not being a regular file.
     pub(super) fn open_file(&self, name: &str) -> Result<File, FileError> {
         self.open_with(name, OFlags::RDONLY | OFlags::NONBLOCK, "open")
     }
 
-    /// Creates a new file, with access for its owner only.
+    /// Creates a file with mode 0600. Fails if it already exists.
     pub(super) fn create_file(&self, name: &str) -> Result<File, FileError> {
         self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, "create")
     }
@@ -123,19 +128,20 @@ impl Dir {
         }
     }
 
-    /// Renames a file, and replaces a file with the new name.
+    /// Renames a file, replacing any existing file named `to`.
     pub(super) fn rename_over(&self, from: &str, to: &str) -> Result<(), FileError> {
         let renamed = calls::rename_over(self.fd()?, from, to);
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 
-    /// Renames a file. Fails if the new name exists.
+    /// Renames a file. Fails if `to` already exists.
     pub(super) fn rename_new(&self, from: &str, to: &str) -> Result<(), FileError> {
         let renamed = calls::rename_new(self.fd()?, from, to);
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 
-    /// Makes created, renamed and removed names survive a power failure.
+    /// Syncs the folder, so that file creations, renames and deletions survive a power failure.
+    /// Does nothing for a folder that isn't local.
     pub(super) fn sync(&self) -> Result<(), FileError> {
         let Some(fd) = &self.fd else {
             return Ok(());
@@ -143,8 +149,8 @@ impl Dir {
         calls::sync(fd).map_err(io_error("sync the folder", &self.path))
     }
 
-    /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are
-    /// left out.
+    /// Lists the names in the folder in sorted order. We skip names that aren't UTF-8, since mcomp
+    /// never creates those.
     pub(crate) fn names(&self) -> Result<Vec<String>, FileError> {
         if let Some(peer) = &self.peer {
             return peer.names().map_err(io_error("list", &self.path));
@@ -164,7 +170,8 @@ impl Dir {
         Ok(names)
     }
 
-    /// Locks the folder until the result is dropped. None if another holder has the lock.
+    /// Takes an exclusive `flock` on the folder, which is held until the returned `Dir` is dropped.
+    /// Returns `None` if someone else holds the lock.
     pub(crate) fn try_lock(self) -> Result<Option<Dir>, FileError> {
         match calls::lock_as(self.fd()?, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(self)),
@@ -199,14 +206,14 @@ impl Dir {
     }
 }
 
-/// Reason why a link in a folder is no snapshot.
+/// The error message for a symlink that has a snapshot's name.
 pub(super) const A_LINK: &str =
     "it is a link, and links are not followed here: use the path of its target";
 
-/// Reason why a file that cannot be opened is no snapshot.
+/// The error message for a path that fails to open with `ENXIO`.
 pub(super) const NO_FILE: &str = "it is a socket or a device";
 
-/// Error for a path that cannot be a snapshot, independent of its contents.
+/// Builds the error for a path that can't be a snapshot because it isn't a regular file.
 pub(super) fn not_a_file(path: &Path, why: &str) -> FileError {
     FileError::Bad {
         path: path.to_owned(),
@@ -215,7 +222,7 @@ pub(super) fn not_a_file(path: &Path, why: &str) -> FileError {
     }
 }
 
-/// The folder of a path.
+/// Returns the folder that contains `path`, which is `.` for a bare file name.
 pub(super) fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent != Path::new("") => parent,

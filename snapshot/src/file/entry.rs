@@ -1,4 +1,6 @@
-//! The entries of a listing of snapshots, and the facts that follow from their chains.
+//! The entries in a listing of a snapshot folder. An incremental snapshot is only usable together
+//! with the files that it builds on, so this module also derives the properties that depend on
+//! those files.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -7,34 +9,37 @@ use uuid::Uuid;
 
 use super::{MAX_CHAIN_FILES, Meta};
 
-/// One snapshot file of a folder.
+/// One snapshot file in a folder listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotEntry {
-    /// Name of the file.
+    /// The file's name.
     pub name: String,
-    /// Path of the file.
+    /// The file's full path.
     pub path: PathBuf,
-    /// The facts in its header. None if even those cannot be read. The servers of a broken file are
-    /// blank.
+    /// The snapshot's metadata, or `None` if not even the header could be read. For a damaged file
+    /// we only read the header, so the records in `Meta::servers` are zeroed.
     pub meta: Option<Meta>,
-    /// Size of the file.
+    /// The file's size in bytes.
     pub size_bytes: u64,
     /// Whether the snapshot can be restored.
     pub state: SnapshotState,
-    /// Number of allocations. None if the file has no allocation table.
+    /// Number of allocations in the snapshot. `None` if the file has no allocation table or
+    /// couldn't be opened.
     pub allocations: Option<u64>,
-    /// Whether the snapshot has a byte that is not zero, by itself or in its ancestors.
+    /// Whether this snapshot, or one that it builds on, contains any nonzero memory.
     pub has_memory: bool,
-    /// Number of poisoned blocks. None if the file is damaged.
+    /// Number of poisoned blocks, whose saved bytes might be stale. `None` if the file couldn't be
+    /// opened.
     pub poisoned_blocks: Option<u64>,
 }
 
-/// Whether a snapshot can be restored, as far as known without reading chunks.
+/// Whether a snapshot can be restored, as far as we can tell without reading the memory that it
+/// contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotState {
-    /// The file is valid outside its chunks, and so are all its ancestors.
+    /// The headers and tables of this file, and of all files that it builds on, are valid.
     Complete,
-    /// The snapshot cannot be restored, for this reason.
+    /// The snapshot can't be restored. The string gives the reason.
     Broken(String),
 }
 
@@ -47,17 +52,18 @@ impl SnapshotEntry {
         self.is_complete() && self.poisoned_blocks == Some(0)
     }
 
-    /// The facts, unless the snapshot is broken.
+    /// Returns the snapshot's metadata, or `None` if the snapshot is broken.
     pub(crate) fn complete_meta(&self) -> Option<&Meta> {
         self.meta.as_ref().filter(|_| self.is_complete())
     }
 }
 
-/// Completes the entries of one folder with the facts of their chains, and sorts them, the oldest
-/// cut first.
+/// Sorts a folder's entries oldest first, and fills in the properties that incremental snapshots
+/// inherit from their parents (`state` and `has_memory`).
 ///
-/// The numbers order the files that one machine has made. A backup has those of several machines,
-/// so it is ordered by cluster and position.
+/// Within one machine's folder, we sort by the snapshots' sequence numbers. A backup mixes files
+/// from several machines, whose sequence numbers aren't comparable, so there we sort by cluster ID
+/// and then by position in the Raft log.
 pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
     let order = |meta: &Meta| {
         let primary = if is_backup {
@@ -81,7 +87,8 @@ pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
     }
 }
 
-/// Marks snapshots as broken if an ancestor is missing, broken, or does not fit.
+/// Marks an incremental snapshot as broken if any file that it builds on is missing, is broken, or
+/// doesn't match its child.
 pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
     let valid = by_cut(entries);
     let reasons: Vec<Option<String>> = entries
@@ -100,11 +107,12 @@ pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
     }
 }
 
-/// Reason why the chain of a snapshot does not reach a full one. None if it does.
+/// Follows a snapshot's parents through `valid`. Returns `None` if they lead to a full snapshot,
+/// and otherwise a message that says why they don't.
 fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> {
     let mut child = meta;
-    // Epochs decrease along a chain, so this loop ends. The limit is the same as for opening a
-    // chain.
+    // Apply the same length limit as when opening a chain. Cycles are impossible anyway, because a
+    // parent's epoch is always lower than its child's.
     for _ in 0..MAX_CHAIN_FILES {
         let parent = child.parent?;
         let Some(found) = valid.get(&parent.cut) else {
@@ -121,7 +129,7 @@ fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> 
     Some(format!("its chain has more than {MAX_CHAIN_FILES} files"))
 }
 
-/// The facts of the complete files, by cut.
+/// Indexes the metadata of all snapshots that aren't broken by their unique cut ID.
 pub(super) fn by_cut(entries: &[SnapshotEntry]) -> HashMap<Uuid, Meta> {
     entries
         .iter()

@@ -1,12 +1,12 @@
-//! Errors of snapshot files, sorted by what the caller does next.
+//! Errors from operations on snapshot files, classified by what the user should do next.
 //!
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
 //! - [`FileError::Unproved`]: decide whether to trust the file.
-//! - [`FileError::Poisoned`]: use another snapshot, or accept older bytes.
+//! - [`FileError::Poisoned`]: use another snapshot, or accept stale bytes.
 //! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
-//! Each error names the path and the value.
+//! Wherever possible, the message includes the path and the offending value.
 
 use std::fmt;
 use std::io;
@@ -14,83 +14,85 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Error of an operation on snapshot files.
+/// An error from an operation on snapshot files.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum FileError {
-    /// The operating system has returned an error. The content of the file is unknown.
+    /// An I/O operation failed. This says nothing about whether the file itself is valid.
     #[error("cannot {doing} {path}: {source}")]
     Io {
-        /// The operation as a verb: "open", "sync".
+        /// The failed operation, as a verb such as "open" or "sync".
         doing: &'static str,
-        /// The file or folder.
+        /// The file or folder that we were accessing.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is not a complete, undamaged snapshot.
+    /// The file is truncated, corrupt, or not a snapshot at all.
     #[error("{path} is not a valid snapshot and cannot be restored: {part}: {why}")]
     Bad {
-        /// The file.
+        /// Path of the invalid file.
         path: PathBuf,
-        /// The invalid part.
+        /// The section of the file that is invalid.
         part: FilePart,
-        /// Description of the error, with the values.
+        /// What is wrong, including the offending values.
         why: String,
     },
-    /// The file is valid, but a file on which it builds is missing or does not fit.
+    /// The file is a valid incremental snapshot, but a file that it builds on is missing, is
+    /// damaged, or doesn't match it.
     #[error("{path} cannot be restored: {why}")]
     Chain {
-        /// The file whose parent is wrong.
+        /// Path of the snapshot whose parent is unusable.
         path: PathBuf,
-        /// Description of the error, with the values and the solution.
+        /// What is wrong with the parent, and how to fix it if we know.
         why: String,
     },
-    /// The cluster has a secret, but the file is not signed with it. The file may still be valid.
+    /// The cluster has a secret, but the file is unsigned or signed with an unknown key. It might
+    /// still be genuine.
     #[error("{path} is not accepted: {why}; use --unsigned if you trust its origin")]
     Unproved {
-        /// The file.
+        /// Path of the file that we couldn't authenticate.
         path: PathBuf,
-        /// Description of what is missing.
+        /// Why we couldn't authenticate the file.
         why: String,
     },
-    /// The snapshot has poisoned blocks, and the target cannot show that their bytes are stale.
-    /// Nothing was written.
+    /// The snapshot contains poisoned blocks, whose saved bytes might be stale, and the destination
+    /// has no way to flag them as such. Nothing was written.
     #[error(
         "{path} has poisoned blocks, which were torn or lost ({blocks}, the first at {first:#x}), \
          and {target} cannot mark them as poisoned: use a snapshot without poisoned blocks \
          (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"
     )]
     Poisoned {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
         /// Number of poisoned blocks.
         blocks: u64,
-        /// Address of the first one.
+        /// Address of the first poisoned block.
         first: u64,
-        /// Description of the target: "an image".
+        /// A description of the destination, such as "an image".
         target: &'static str,
     },
-    /// There is no file with this name.
+    /// No snapshot with this name exists.
     #[error("there is no snapshot {name} in {folder}; `mcomp snapshot ls` lists the existing ones")]
     NotFound {
-        /// The name as it was given.
+        /// The name that the caller asked for.
         name: String,
-        /// The searched folder.
+        /// The folder that we searched.
         folder: PathBuf,
     },
-    /// A name or data from the caller cannot belong to a snapshot. No file was written.
+    /// The caller passed a name or data that isn't valid for a snapshot. No file was written.
     #[error("invalid {part}: {why}")]
     Rejected {
-        /// The part of a snapshot to which it would belong.
+        /// The section of a snapshot file that the invalid input was meant for.
         part: FilePart,
-        /// Description of the error, with the values.
+        /// What is wrong, including the offending values.
         why: String,
     },
 }
 
 impl FileError {
-    /// Whether the user or the credentials lack a permission.
+    /// Whether this is a "permission denied" error from the file system or the object store.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(
             self,
@@ -99,25 +101,25 @@ impl FileError {
     }
 }
 
-/// Part of a snapshot file, for errors.
+/// Identifies a section of a snapshot file in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FilePart {
-    /// The whole file: its kind or its size.
+    /// The file as a whole, for example its type or size.
     File,
-    /// The fixed header.
+    /// The fixed-size header.
     Header,
-    /// The server section.
+    /// The per-server records that follow the header.
     Servers,
     /// The allocation table.
     Allocations,
-    /// The chunk that starts at this address.
+    /// The chunk whose memory starts at this address.
     Chunk(u64),
-    /// The chunk table.
+    /// The chunk table, which is the index of the file's chunks.
     Table,
     /// The list of poisoned blocks.
     PoisonedBlocks,
-    /// The totals, the MAC or the trailer.
+    /// The fixed-size end of the file: the totals, the MAC and the trailer.
     Footer,
     /// The file's name.
     Name,
@@ -139,7 +141,9 @@ impl fmt::Display for FilePart {
     }
 }
 
-/// An error in bytes, without their path.
+/// A violation of the file format that we haven't attributed to a source yet. Callers convert it to
+/// a [`FileError`] with `read_from` if the data came from a file, or with `into_rejection` if it
+/// was passed in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FormatError {
     pub(super) part: FilePart,
@@ -154,7 +158,7 @@ impl FormatError {
         }
     }
 
-    /// Adds the path from which the bytes were read.
+    /// Blames the error on the file at `path`, by converting it to [`FileError::Bad`].
     pub(super) fn read_from(self, path: &Path) -> FileError {
         FileError::Bad {
             path: path.to_owned(),
@@ -163,7 +167,7 @@ impl FormatError {
         }
     }
 
-    /// Declares that the bytes, or their source data, came from the caller.
+    /// Blames the error on the caller's input, by converting it to [`FileError::Rejected`].
     pub(super) fn into_rejection(self) -> FileError {
         FileError::Rejected {
             part: self.part,
@@ -172,7 +176,7 @@ impl FormatError {
     }
 }
 
-/// Converts the error of a system call into one that names its path.
+/// Returns a closure for `map_err` that adds the operation and the path to an I/O error.
 pub(super) fn io_error<E: Into<io::Error>>(
     doing: &'static str,
     path: &Path,
@@ -185,7 +189,7 @@ pub(super) fn io_error<E: Into<io::Error>>(
     }
 }
 
-/// `Ok` if `condition` holds. Otherwise the error, whose text is only built then.
+/// Returns a format error unless `condition` holds. The message is only built on failure.
 pub(super) fn ensure(
     condition: bool,
     part: FilePart,

@@ -1,9 +1,12 @@
-//! Export of a chain as a flat image of the memory, which has N times k bytes.
+//! Exports a snapshot as a flat image of the cluster's whole address space, in which each byte's
+//! file offset equals its address.
 //!
-//! Zeros become holes if the target supports them. An image gets its final name when it is
-//! complete, or never, like a snapshot. Unlike a snapshot, it replaces a file of the same name, as
-//! users expect of `-o`, and keeps its owner and mode. An image has no place for marks, so a chain
-//! with marks needs [`Chain::accept_loss`] first.
+//! Image files are sparse where the memory is zero. Like a snapshot, an image appears under its
+//! final name only once it is complete. Unlike a snapshot, it replaces an existing file, as users
+//! expect from `-o`, and inherits that file's owner and mode.
+//!
+//! An image can't record which blocks are poisoned. To export a snapshot with poisoned blocks, call
+//! [`Chain::accept_loss`] first.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,20 +22,21 @@ use super::runs::RunContents;
 use super::temp::{Publish, TempFile};
 use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};
 
-/// The target of an export, in errors.
+/// How error messages refer to the destination of an export.
 const IMAGE: &str = "an image";
 
 impl Chain {
-    /// Writes the memory to a sparse file at `path`, and replaces an existing file when the image
-    /// is complete. If `path` is a pipe or a device, the memory is written to it. Progress is in
-    /// bytes of memory.
+    /// Writes a flat image of the snapshot's memory to a sparse file at `path`. An existing file is
+    /// replaced atomically once the image is complete. If `path` is a pipe or a device, we stream
+    /// the image into it instead. Progress is measured against the size of the memory.
     ///
     /// # Errors
     ///
-    /// [`FileError::Poisoned`] when blocks are poisoned, [`FileError::Bad`] when a chunk is
-    /// damaged, [`FileError::Io`] when the image cannot be written. Then there is no new file at
-    /// `path`, with one exception. If only the sync of the folder fails, the image exists, but may
-    /// be lost in a power failure.
+    /// Returns [`FileError::Poisoned`] if the snapshot has poisoned blocks, [`FileError::Bad`] if a
+    /// chunk is damaged, and [`FileError::Io`] if the image can't be written.
+    ///
+    /// After an error, there is no new file at `path`, unless only the final sync of the folder
+    /// failed. In that case the image exists, but might not survive a power failure.
     pub fn export(
         &self,
         path: impl AsRef<Path>,
@@ -46,7 +50,7 @@ impl Chain {
                 let out = calls::open(CWD, path, OFlags::WRONLY).map_err(io_error("open", path))?;
                 self.export_stream(&mut File::from(out), path, progress)
             }
-            // The target of a link is replaced, and the link stays.
+            // If `path` is a symlink, replace its target and keep the link.
             Ok(_) => self.export_to(
                 &path.canonicalize().map_err(io_error("resolve", path))?,
                 progress,
@@ -55,12 +59,13 @@ impl Chain {
         }
     }
 
-    /// Writes the memory to a stream such as a pipe, zeros included. `path` names the stream in
-    /// errors. Progress is in bytes of memory.
+    /// Writes a flat image of the snapshot's memory, including all zeros, to a stream such as a
+    /// pipe. `path` is only used in error messages. Progress is measured against the size of the
+    /// memory.
     ///
     /// # Errors
     ///
-    /// The errors of [`Chain::export`]. Bytes written before the error stay written.
+    /// See [`Chain::export`]. After an error, the stream can contain a partial image.
     pub fn export_stream(
         &self,
         out: &mut dyn Write,
@@ -99,7 +104,8 @@ impl Chain {
         temp.publish(name, Publish::Replace)
     }
 
-    /// Writes the memory into an empty file, with holes for zeros.
+    /// Writes the snapshot's memory into an empty file, leaving sparse holes where the memory is
+    /// zero.
     fn export_into(
         &self,
         file: &File,
@@ -120,7 +126,8 @@ impl Chain {
     }
 }
 
-/// Writes the blocks that are not zero.
+/// Writes `bytes` at file offset `address`, but skips all-zero blocks so that the file stays
+/// sparse.
 fn write_non_zero(file: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
     let mut at = 0;
     let all_blocks: Vec<_> = bytes.chunks(BLOCK_BYTES as usize).collect();

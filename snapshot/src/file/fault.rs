@@ -1,20 +1,23 @@
-//! Simulated disk errors, so that tests can cause one at every system call of the snapshot file.
+//! Fault injection, which lets tests simulate a disk error or crash at any system call on a
+//! snapshot file.
 //!
-//! `MCOMP_TEST_FAULT` is a list of faults, separated by commas. For example, `write:3:eio` makes
-//! the third write of this process fail. The calls are those of [`Call`] in lower case, or `any`.
-//! The effects are:
-//! - `kill`: the process kills itself before the call;
-//! - `eio`, `enospc`: the call fails with this error;
-//! - `short`: a write takes only half of the bytes.
+//! The environment variable `MCOMP_TEST_FAULT` contains a comma-separated list of faults of the
+//! form `CALL:N:EFFECT`. For example, `write:3:eio` makes the third write in this process fail.
+//! `CALL` is a variant of [`Call`] in lowercase, or `any`. `EFFECT` is one of:
 //!
-//! Each fault is logged when it happens, and at the level `trace` every call. `MCOMP_TEST_SHRINK`
-//! divides the sizes of buffers, so that small files use the same code paths as large ones.
+//! - `kill`: the process kills itself just before the call;
+//! - `eio` or `enospc`: the call fails with that error;
+//! - `short`: a write transfers only half of its bytes.
 //!
-//! Without the feature `faults`, these functions are constant, and both variables are ignored.
+//! We log each injected fault, and at `trace` level also every call. A second variable,
+//! `MCOMP_TEST_SHRINK`, is a divisor for buffer sizes, so that small test files exercise the same
+//! code paths as large ones.
+//!
+//! Without the `faults` feature, these functions are no-ops and both variables are ignored.
 
 use rustix::io::Errno;
 
-/// A kind of system call.
+/// The kinds of system call into which we can inject a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(
     not(feature = "faults"),
@@ -41,13 +44,14 @@ pub(super) const fn check(_: Call) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Number of `bytes` that a write may take.
+/// Returns how many of `bytes` the next write is allowed to transfer. Without fault injection, that
+/// is all of them.
 #[cfg(not(feature = "faults"))]
 pub(super) const fn check_write(bytes: usize) -> Result<usize, Errno> {
     Ok(bytes)
 }
 
-/// Size of a buffer.
+/// Returns the buffer size `bytes` unchanged. Only builds with fault injection can shrink buffers.
 #[cfg(not(feature = "faults"))]
 pub(super) const fn shrunk(bytes: u64) -> u64 {
     bytes
@@ -65,7 +69,7 @@ mod enabled {
 
     use super::*;
 
-    /// Effect on a call.
+    /// What an injected fault does to a system call.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Effect {
         Kill,
@@ -73,10 +77,11 @@ mod enabled {
         Short,
     }
 
-    /// A fault that will happen at a later call.
+    /// A fault that is waiting to be injected. `left` counts down with each matching system call,
+    /// and the call that brings it to zero suffers the `effect`.
     #[derive(Debug)]
     struct Fault {
-        /// None means any call.
+        /// The kind of system call to count, or `None` to count all of them.
         call: Option<Call>,
         left: AtomicU64,
         effect: Effect,
@@ -100,12 +105,15 @@ mod enabled {
         })
     });
 
-    /// Succeeds, or fails if a fault is due.
+    /// Call this before a system call. If an injected fault is due, it returns the simulated error
+    /// or kills the process.
     pub(in crate::file) fn check(call: Call) -> Result<(), Errno> {
         effect(call).map(|_| ())
     }
 
-    /// Number of `bytes` that a write may take.
+    /// Call this before a write. Returns how many of `bytes` the write is allowed to transfer,
+    /// which is only half if a short write is being injected. Other injected faults work as in
+    /// `check`.
     pub(in crate::file) fn check_write(bytes: usize) -> Result<usize, Errno> {
         Ok(if effect(Call::Write)?.is_some() {
             bytes.div_ceil(2)
@@ -114,12 +122,14 @@ mod enabled {
         })
     }
 
-    /// Size of a buffer.
+    /// Scales down a buffer size by the factor in `MCOMP_TEST_SHRINK`.
     pub(in crate::file) fn shrunk(bytes: u64) -> u64 {
         (bytes / *SHRINK).max(1)
     }
 
-    /// Counts the call for every fault of its kind, and returns the effect that is due.
+    /// Counts down every pending fault that matches this system call, and triggers the one that is
+    /// due, if any. A kill or an error takes effect here, while a short write is returned for the
+    /// caller to apply.
     fn effect(call: Call) -> Result<Option<Effect>, Errno> {
         tracing::trace!(?call, "disk");
         let mut due = None;
@@ -127,7 +137,8 @@ mod enabled {
             .iter()
             .filter(|fault| fault.call.is_none_or(|kind| kind == call))
         {
-            // Relaxed: an independent count. It never drops below zero.
+            // Relaxed ordering is enough, because the counter guards no other data. It stops at
+            // zero, so each fault fires only once.
             let taken = fault
                 .left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
@@ -147,7 +158,7 @@ mod enabled {
 
     fn die() -> ! {
         kill_process(getpid(), Signal::KILL).expect("a process may kill itself");
-        // The signal ends the process, but this thread may run for another moment.
+        // This thread might keep running briefly until SIGKILL takes effect, so park it.
         loop {
             std::thread::park();
         }

@@ -1,10 +1,10 @@
-//! The snapshot folder: its list, the files that a name can mean, and the removal of old snapshots.
+//! Operations on a folder of snapshots: listing them, looking one up by name, and pruning old ones.
 //!
-//! Module `retention` has the rules for removal. If a file cannot be read at all, nothing is
-//! removed.
+//! The `retention` module decides which snapshots to prune. If any file is unreadable, we prune
+//! nothing, because we can't tell which other files it builds on.
 //!
-//! Leaves out: reading chunks, except before a removal. All other functions treat a file with
-//! damaged chunks as complete.
+//! Only pruning reads the chunks of memory inside the files. All other operations check just the
+//! headers and tables, so they report a file with damaged chunks as complete.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -22,48 +22,50 @@ use super::{
     SnapshotFile, SnapshotState, Unsigned, temp,
 };
 
-/// Maximum number of listings in one scan. A folder is listed again if one of its files was removed
-/// meanwhile.
+/// Maximum number of times that one scan lists the folder. We list it again whenever a file
+/// disappears before we can open it.
 const MAX_LISTINGS: usize = 4;
 
-/// A folder of snapshots.
+/// A folder of snapshot files, which can be listed and pruned.
 #[derive(Debug, Clone)]
 pub struct Folder {
     dir: Dir,
     is_backup: bool,
-    /// Id of the only cluster whose files [`Folder::prune_verified`] removes.
+    /// ID of the cluster whose newest snapshot [`Folder::prune_verified`] prunes against. If
+    /// `None`, it uses the cluster of the newest snapshot in the folder.
     owner: Option<u64>,
 }
 
-/// Result of [`Folder::prune`].
+/// The result of pruning old snapshots with [`Folder::prune`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// The removed snapshots.
+    /// The snapshots that were deleted.
     pub removed: Vec<SnapshotEntry>,
-    /// The broken files, which were kept for inspection.
+    /// Snapshots that can't be restored. We don't delete these, so that an operator can inspect
+    /// them.
     pub broken: Vec<SnapshotEntry>,
 }
 
 impl Folder {
-    /// Opens an existing folder.
+    /// Opens an existing snapshot folder.
     ///
     /// # Errors
     ///
-    /// The errors of [`Dir::open`].
+    /// See [`Dir::open`].
     pub fn open(path: impl AsRef<Path>) -> Result<Folder, FileError> {
         Ok(Folder::of(Dir::open(path)?))
     }
 
-    /// Opens a folder. If it is missing, creates it with access for its owner only.
+    /// Opens a snapshot folder, first creating it with mode 0700 if it doesn't exist.
     ///
     /// # Errors
     ///
-    /// The errors of [`Dir::open_or_create`].
+    /// See [`Dir::open_or_create`].
     pub fn open_or_create(path: impl AsRef<Path>) -> Result<Folder, FileError> {
         Ok(Folder::of(Dir::open_or_create(path)?))
     }
 
-    /// The folder of an open [`Dir`].
+    /// Wraps a [`Dir`] that is already open.
     pub(crate) fn of(dir: Dir) -> Folder {
         Folder {
             dir,
@@ -72,8 +74,9 @@ impl Folder {
         }
     }
 
-    /// The same folder as a backup. Its snapshots are ordered by cluster and position, because
-    /// their numbers come from the folders of several machines.
+    /// Treats this folder as a backup, which collects snapshots from several machines. Their
+    /// per-folder sequence numbers aren't comparable, so we sort them by cluster ID and Raft log
+    /// position instead.
     #[must_use]
     pub fn into_backup(self) -> Folder {
         Folder {
@@ -82,8 +85,8 @@ impl Folder {
         }
     }
 
-    /// The same folder, in which [`Folder::prune_verified`] regards the cluster with this id as the
-    /// present one.
+    /// Tells [`Folder::prune_verified`] the ID of the current cluster, in case the folder also
+    /// contains snapshots from other clusters with the same name.
     #[must_use]
     pub fn owned_by(self, cluster_id: u64) -> Folder {
         Folder {
@@ -92,22 +95,23 @@ impl Folder {
         }
     }
 
-    /// The folder itself, for a [`SnapshotWriter`](super::SnapshotWriter).
+    /// Returns the underlying folder handle, for example to create a
+    /// [`SnapshotWriter`](super::SnapshotWriter).
     pub fn dir(&self) -> &Dir {
         &self.dir
     }
 
-    /// Lists the snapshots of all clusters, the oldest cut first.
+    /// Lists all snapshots in the folder, from any cluster, oldest first.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when the folder cannot be read. A file that cannot be read is listed as
-    /// broken.
+    /// Returns [`FileError::Io`] if the folder can't be listed. An unreadable file isn't an error,
+    /// but is listed as broken.
     pub fn list(&self) -> Result<Vec<SnapshotEntry>, FileError> {
         Ok(self.scan()?.0)
     }
 
-    /// The names of the files that may be snapshots.
+    /// Lists the file names that look like snapshots, without opening the files.
     pub(crate) fn names(&self) -> Result<Vec<String>, FileError> {
         Ok(self
             .dir
@@ -117,8 +121,8 @@ impl Folder {
             .collect())
     }
 
-    /// Reads `len` bytes of a snapshot file as they are, or fewer at its end. Returns the size of
-    /// the file too.
+    /// Reads up to `len` raw bytes at `offset` in a snapshot file, without validating them. Returns
+    /// the file's total size and the bytes.
     pub(crate) fn read(
         &self,
         name: &str,
@@ -137,12 +141,13 @@ impl Folder {
         Ok((source.file_bytes, bytes))
     }
 
-    /// Finds the file for a name in this folder, or for a path.
+    /// Resolves a user's argument to a path. We first try it as the name of a snapshot in this
+    /// folder, and then as a path.
     ///
     /// # Errors
     ///
-    /// [`FileError::NotFound`] when there is neither, [`FileError::Bad`] when the name is that of a
-    /// link.
+    /// Returns [`FileError::NotFound`] if neither exists, and [`FileError::Bad`] if the name refers
+    /// to a symlink in this folder.
     pub fn resolve(&self, name_or_path: &str) -> Result<PathBuf, FileError> {
         if !name_or_path.contains('/') && is_snapshot_name(name_or_path) {
             let in_folder = self.dir.path_of(name_or_path);
@@ -164,16 +169,21 @@ impl Folder {
         })
     }
 
-    /// Removes old scheduled snapshots from which the newest one with this cluster name descends.
-    /// Reads that one and its chain to the end first. docs/snapshot.md lists the files that stay.
-    /// Broken files are reported.
+    /// Deletes old scheduled snapshots of the cluster named `cluster`, keeping at least the newest
+    /// `keep`.
+    ///
+    /// We only delete snapshots that the newest one descends from, and only after fully verifying
+    /// that newest snapshot and the files it builds on. docs/snapshot.md lists the other snapshots
+    /// that are always kept. Broken files are reported, but not deleted.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when the folder or a file cannot be read, or a file cannot be removed. A
-    /// file that cannot be read may build on any other one, so nothing is removed then. Children
-    /// are removed before their parents, so the remaining files stay as complete as before. After a
-    /// denied removal, the files of other chains are still removed.
+    /// Returns [`FileError::Io`] if the folder or a file can't be read, or a file can't be deleted.
+    ///
+    /// If a file is unreadable, we delete nothing, because it could build on any of the others. We
+    /// delete incremental snapshots before their parents, so a failure never breaks a remaining
+    /// snapshot. If we lack permission to delete a file, we still delete the files that it doesn't
+    /// build on.
     pub fn prune(&self, cluster: &str, keep: usize) -> Result<Pruned, FileError> {
         let rules = Retention {
             keep,
@@ -185,13 +195,13 @@ impl Folder {
         self.retain(cluster, rules, None, &mut |_, _| {})
     }
 
-    /// Like [`Folder::prune`] for a place that several processes use, just after the copy of
-    /// `newest` was verified. That file is not read again. Removes nothing unless the place shows
-    /// it as the newest of its cluster.
+    /// Like [`Folder::prune`], but for a backup that several snapshot processes write to. Call this
+    /// right after verifying the backup's copy of `newest`, which we then don't read again. We
+    /// delete nothing unless the listing shows `newest` as its cluster's newest snapshot.
     ///
     /// # Errors
     ///
-    /// The errors of [`Folder::prune`].
+    /// See [`Folder::prune`].
     pub fn prune_shared(&self, newest: &Meta, keep: usize) -> Result<Pruned, FileError> {
         let owner = Some(newest.cluster_id);
         let head = Some(newest.cut);
@@ -205,13 +215,14 @@ impl Folder {
         self.retain(&newest.cluster, rules, None, &mut |_, _| {})
     }
 
-    /// Like [`Folder::prune`], for the snapshots of `scope`, but first reads everything that is
-    /// kept to its end. Damaged files and those with a wrong MAC are broken, and do not count as
-    /// kept. Progress is in bytes of one file after another.
+    /// Like [`Folder::prune`], but `scope` selects which snapshots can be deleted, and we first
+    /// fully verify every file that will be kept. A file that is damaged or has a wrong MAC is
+    /// reported as broken and doesn't count toward `keep`. Progress is reported separately for each
+    /// file.
     ///
     /// # Errors
     ///
-    /// The errors of [`Folder::prune`].
+    /// See [`Folder::prune`].
     pub fn prune_verified(
         &self,
         cluster: &str,
@@ -268,39 +279,41 @@ impl Folder {
         })
     }
 
-    /// Removes the temporary files of dead writers, and returns their names. Those of running
-    /// writers stay, in any process.
+    /// Deletes the temporary files that crashed snapshot writers left behind, and returns their
+    /// names. Files that any process is still writing are left alone.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when the folder cannot be read.
+    /// Returns [`FileError::Io`] if the folder can't be listed.
     pub fn sweep(&self) -> Result<Vec<String>, FileError> {
         temp::sweep(&self.dir)
     }
 
-    /// Removes the temporary files of this process in the folder, because the process is about to
-    /// end.
+    /// Deletes the temporary files of any snapshots that this process is still writing. Call this
+    /// when the process is about to exit.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when the folder cannot be read.
+    /// Returns [`FileError::Io`] if the folder can't be listed.
     pub fn abandon(&self) -> Result<(), FileError> {
         temp::abandon(&self.dir)
     }
 
-    /// Names of the files that [`Folder::sweep`] would remove.
+    /// Returns the names of the abandoned temporary files that [`Folder::sweep`] would delete.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when the folder cannot be read.
+    /// Returns [`FileError::Io`] if the folder can't be listed.
     pub fn leftovers(&self) -> Result<Vec<String>, FileError> {
         temp::leftovers(&self.dir)
     }
 
-    /// The snapshots, the oldest cut first, and the error if one of them could not be read.
+    /// Opens every snapshot in the folder. Returns the entries, oldest first, and the first I/O
+    /// error if any file was unreadable.
     ///
-    /// A file that is gone was probably replaced by a newer one, so the folder is listed again. A
-    /// file that is gone and still listed counts as one that could not be read.
+    /// If a file disappears before we can open it, it was probably pruned in favor of a newer
+    /// snapshot that our listing missed, so we list the folder again. A file that is listed again
+    /// but still can't be found counts as unreadable.
     pub(crate) fn scan(&self) -> Result<(Vec<SnapshotEntry>, Option<FileError>), FileError> {
         let mut entries = Vec::new();
         let mut unread = None;
@@ -372,12 +385,12 @@ impl Folder {
 }
 
 impl SnapshotFile {
-    /// Path of the newest complete snapshot without marks, of the same cluster and in the same
-    /// folder as this one.
+    /// Searches this snapshot's folder for the newest complete snapshot of the same cluster that
+    /// has no poisoned blocks, and returns its path.
     ///
     /// # Errors
     ///
-    /// The errors of [`Folder::list`].
+    /// See [`Folder::list`].
     pub fn newest_unpoisoned(&self) -> Result<Option<PathBuf>, FileError> {
         let is_ours = |meta: &Meta| {
             meta.cluster == self.meta().cluster && !meta.is_foreign_to(self.meta().cluster_id)
@@ -392,9 +405,12 @@ impl SnapshotFile {
     }
 }
 
-/// Removes files in this order, and returns them. A store may protect only its young files, so a
-/// denial ends nothing: that file stays with its ancestors, and the first denial is returned at the
-/// end.
+/// Deletes the `obsolete` snapshots, in which children must precede their parents, and returns the
+/// deleted entries.
+///
+/// An object store might protect only recent files from deletion, so "permission denied" doesn't
+/// stop us. We keep that file and the files it builds on, delete the rest, and return the first
+/// such error at the end.
 pub(super) fn remove_children_first(
     obsolete: Vec<SnapshotEntry>,
     mut remove: impl FnMut(&str) -> Result<(), FileError>,
@@ -422,7 +438,7 @@ pub(super) fn remove_children_first(
     denial.map_or(Ok(removed), Err)
 }
 
-/// Whether the file was removed since its name was listed.
+/// Whether `error` is "not found", which means that the file was deleted after we listed it.
 fn was_removed(error: &FileError) -> bool {
     matches!(error, FileError::Io { source, .. } if source.kind() == ErrorKind::NotFound)
 }

@@ -1,5 +1,5 @@
-//! The format of a snapshot file: its name, header, chunks, marks, footer and MAC, and how they are
-//! encoded. These modules do no IO.
+//! Encoding, decoding and validation for the parts of a snapshot file: its name, header, chunks,
+//! list of poisoned blocks, footer and MAC. These modules do no I/O.
 
 pub(super) mod bytes;
 pub(super) mod chunk;

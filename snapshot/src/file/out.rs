@@ -1,8 +1,8 @@
-//! Buffered output to the temporary file of a snapshot.
+//! Buffered output to a snapshot's temporary file.
 //!
-//! Unlike a `BufWriter`, this writes nothing when it is dropped, because the file is removed then.
-//! While the writer continues, a thread syncs the written bytes in windows. So the final sync is
-//! short.
+//! Unlike a `BufWriter`, this doesn't flush when it is dropped, because the file is deleted in that
+//! case anyway. We periodically sync the file on a background thread while the writer continues,
+//! which keeps the final sync short.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
@@ -11,20 +11,21 @@ use super::error::io_error;
 use super::temp::{Publish, TempFile};
 use super::{Dir, FileError, calls, fault};
 
-/// Size of the buffer.
+/// We write the buffer to the file once it contains this many bytes.
 const BUFFER_BYTES: u64 = 1 << 20;
 
-/// Size of one window. At most two windows are not synced yet.
+/// We start a background sync each time that this many bytes have been written, after waiting for
+/// the previous sync. So roughly twice this amount can be unsynced at any time.
 const WINDOW_BYTES: u64 = 32 << 20;
 
-/// A file that is being written.
+/// A buffered writer for a snapshot's temporary file.
 ///
-/// Invariant: all bytes before `synced_bytes` are on the disk when `background_sync` has ended
-/// without an error.
+/// The first `synced_bytes` bytes are durable once `background_sync` has finished without an error.
 #[derive(Debug)]
 pub(super) struct SnapshotOutput {
-    /// Dropped before the file. The lock of the file ends with its last handle, which must not be
-    /// that of the thread.
+    /// Declared before `temp` so that it is dropped first. The sync thread has a duplicate of the
+    /// file descriptor, which would otherwise keep the file's `flock` held after we are done with
+    /// the file.
     background_sync: BackgroundSync,
     temp: TempFile,
     buffer: Vec<u8>,
@@ -32,7 +33,8 @@ pub(super) struct SnapshotOutput {
     synced_bytes: u64,
 }
 
-/// The thread that syncs a window, if there is one. Dropping this waits for it.
+/// The thread that is syncing the file in the background, if any. Dropping this value joins the
+/// thread.
 #[derive(Debug, Default)]
 struct BackgroundSync(Option<JoinHandle<io::Result<()>>>);
 
@@ -48,7 +50,7 @@ impl SnapshotOutput {
         })
     }
 
-    /// Offset of the next byte.
+    /// Returns the file offset at which the next byte will be written.
     pub(super) fn position(&self) -> u64 {
         self.written_bytes + self.buffer.len() as u64
     }
@@ -62,7 +64,8 @@ impl SnapshotOutput {
         }
     }
 
-    /// Makes the file durable, and gives it its final name.
+    /// Flushes and syncs the file, and renames it to its final `name`. Fails if that name already
+    /// exists.
     pub(super) fn publish(mut self, name: &str) -> Result<(), FileError> {
         self.flush()?;
         self.wait_for_sync()?;
@@ -81,7 +84,8 @@ impl SnapshotOutput {
         }
     }
 
-    /// Starts to sync the current window, when the previous one is on the disk.
+    /// Waits for the previous background sync to finish, and starts a new one for everything
+    /// written so far.
     fn start_sync(&mut self) -> Result<(), FileError> {
         self.wait_for_sync()?;
         let failed = |error| io_error("sync", &self.temp.path())(error);
@@ -114,7 +118,8 @@ impl BackgroundSync {
 
 impl Drop for BackgroundSync {
     fn drop(&mut self) {
-        // An error no longer matters: the file is removed, or already published.
+        // A sync error no longer matters here. We are either discarding the file, or have already
+        // checked the result before publishing it.
         let _ = self.end();
     }
 }

@@ -1,14 +1,14 @@
-//! Reads of any range of a chain's memory.
+//! Random access to the memory in a snapshot.
 //!
-//! A read decodes only the chunks that provide its bytes. Each byte is checked all the same:
+//! A read decodes only the chunks that it needs, but every byte that it returns is still verified:
 //!
-//! - The chunk tables say which file provides a byte, or that it is zero. The hash in the trailer
-//!   covers them, and the MAC covers that hash. Both are checked without a chunk.
-//! - A chunk is checked as a whole against its entry in the table, each time it comes from the
-//!   disk.
-//! - A poisoned block has no value, so a read of it fails.
+//! - The chunk tables tell us which file in the chain provides a byte, or that the byte is zero.
+//!   They are covered by the hash in the trailer and thus by the MAC, and checking those requires
+//!   no chunks.
+//! - Every time that we read a chunk from disk, we verify all of it against its table entry.
+//! - Reading a poisoned block fails, because its saved bytes might be stale.
 //!
-//! Leaves out: damage in other chunks, which [`Chain::verify`] finds.
+//! Damage in other chunks goes unnoticed. Use [`Chain::verify`] to find it.
 
 use std::ops::Range;
 
@@ -17,29 +17,34 @@ use super::format::chunk::{Codec, Decoded};
 use super::runs::MergePlan;
 use super::{Chain, FileError, SnapshotFile};
 
-/// The chunk that was decoded last, for each file of one chain.
+/// Caches the most recently decoded chunk of each file in a snapshot chain. A cache must only be
+/// used with one chain.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkCache(Vec<CachedChunk>);
 
 #[derive(Debug, Default)]
 struct CachedChunk {
-    /// Its index in the chunk table. None unless `decoded` has passed all checks.
+    /// The cached chunk's index in the file's chunk table. `None` unless `decoded` contains a fully
+    /// verified chunk.
     index: Option<usize>,
     decoded: Decoded,
 }
 
 impl Chain {
-    /// Fills `into` with the memory at `address`. After an error, its content is undefined.
+    /// Fills `into` with the snapshot's memory at `address`. After an error, the buffer's contents
+    /// are unspecified.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Poisoned`] when
-    /// it touches a poisoned block. Otherwise those of [`SnapshotFile::read_chunk`].
+    /// Returns [`FileError::Rejected`] if the range is outside the address space, and
+    /// [`FileError::Poisoned`] if it overlaps a poisoned block. See [`SnapshotFile::read_chunk`]
+    /// for other errors.
     pub fn read_at(&self, address: u64, into: &mut [u8]) -> Result<(), FileError> {
         self.read_cached(address, into, &mut ChunkCache::default())
     }
 
-    /// Like [`Chain::read_at`]. Reads in ascending order with one `cache` decode each chunk once.
+    /// Like [`Chain::read_at`], but with a cache of decoded chunks. Sequential reads that share a
+    /// `cache` decode each chunk only once.
     pub(crate) fn read_cached(
         &self,
         address: u64,
@@ -66,7 +71,8 @@ impl Chain {
         Ok(())
     }
 
-    /// Returns the addresses of a range that is inside the memory, and has no poisoned block.
+    /// Checks that the `len` bytes at `address` lie within the address space and overlap no
+    /// poisoned block. Returns them as a range.
     pub(crate) fn check_readable(&self, address: u64, len: u64) -> Result<Range<u64>, FileError> {
         let end = address.saturating_add(len);
         let space_bytes = self.meta().space_bytes();
@@ -89,7 +95,8 @@ impl ChunkCache {
 }
 
 impl CachedChunk {
-    /// The memory of a chunk.
+    /// Returns the uncompressed memory of chunk `index`, reading it from `file` unless it is
+    /// already cached.
     fn load(&mut self, file: &SnapshotFile, index: usize) -> Result<&[u8], FileError> {
         if self.index != Some(index) {
             self.index = None;

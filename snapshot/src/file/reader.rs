@@ -1,8 +1,10 @@
-//! Reading one snapshot file.
+//! Reads a single snapshot file.
 //!
-//! Opening a file reads everything except the chunks, and checks that the parts belong together.
-//! This reads at most 1/1000 of the size of the memory. [`SnapshotFile::verify`] reads the chunks.
-//! All reads use explicit offsets, so several threads can read one snapshot at a time.
+//! Opening a file reads and validates everything except the chunks of memory. This is cheap,
+//! because the chunk table is at most 1/1000 of the size of the memory. Chunks are verified when
+//! they are read, or all at once by [`SnapshotFile::verify`].
+//!
+//! All reads use explicit offsets, so several threads can read the same file concurrently.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,94 +23,101 @@ use super::format::mac::Signature;
 use super::source::SnapshotSource;
 use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn};
 
-/// Number of table entries that are read at a time: 1 MiB, or 2 MiB in a signed file.
+/// Number of footer entries that we read at a time. For the chunk table, that is 1 MiB, or 2 MiB in
+/// a signed file.
 const ENTRIES_AT_ONCE: usize = (1 << 20) / entry_bytes(false);
 
-/// Maximum number of threads that verify a file.
+/// Maximum number of threads that verify a file in parallel.
 const MAX_READERS: usize = 4;
 
-/// An open snapshot file whose header, tables and trailer are valid.
+/// An open snapshot file whose header, tables and trailer have been validated.
 ///
-/// - The chunks are disjoint, sorted by address, within the memory, and leave no gap in the file.
-/// - The contents of a chunk are checked when it is read.
+/// We know that its chunks don't overlap, lie within the address space, and leave no unused bytes
+/// in the file. Their contents are only verified when they are read.
 #[derive(Debug)]
 pub struct SnapshotFile {
     pub(super) source: SnapshotSource,
     meta: Meta,
-    /// None if the file is not signed.
+    /// The file's key ID and MAC, or `None` if it isn't signed.
     signature: Option<Signature>,
-    /// Hash of everything except the chunks. In a signed file that includes a hash of each chunk.
+    /// The hash from the file's trailer, which covers the header and tables. In a signed file it
+    /// indirectly covers the chunks too, because the chunk table contains their hashes.
     pub(super) hash: blake3::Hash,
-    /// None if the file has no allocation table.
+    /// A summary of the allocation table, or `None` if the file has none.
     allocations: Option<AllocationTable>,
     table: ChunkTable,
     poison: PoisonedBlocks,
-    /// Indexes of the chunks, in the order of the file.
+    /// Indices into the chunk table, sorted by file offset, so that we can verify the file
+    /// sequentially.
     order: Vec<usize>,
 }
 
 impl SnapshotFile {
-    /// Opens the file at `path`.
+    /// Opens the snapshot file at `path`, and validates everything except the chunks of memory.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] when it cannot be read. [`FileError::Bad`] when it is no snapshot, or
-    /// damaged outside its chunks.
+    /// Returns [`FileError::Io`] if the file can't be read, and [`FileError::Bad`] if it isn't a
+    /// snapshot or fails validation.
     pub fn open(path: impl AsRef<Path>) -> Result<SnapshotFile, FileError> {
         SnapshotFile::load(SnapshotSource::open(path.as_ref())?)
     }
 
-    /// Opens the file with this name in a folder. Links are not followed.
+    /// Like [`SnapshotFile::open`], but opens the file `name` in the folder `dir`, without
+    /// following symlinks.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotFile::open`].
+    /// See [`SnapshotFile::open`].
     pub fn open_in(dir: &Dir, name: &str) -> Result<SnapshotFile, FileError> {
         SnapshotFile::load(SnapshotSource::open_in(dir, name)?)
     }
 
-    /// Path by which the file was opened.
+    /// Returns the path that the file was opened with.
     pub fn path(&self) -> &Path {
         &self.source.path
     }
 
-    /// The facts of the snapshot.
+    /// Returns the snapshot's metadata.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Checks the MAC with the given keys. The chunks are checked when they are read.
+    /// Checks the file's MAC against `keys`. This reads no chunks: the MAC covers their hashes,
+    /// which we verify whenever a chunk is read.
     pub fn mac(&self, keys: Option<&FileKeys>) -> Mac {
         Mac::check(self.signature.as_ref(), &self.hash, &self.meta, keys)
     }
 
-    /// Number of allocations. None if there is no allocation table.
+    /// Returns the number of allocations in the snapshot, or `None` if it has no allocation table.
     pub fn allocations(&self) -> Option<u64> {
         self.allocations
             .as_ref()
             .map(|allocations| allocations.count)
     }
 
-    /// Address after the last allocation, or 0.
+    /// Returns the address just past the highest allocation, or 0 if there are none.
     pub fn allocations_end(&self) -> u64 {
         self.allocations
             .as_ref()
             .map_or(0, |allocations| allocations.end)
     }
 
-    /// The allocations that are missing; see [`SavedTable::missing`](super::SavedTable::missing).
+    /// Returns the allocations that had to be omitted from the snapshot; see
+    /// [`SavedTable::missing`](super::SavedTable::missing).
     pub fn missing(&self) -> &[MissingAllocation] {
         self.allocations
             .as_ref()
             .map_or(&[], |allocations| &allocations.missing)
     }
 
-    /// Reads the allocation table, if there is one, in address order.
+    /// Reads the snapshot's allocations from the file, sorted by address. Returns `None` if it has
+    /// no allocation table.
     ///
     /// # Errors
     ///
-    /// [`FileError::Bad`] when it has changed since the file was opened. [`FileError::Io`] when it
-    /// cannot be read.
+    /// Returns [`FileError::Bad`] if the table has changed since the file was opened, and
+    /// [`FileError::Io`] if it can't be read.
     pub fn allocation_table(&self) -> Result<Option<Vec<SavedAllocation>>, FileError> {
         let Some(known) = &self.allocations else {
             return Ok(None);
@@ -137,47 +146,48 @@ impl SnapshotFile {
         }
     }
 
-    /// The blocks that were torn or lost at the cut. Their bytes in the chunks of a chain are not
-    /// their value.
+    /// Returns the poisoned blocks, which were torn or lost when the snapshot was taken. The bytes
+    /// that are saved for them can't be trusted.
     pub fn poison(&self) -> &PoisonedBlocks {
         &self.poison
     }
 
-    /// The chunks, sorted by address.
+    /// Returns the entries of the file's chunk table, sorted by address.
     pub fn chunks(&self) -> &[ChunkEntry] {
         self.table.entries()
     }
 
-    /// Size of the file.
+    /// Returns the file's size in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.source.file_bytes
     }
 
-    /// Removes the file from the page cache.
+    /// Asks the kernel to evict the file from the page cache.
     pub(super) fn leave_cache(&self) {
         self.source.leave_cache();
     }
 
-    /// Bytes of memory in the chunks.
+    /// Returns the total uncompressed size of the file's chunks, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.table.totals().memory_bytes
     }
 
-    /// Stored bytes of the chunks.
+    /// Returns the total encoded size of the file's chunks in bytes, excluding their headers.
     pub fn stored_bytes(&self) -> u64 {
         self.table.totals().stored_bytes
     }
 
-    /// Reads chunk `i` of [`SnapshotFile::chunks`]. After an error, the content of `decoded` is
-    /// undefined.
+    /// Reads, verifies and decompresses a chunk into `decoded`. `i` is an index into
+    /// [`SnapshotFile::chunks`]. After an error, the contents of `decoded` are unspecified.
     ///
     /// # Errors
     ///
-    /// [`FileError::Bad`] when the chunk is damaged. [`FileError::Io`] when it cannot be read.
+    /// Returns [`FileError::Bad`] if the chunk is damaged, and [`FileError::Io`] if it can't be
+    /// read.
     ///
     /// # Panics
     ///
-    /// If there is no chunk `i`.
+    /// If `i` is out of range.
     pub fn read_chunk(&self, i: usize, decoded: &mut Decoded) -> Result<(), FileError> {
         let entry = &self.chunks()[i];
         let part = FilePart::Chunk(entry.address);
@@ -200,11 +210,13 @@ impl SnapshotFile {
             .map_err(|error| FormatError::new(part, error.to_string()).read_from(self.path()))
     }
 
-    /// Reads and checks every chunk with a few threads. Progress is in bytes of the file.
+    /// Reads and verifies every chunk, using a few threads. Progress is measured against the file's
+    /// size.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotFile::read_chunk`], for the first damaged chunk in the file.
+    /// See [`SnapshotFile::read_chunk`]. If several chunks are damaged, we report the first one in
+    /// the file.
     pub fn verify(&self, progress: ProgressFn<'_>) -> Result<(), FileError> {
         let total = self.file_bytes();
         let done = total
@@ -220,7 +232,7 @@ impl SnapshotFile {
         };
         progress(done, total);
         let damaged = std::thread::scope(|scope| {
-            // With fewer threads, this only takes longer.
+            // If we can't spawn a helper thread, we carry on with fewer, which is merely slower.
             let help = |_| {
                 std::thread::Builder::new()
                     .spawn_scoped(scope, || self.check_chunks(&state, &mut |_| ()))
@@ -242,8 +254,9 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Checks chunks until there are none left. Returns a damaged one with its position in the
-    /// file.
+    /// The worker loop of `verify`: takes chunks from the shared counter in `state` and verifies
+    /// them until none are left. On failure, returns the chunk's index in file order, and the
+    /// error.
     fn check_chunks(
         &self,
         state: &VerifyProgress,
@@ -253,7 +266,8 @@ impl SnapshotFile {
         loop {
             let at = state.next.fetch_add(1, Ordering::Relaxed);
             let i = *self.order.get(at)?;
-            // Other threads still check the earlier chunks, so the first damaged one is found.
+            // Stop if an earlier chunk is already known to be damaged. Threads with even earlier
+            // chunks carry on, so we always report the first damaged chunk in the file.
             if at > state.damaged.load(Ordering::Relaxed) {
                 return None;
             }
@@ -318,7 +332,8 @@ impl SnapshotFile {
         })
     }
 
-    /// Returns the stored bytes of a chunk, if it matches its table entry and belongs to this cut.
+    /// Verifies a raw chunk against its chunk table entry: the header, the CRC, and in a signed
+    /// file the hash. Returns the encoded data after the header.
     fn check_chunk<'a>(
         &self,
         entry: &ChunkEntry,
@@ -355,14 +370,15 @@ impl SnapshotFile {
     }
 }
 
-/// Progress of the threads that verify a file. Relaxed: the values are independent, and the threads
-/// are joined at the end.
+/// State shared by the threads that verify a file. Relaxed ordering is enough, because the atomics
+/// are independent of each other and the results are collected by joining the threads.
 struct VerifyProgress {
-    /// Position of the next chunk, in the order of the file.
+    /// The next chunk to verify, as an index in file order.
     next: AtomicUsize,
-    /// Position of the first chunk that is known to be damaged.
+    /// The earliest chunk found to be damaged so far, as an index in file order, or `usize::MAX` if
+    /// there is none.
     damaged: AtomicUsize,
-    /// Checked bytes of the file.
+    /// Number of bytes of the file that have been verified so far.
     done: AtomicU64,
 }
 
@@ -372,8 +388,8 @@ fn readers() -> usize {
         .min(MAX_READERS)
 }
 
-/// Reads only the header. Its facts are those that a damaged file claims, and its servers are
-/// blank.
+/// Reads a snapshot's metadata from its header alone, which works even if the rest of the file is
+/// damaged. The per-server records aren't in the header, so they are zeroed in the result.
 pub(super) fn peek(dir: &Dir, name: &str) -> Result<Meta, FileError> {
     let source = SnapshotSource::open_in(dir, name)?;
     let parsed =
@@ -400,7 +416,8 @@ fn read_tail(source: &SnapshotSource, head_bytes: u64, is_signed: bool) -> Resul
     Tail::parse(&bytes, source.file_bytes, is_signed).map_err(in_file)
 }
 
-/// Reads the chunk table and the marks, and checks the hash.
+/// Reads the chunk table and the list of poisoned blocks, and verifies the hash and totals in
+/// `tail`. `hasher` must already have consumed everything before the chunks.
 fn read_footer(
     source: &SnapshotSource,
     hasher: blake3::Hasher,
@@ -432,7 +449,7 @@ fn read_footer(
     Ok((table, poison))
 }
 
-/// Position in the footer, and the hash up to it.
+/// Reads a file's footer sequentially, and feeds everything that it reads into the file's hash.
 struct FooterReader<'a> {
     source: &'a SnapshotSource,
     hasher: blake3::Hasher,
@@ -440,8 +457,9 @@ struct FooterReader<'a> {
 }
 
 impl FooterReader<'_> {
-    /// Reads a list in parts, and checks each entry before the next part is allocated. So a wrong
-    /// count, or a hole in the file, cannot allocate much memory.
+    /// Reads `count` fixed-size entries in batches, and passes each one to `take` for validation.
+    /// We stop at the first invalid entry, so a forged count can't make us allocate much memory,
+    /// even in a huge sparse file.
     fn read(
         &mut self,
         part: FilePart,

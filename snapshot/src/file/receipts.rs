@@ -1,5 +1,5 @@
-//! The file `.copies` in the snapshot folder: the record of verified copies, and of unfinished
-//! uploads.
+//! Persists the state of the backup in the file `.copies` in the snapshot folder. It records which
+//! snapshots have a verified copy, and which multipart uploads are unfinished.
 //!
 //! ```text
 //! s3://bucket/prefix https://s3.example.org
@@ -7,35 +7,40 @@
 //! upload demo-20260102T030505.678Z-full-4567cdef.mcs 2~kJ9x
 //! ```
 //!
-//! The first line names the backup. The file is replaced as a whole. A lost record only makes the
-//! snapshot process read the copies again, so a file that is damaged or names another backup counts
-//! as empty. A backup in a folder also has a line such as `mount /mnt/backup`.
+//! The first line identifies the backup. If the backup is a folder, there is also a line such as
+//! `mount /mnt/backup`.
+//!
+//! We always replace the file atomically. Losing it only makes the snapshot process verify the
+//! copies again, so we treat it as empty if it is damaged or refers to a different backup.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::{Dir, FileError, SnapshotName};
 
-/// Name of the file in the snapshot folder.
+/// Name of the file in the snapshot folder that records the state of the backup.
 pub(crate) const RECEIPTS_FILE: &str = ".copies";
 
-/// Limit for the file. It is enough for 100,000 snapshots.
+/// We read at most this many bytes of the `.copies` file, which is enough for 100,000 snapshots.
 const MAX_BYTES: u64 = 16 << 20;
 
-/// The known state of a backup.
+/// A snapshot process's persistent record of what it has copied to the backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Receipts {
-    /// Names of the snapshots whose copy was verified, with the time of their cut in microseconds
-    /// since 1970.
+    /// The snapshots whose backup copy has been verified. Maps the file name to the snapshot's
+    /// creation time, in microseconds since the Unix epoch.
     pub(crate) verified: BTreeMap<String, i64>,
-    /// Names of the snapshots with an unfinished upload, with its id.
+    /// The unfinished multipart uploads to an object store. Maps the snapshot's file name to the
+    /// upload ID.
     pub(crate) uploads: BTreeMap<String, String>,
-    /// Mount point of the file system that has the copies. None in an object store.
+    /// Mount point of the file system that contains the backup, so that we notice if it gets
+    /// unmounted. `None` for an object store.
     pub(crate) mount: Option<PathBuf>,
 }
 
 impl Receipts {
-    /// Reads the record about the backup `place`.
+    /// Loads the record from the snapshot folder `dir`. The result is empty if the file is damaged,
+    /// or describes a backup location other than `place`.
     pub(crate) fn load(dir: &Dir, place: &str) -> Result<Receipts, FileError> {
         let bytes = dir.read_bytes(RECEIPTS_FILE, MAX_BYTES)?;
         Ok(str::from_utf8(&bytes)

@@ -1,11 +1,14 @@
-//! The rules for removing old snapshots. They read no file and no clock.
+//! Decides which old snapshots can be deleted. This logic does no I/O and reads no clock.
 //!
-//! The *head* is the newest snapshot of a cluster in a folder that is verified to its last byte,
-//! with its whole chain. A file may be removed only if all of this is true:
-//! - the head descends from it, so no rollback has passed it over, and it is of the same cluster;
-//! - it is complete, and has the name that follows from its header;
-//! - the schedule made it, or snapshots of persons are removed as well;
-//! - it is none of those that [`tips`] lists, and no file that stays builds on it.
+//! The *head* is the cluster's newest complete snapshot in the folder. Before anything is deleted,
+//! the head and all files that it builds on are fully verified. A file can be deleted only if all
+//! of the following hold:
+//!
+//! - The head descends from it. In other words, it comes from the same cluster, and no restore has
+//!   rolled the memory back to a point before it. [`PruneScope::Unreplaced`] waives this rule.
+//! - It is complete, and hasn't been renamed.
+//! - It was created on a schedule, or the [`PruneScope`] includes manual snapshots.
+//! - None of the rules in [`tips`] keeps it, and no file that is kept builds on it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,45 +17,51 @@ use uuid::Uuid;
 use super::entry::{by_cut, mark_without_ancestors};
 use super::{FileError, Meta, SnapshotEntry, SnapshotState};
 
-/// Time for which the last snapshot of lost memory stays beside later ones. A restore ends it
-/// earlier.
+/// After memory was lost, we keep the last snapshot from before the loss until the newest snapshots
+/// are this much younger (a week, in microseconds), or until the cluster is restored.
 const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
-/// The snapshots that pruning may remove.
+/// Which snapshots pruning is allowed to delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PruneScope {
-    /// Those that the schedule made.
+    /// Only snapshots that were created on a schedule.
     Scheduled,
-    /// Also those that a person made.
+    /// Both scheduled and manually created snapshots.
     All,
-    /// Also those from which the head does not descend: passed over by a rollback, or of another
-    /// cluster.
+    /// Like `All`, plus the snapshots that the newest one doesn't descend from, because a restore
+    /// rolled back past them or because they come from another cluster with the same name.
     Unreplaced,
 }
 
-/// Parameters of the rules.
+/// The retention policy for one round of pruning.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retention {
-    /// Number of snapshots that stay. 0 counts as 1.
+    /// How many of the newest snapshots to keep. We always keep at least one.
     pub(crate) keep: usize,
     pub(crate) scope: PruneScope,
-    /// Id of the cluster. Without it, the cluster is that of the last complete entry.
+    /// ID of the cluster whose snapshots we prune. If `None`, we use the cluster of the newest
+    /// complete snapshot.
     pub(crate) owner: Option<u64>,
-    /// The cut that must be the head; the caller has verified its file. A listing with another head
-    /// may be incomplete, so nothing is removed then.
+    /// If set, the ID of the snapshot that the caller has just verified and expects to be the
+    /// newest. If the listing shows a different one as the newest, the listing might be incomplete,
+    /// so we delete nothing.
     pub(crate) head: Option<Uuid>,
-    /// Whether all files that stay are verified, and not only the chain of the head.
+    /// Whether to verify every file that we keep, rather than just the newest snapshot and the
+    /// files that it builds on.
     pub(crate) verifies_all: bool,
 }
 
 impl Retention {
-    /// Chooses the files to remove from `entries`, which have one cluster name and come oldest
-    /// first. Children come before their parents in the result. Files are verified only if there is
-    /// something to remove. A damaged one becomes broken, with everything that builds on it.
+    /// Chooses which snapshots to delete, and returns them with children before their parents.
+    /// `entries` must all have the same cluster name, and be sorted oldest first.
+    ///
+    /// If there is anything to delete, we first call `verify` on the files that we rely on instead.
+    /// When one turns out to be damaged, we mark it and everything that builds on it as broken, and
+    /// choose again.
     ///
     /// # Errors
     ///
-    /// [`FileError::Io`] of `verify`.
+    /// Passes on any [`FileError::Io`] from `verify`.
     pub(crate) fn choose_obsolete(
         &self,
         entries: &mut [SnapshotEntry],
@@ -107,7 +116,8 @@ impl Retention {
         self.head.is_none_or(|cut| cut == head.cut).then_some(head)
     }
 
-    /// The cuts that stay, without their ancestors.
+    /// Returns the IDs of the snapshots to keep, given `head`, the newest one. The caller still has
+    /// to add the files that they build on.
     fn tips(&self, entries: &[SnapshotEntry], head: &Meta) -> Vec<Uuid> {
         let mut line = Vec::<&SnapshotEntry>::new();
         let mut others = Vec::new();
@@ -115,7 +125,9 @@ impl Retention {
             let Some(meta) = entry.complete_meta() else {
                 continue;
             };
-            // A file remembers only the last restores, so the descent may lead through other files.
+            // A snapshot only remembers the last few restores, so the newest snapshot might not
+            // know that it descends from this one. We therefore also follow descent through the
+            // snapshots in between.
             let mut later = line
                 .iter()
                 .filter_map(|later| later.meta.as_ref())
@@ -135,12 +147,16 @@ impl Retention {
     }
 }
 
-/// The cuts that stay of the head and the snapshots from which it descends:
-/// - the newest `keep` cuts, with copies of one cut counted once;
-/// - the newest cut with an allocation table;
-/// - the newest cut without marks, and the newest such one with an allocation table;
-/// - the last cuts of lost memory, at most `keep`;
-/// - the cuts of files that a person has made or renamed, which do not count for `keep`.
+/// Applies the retention rules to one line of descent, and returns the IDs of the snapshots to
+/// keep:
+///
+/// - the newest `keep` snapshots, counting copies of the same snapshot once;
+/// - the newest snapshot with an allocation table;
+/// - the newest snapshot without poisoned blocks, and the newest one that also has an allocation
+///   table;
+/// - the last snapshot before each loss of memory, up to `keep` of them;
+/// - snapshots that a user renamed, or created manually if `scope` protects those. These don't
+///   count toward `keep`.
 fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<Uuid> {
     let is_managed = |entry: &&SnapshotEntry| {
         is_named_by_header(entry)
@@ -184,12 +200,14 @@ fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid>
     cuts
 }
 
-/// The last cut of each memory that no later cut replaces: at most `max`, the newest ones and the
-/// first.
+/// Returns the ID of the last snapshot before each loss of memory that hasn't been followed by a
+/// restore. If there are more than `max`, we keep the newest ones and, if `max` allows, the very
+/// oldest.
 ///
-/// After a power failure the memory is empty, and so are its snapshots, until a good one is
-/// restored. Empty snapshots do not count. Lost memory no longer matters when the newest `max`
-/// snapshots contain memory and are a week younger.
+/// After a power failure, the cluster comes back with empty memory, and scheduled snapshots of that
+/// would soon push out the one snapshot that is worth restoring. We don't protect empty snapshots
+/// in this way. The protection ends once the newest `max` snapshots all contain data and are at
+/// least a week younger.
 fn last_of_lost_memory(newest_first: &[&SnapshotEntry], max: usize) -> Vec<Uuid> {
     let created_us = |entry: &SnapshotEntry| entry.meta.as_ref().map_or(0, |meta| meta.created_us);
     let is_replaced = |lost: &SnapshotEntry| {
@@ -208,8 +226,8 @@ fn last_of_lost_memory(newest_first: &[&SnapshotEntry], max: usize) -> Vec<Uuid>
     lost
 }
 
-/// The newest snapshot whose memory no longer exists at the snapshot `now`. Empty snapshots do not
-/// count.
+/// Finds the newest non-empty snapshot whose memory had been lost, and not restored, by the time of
+/// the snapshot `now`.
 pub fn newest_lost<'a>(entries: &'a [SnapshotEntry], now: &Meta) -> Option<&'a SnapshotEntry> {
     let is_ours = |entry: &&SnapshotEntry| {
         entry
@@ -228,7 +246,9 @@ pub fn newest_lost<'a>(entries: &'a [SnapshotEntry], now: &Meta) -> Option<&'a S
         .find(|entry| entry.has_memory)
 }
 
-/// The snapshots that neither a later one nor `now` replaces.
+/// Returns the snapshots that neither `now` nor a later snapshot supersedes, newest first. These
+/// are the last snapshot before each unrestored loss of memory, plus the newest snapshot overall if
+/// `now` is `None`.
 fn last_of_each_memory<'a>(
     now: Option<&Meta>,
     newest_first: &[&'a SnapshotEntry],
@@ -253,7 +273,8 @@ fn cuts_of(entries: &[&SnapshotEntry]) -> impl Iterator<Item = Uuid> {
         .filter_map(|entry| entry.meta.as_ref().map(|meta| meta.cut))
 }
 
-/// Whether the cut of a complete entry is one of `cuts`. None for a broken entry.
+/// Whether the snapshot's ID is in `cuts`. Returns `None` for a broken snapshot, which we neither
+/// delete nor verify.
 fn is_among(entry: &SnapshotEntry, cuts: &HashSet<Uuid>) -> Option<bool> {
     entry.complete_meta().map(|meta| cuts.contains(&meta.cut))
 }

@@ -1,8 +1,9 @@
-//! The memory of a chain, merged from its files.
+//! Merges a full snapshot and the incremental snapshots on top of it into one view of the memory.
 //!
-//! `MergePlan` uses only the chunk tables to decide which file provides each byte. [`Runs`] decodes
-//! each chunk once, in address order. So it holds one decoded chunk of at most 1 MiB for each file,
-//! and those that the caller still uses. Memory that no file contains is zero, and is skipped.
+//! `MergePlan` works out from the chunk tables alone which file provides each byte. [`Runs`]
+//! follows that plan in address order, and decodes each chunk only once. It holds one decoded chunk
+//! of at most 1 MiB per file, plus a few spare buffers. Addresses that no file contains are zero,
+//! and are skipped.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -11,28 +12,28 @@ use std::sync::Arc;
 use super::format::chunk::{Codec, Decoded};
 use super::{ChunkEntry, FileError, SnapshotFile};
 
-/// Maximum number of unused chunks that are kept for reuse.
+/// Maximum number of old chunk buffers that we keep for reuse.
 const MAX_SPARE: usize = 4;
 
-/// A contiguous range of memory.
+/// A contiguous range of a snapshot's memory, with its contents.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MemoryRun {
-    /// Its first address.
+    /// Start address of the range.
     pub address: u64,
-    /// Its contents.
+    /// The bytes in the range.
     pub contents: RunContents,
 }
 
-/// Contents of a range of memory.
+/// The contents of a range of a snapshot's memory.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RunContents {
-    /// These bytes.
+    /// Bytes from a decompressed chunk.
     Data(ChunkSlice),
-    /// This number of zero bytes.
+    /// This many zero bytes.
     Zero(u64),
 }
 
-/// A part of a decoded chunk.
+/// A reference-counted slice of a decompressed chunk.
 #[derive(Clone)]
 pub struct ChunkSlice {
     chunk: Arc<Decoded>,
@@ -62,7 +63,7 @@ impl PartialEq for ChunkSlice {
 impl Eq for ChunkSlice {}
 
 impl MemoryRun {
-    /// Address after its last byte.
+    /// Returns the address just past the end of the range.
     pub fn end(&self) -> u64 {
         match &self.contents {
             RunContents::Data(bytes) => self.address + bytes.len() as u64,
@@ -71,19 +72,22 @@ impl MemoryRun {
     }
 }
 
-/// The recorded memory of a chain, in ascending order and without overlap.
+/// A cursor that yields a snapshot's memory as non-overlapping ranges in address order, merging
+/// incremental snapshots with their parents.
 #[derive(Debug)]
 pub struct Runs<'a> {
     files: &'a [SnapshotFile],
     plan: MergePlan<'a>,
-    /// The last decoded chunk of each file.
+    /// The most recently decoded chunk of each file, with its index in that file's chunk table.
     decoded: Vec<Option<(usize, Arc<Decoded>)>>,
-    /// Earlier chunks, which the caller may still use.
+    /// Buffers of earlier chunks. We can reuse one as soon as the caller has dropped its slices of
+    /// it.
     spare: Vec<Arc<Decoded>>,
 }
 
 impl<'a> Runs<'a> {
-    /// The memory of `files`, the newest first.
+    /// Creates a cursor over the merged memory of a chain's `files`, which must be ordered newest
+    /// first.
     pub(super) fn of(files: &'a [SnapshotFile]) -> Runs<'a> {
         Runs {
             files,
@@ -93,11 +97,11 @@ impl<'a> Runs<'a> {
         }
     }
 
-    /// The next range, or none at the end.
+    /// Returns the next range of memory, or `None` at the end.
     ///
     /// # Errors
     ///
-    /// [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when it cannot be read.
+    /// Returns [`FileError::Bad`] if a chunk is damaged, and [`FileError::Io`] if it can't be read.
     pub fn next_run(&mut self) -> Result<Option<MemoryRun>, FileError> {
         let Some(part) = self.plan.next() else {
             return Ok(None);
@@ -145,8 +149,8 @@ impl<'a> Runs<'a> {
     }
 }
 
-/// Address after the last byte that is not zero, or 0. Decodes from the end of the memory, and only
-/// as far as needed.
+/// Returns the address just past the last nonzero byte in the merged memory of `files`, or 0 if
+/// there is none. We search backward from the end, to decode as few chunks as possible.
 pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
     let data: Vec<ChunkPart> = MergePlan::of(files)
         .filter(|p| files[p.file].chunks()[p.chunk].codec != Codec::Zero)
@@ -167,7 +171,8 @@ pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
     Ok(0)
 }
 
-/// A range of memory that comes from one chunk of one file.
+/// An address range whose contents come from a single chunk. `file` is an index into the snapshot
+/// chain, and `chunk` is an index into that file's chunk table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChunkPart {
     pub(super) address: u64,
@@ -177,22 +182,24 @@ pub(super) struct ChunkPart {
 }
 
 impl ChunkPart {
-    /// Its range within the memory of its chunk.
+    /// Converts the address range to offsets within the uncompressed memory of its chunk, `entry`.
     pub(super) fn within(&self, entry: &ChunkEntry) -> Range<usize> {
         (self.address - entry.address) as usize..(self.end - entry.address) as usize
     }
 }
 
-/// Merges the chunk tables of a chain.
+/// An iterator that merges the chunk tables of a snapshot chain. It yields address ranges in
+/// ascending order, each from the newest file that contains it.
 ///
-/// - `at` is the end of the last part. Chunks before the cursor of a file end at `at` or earlier.
+/// `at` is the end of the last range that we yielded. `cursors` has an index into each table, and
+/// all chunks before that index end at or below `at`.
 #[derive(Debug)]
 pub(super) struct MergePlan<'a> {
-    /// The newest file first.
+    /// The chunk table of each file, newest file first.
     tables: Vec<&'a [ChunkEntry]>,
     cursors: Vec<usize>,
     at: u64,
-    /// No part exceeds this address.
+    /// The address at which the iteration stops (exclusive).
     end: u64,
 }
 
@@ -201,7 +208,7 @@ impl<'a> MergePlan<'a> {
         MergePlan::within(files, 0..u64::MAX)
     }
 
-    /// The parts of a range of the memory.
+    /// Creates a plan that covers only the addresses `start..end`.
     pub(super) fn within(
         files: &'a [SnapshotFile],
         Range { start, end }: Range<u64>,
@@ -219,7 +226,8 @@ impl<'a> MergePlan<'a> {
         }
     }
 
-    /// The chunk at the cursor of a file, after skipping chunks that are done.
+    /// Advances a file's cursor past the chunks that end at or below the current address, and
+    /// returns the next chunk, if any.
     fn current(&mut self, file: usize) -> Option<&'a ChunkEntry> {
         let rest = &self.tables[file][self.cursors[file]..];
         self.cursors[file] += rest
@@ -249,7 +257,8 @@ impl Iterator for MergePlan<'_> {
             .iter()
             .position(|head| head.is_some_and(|entry| entry.address <= address))?;
         let own_end = heads[file]?.end().min(self.end);
-        // A newer file takes over where its next chunk begins.
+        // Newer files take precedence, so this range ends early if one of their chunks starts
+        // inside it.
         let newer = heads[..file]
             .iter()
             .flatten()

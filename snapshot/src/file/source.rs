@@ -1,4 +1,5 @@
-//! An open snapshot file. It reads at given offsets, and does not check the contents.
+//! Reads raw bytes at given offsets from a snapshot file, which can be local, in an object store,
+//! or in another snapshot process's folder. Validating the contents is up to the caller.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -24,7 +25,8 @@ enum Contents {
     Object(Box<Object>),
 }
 
-/// An open regular file or object, and its size when it was opened.
+/// An open snapshot file that we can read raw bytes from, wherever it is stored. `file_bytes` is
+/// its size at the time it was opened.
 #[derive(Debug)]
 pub(super) struct SnapshotSource {
     contents: Contents,
@@ -100,8 +102,9 @@ impl SnapshotSource {
         let read = match &self.contents {
             Contents::File(file) => match file.shared() {
                 Some(file) => calls::read_exact_at(file, buffer, offset),
-                // The child of a fork has closed its descriptors. Another file at the path fails
-                // the checks of the caller.
+                // Our descriptor is gone, typically because we are in a forked child that closed
+                // its descriptors, so reopen the file. If the path now refers to a different file,
+                // the caller's checksums will catch that.
                 None => return SnapshotSource::open(&self.path)?.read(part, offset, buffer),
             },
             Contents::Peer(peer, name) => peer.read(name, buffer, offset).map(drop),
@@ -125,7 +128,7 @@ impl SnapshotSource {
         Ok(bytes)
     }
 
-    /// Removes the file from the page cache.
+    /// Asks the kernel to evict the file from the page cache, if it is a local file.
     pub(super) fn leave_cache(&self) {
         if let Contents::File(file) = &self.contents {
             calls::leave_cache(file);

@@ -1,12 +1,13 @@
-//! A file that is being written, and gets its final name only when it is complete.
+//! Creates files atomically, by writing them under a temporary name and renaming them once they are
+//! complete.
 //!
-//! Until then it has a temporary name in the same folder, and is locked by its writer. Dropping it
-//! removes it. To publish it, this module syncs the file, renames it, and syncs the folder. If a
-//! step fails, the file is removed and never synced again: after a failed `fsync`, the kernel marks
-//! its pages as clean although their bytes are lost.
+//! To *publish* a file, we sync it, rename it, and sync its folder. If a step fails, we delete the
+//! file, unless it has already replaced an older one. We never retry a failed `fsync`, because the
+//! kernel marks the pages as clean even though their data was lost, so a second call would falsely
+//! succeed.
 //!
-//! A killed writer leaves its file behind, but not the lock. So [`sweep`] removes temporary files
-//! that are not locked.
+//! The writer holds an `flock` on its temporary file. If the writer is killed, the file remains but
+//! the lock is released, so [`sweep`] can safely delete any temporary file that isn't locked.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -18,27 +19,27 @@ use uuid::Uuid;
 use super::error::io_error;
 use super::{Dir, FileError, calls};
 
-/// Maximum number of attempts to create a file. An attempt fails if a sweep removes the file before
-/// it is locked.
+/// Maximum number of attempts to create a temporary file. An attempt fails if a concurrent
+/// [`sweep`] mistakes the new file for an abandoned one before we have locked it.
 const CREATE_TRIES: usize = 16;
 
-/// Action if there is already a file with the final name.
+/// What to do if a temporary file's final name already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Publish {
-    /// Keep that file, and fail.
+    /// Keep the existing file, and fail.
     New,
-    /// Replace that file.
+    /// Replace the existing file.
     Replace,
 }
 
-/// A file with a temporary name.
+/// A file that is being written under a temporary name. It is deleted on drop, unless
+/// [`TempFile::publish`] has given it its final name.
 ///
-/// - It is locked while this value exists, so [`sweep`] ignores it.
-/// - Dropping it without [`TempFile::publish`] removes it.
+/// We hold an `flock` on the file, so that [`sweep`] doesn't mistake it for an abandoned one.
 #[derive(Debug)]
 pub(super) struct TempFile {
     dir: Dir,
-    /// Current name. None after the file was published or removed.
+    /// The name to delete on drop, or `None` once the file has been published.
     name: Option<String>,
     file: File,
 }
@@ -67,25 +68,26 @@ impl TempFile {
         &self.file
     }
 
-    /// Current path, for messages.
+    /// Returns the file's current path, for error messages.
     pub(super) fn path(&self) -> std::path::PathBuf {
         self.dir.path_of(self.name.as_deref().unwrap_or_default())
     }
 
-    /// Makes the file durable, and gives it its final name.
+    /// Syncs the file, renames it to its final `name`, and syncs the folder.
     pub(super) fn publish(mut self, name: &str, how: Publish) -> Result<(), FileError> {
         calls::sync(&self.file).map_err(io_error("sync", &self.path()))?;
         let temporary = self.name.as_deref().expect("a file is published once");
         match how {
             Publish::New => {
                 self.dir.rename_new(temporary, name)?;
-                // If a later step fails, this removes the file with its final name.
+                // If syncing the folder fails below, `Drop` has to delete the file under its new
+                // name.
                 self.name = Some(name.to_owned());
             }
             Publish::Replace => {
                 self.dir.rename_over(temporary, name)?;
-                // The old file is gone. So the new one stays, because it is complete, and otherwise
-                // there would be neither.
+                // The old file is gone, so keep the new one even if syncing the folder fails below.
+                // It is complete, and deleting it would leave neither.
                 self.name = None;
             }
         }
@@ -94,12 +96,13 @@ impl TempFile {
         Ok(())
     }
 
-    /// Locks the file. Returns whether it still has its name, because a sweep may have removed it
-    /// before.
+    /// Locks the newly created file. Returns false if a concurrent cleanup of abandoned files has
+    /// already locked or deleted it, in which case the caller must create another one.
     fn lock(&self) -> Result<bool, FileError> {
         match calls::lock(&self.file) {
             Err(Errno::WOULDBLOCK) => return Ok(false),
-            // Without locks in the file system, no sweep can remove the file either.
+            // This file system doesn't support locks. Carrying on is safe, because `sweep` only
+            // deletes files that it can lock.
             Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(true),
             result => result.map_err(io_error("lock", &self.path()))?,
         }
@@ -112,17 +115,19 @@ impl TempFile {
 impl Drop for TempFile {
     fn drop(&mut self) {
         if let Some(name) = self.name.take() {
-            // An error cannot be reported here. A later sweep removes the file.
+            // We can't report an error from `drop`. If this fails, a later `sweep` deletes the
+            // temporary file.
             let _ = self.dir.remove(&name);
         }
     }
 }
 
-/// Removes the temporary files of dead writers, and returns their names.
+/// Deletes the temporary files that crashed writers left behind, and returns their names. We
+/// recognize them by the absence of a lock.
 pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
     let unlocked_files = unlocked_files(dir, FlockOperation::NonBlockingLockExclusive)?;
-    // If the writer has published the file meanwhile, the temporary name is gone, and nothing is
-    // removed.
+    // A file can also be unlocked because its writer has just finished and renamed it. The
+    // temporary name no longer exists then, so the deletion fails harmlessly.
     let mut removed = Vec::new();
     for (name, _locked) in unlocked_files {
         if dir.remove(&name).is_ok() {
@@ -132,7 +137,7 @@ pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
     Ok(removed)
 }
 
-/// Removes the temporary files of all writers in this process.
+/// Deletes all temporary files that this process created, even if they are still being written.
 pub(super) fn abandon(dir: &Dir) -> Result<(), FileError> {
     let own = format!(".mcs-{}-", std::process::id());
     let names = dir
@@ -145,21 +150,24 @@ pub(super) fn abandon(dir: &Dir) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Names of the temporary files of dead writers, which a sweep would remove. This locks each file
-/// in shared mode for a moment. A writer that meets this lock chooses another name.
+/// Returns the names of the abandoned temporary files that [`sweep`] would delete.
+///
+/// We test each file by briefly taking a shared lock. If that collides with a writer locking its
+/// new file, the writer simply retries under another name.
 pub(super) fn leftovers(dir: &Dir) -> Result<Vec<String>, FileError> {
     Ok(unlocked_files(dir, FlockOperation::NonBlockingLockShared)?
         .map(|(name, _)| name)
         .collect())
 }
 
-/// The temporary files that can be locked, each with its open file, which holds the lock.
+/// Yields each temporary file that we can lock, which means that no writer is using it. The lock is
+/// held until the returned `File` is dropped.
 fn unlocked_files(
     dir: &Dir,
     lock: FlockOperation,
 ) -> Result<impl Iterator<Item = (String, File)>, FileError> {
     let names = dir.names()?.into_iter().filter(|name| is_temporary(name));
-    // Files that cannot be opened belong to another user, or are gone.
+    // Skip files that we can't open. They belong to another user or have just been deleted.
     let opened = names.filter_map(|name| dir.open_file(&name).ok().map(|file| (name, file)));
     Ok(opened.filter(move |(_, file)| calls::lock_as(file, lock).is_ok()))
 }

@@ -1,8 +1,11 @@
-//! Writing one snapshot file.
+//! Writes a single snapshot file.
 //!
-//! Compressed chunks arrive in any order, and are written at once. Only their table entries stay in
-//! memory. At the end, the table is sorted, and checked for overlaps. Any error ends the writer and
-//! removes the file, because an incomplete snapshot is useless.
+//! Compressed chunks can arrive in any order. We append each one immediately and keep only its
+//! chunk table entry in memory. At the end, we sort the table, check it for overlaps, and write it
+//! as part of the footer.
+//!
+//! An incomplete snapshot is useless, so any error deletes the file and makes all further calls
+//! fail.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -20,60 +23,60 @@ use super::{
     allocation_table,
 };
 
-/// A snapshot file that is being written.
-///
-/// - No file has the final name before [`SnapshotWriter::finish`] returns `Ok`.
-/// - After an error, and when this is dropped, the temporary file is removed.
+/// Writes a snapshot file under a temporary name, until [`SnapshotWriter::finish`] completes and
+/// renames it. The file is deleted if an error occurs or the writer is dropped before that.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     meta: Meta,
     dir: Dir,
-    /// None after an error has ended this writer.
+    /// The output file, or `None` after an error, which makes the writer unusable.
     out: Option<SnapshotOutput>,
-    /// None if the file is not signed.
+    /// Computes the file's MAC. `None` if we are writing an unsigned file.
     signer: Option<Signer>,
-    /// Hash of the bytes before the chunks.
+    /// The running hash for the file's trailer. Until we write the footer, it covers only the
+    /// header, the server records and the allocation table.
     hasher: blake3::Hasher,
     entries: Vec<ChunkEntry>,
-    /// Runs of poisoned blocks, in any order.
+    /// Address ranges of the poisoned blocks that have been reported so far, in any order.
     poisoned: Vec<Range<u64>>,
 }
 
-/// A finished snapshot file.
+/// A summary of a snapshot file that was written successfully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FinishedSnapshot {
-    /// Its name in the folder.
+    /// The file's name.
     pub name: SnapshotName,
-    /// Its path.
+    /// The file's full path.
     pub path: PathBuf,
-    /// Its size.
+    /// The file's size in bytes.
     pub file_bytes: u64,
-    /// Bytes of memory in its chunks.
+    /// Total uncompressed size of the file's chunks, in bytes.
     pub memory_bytes: u64,
-    /// Stored bytes of its chunks.
+    /// Total encoded size of the file's chunks in bytes, excluding their headers.
     pub stored_bytes: u64,
-    /// Number of chunks.
+    /// Number of chunks in the file.
     pub chunks: u64,
     /// Number of poisoned blocks.
     pub poisoned_blocks: u64,
 }
 
 impl SnapshotWriter {
-    /// Starts a file without a MAC in `dir`.
+    /// Starts writing an unsigned snapshot file in `dir`.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the facts are invalid, [`FileError::Io`] when the folder cannot
-    /// be written.
+    /// Returns [`FileError::Rejected`] if `meta` is invalid, and [`FileError::Io`] if the file
+    /// can't be created.
     pub fn create(dir: &Dir, meta: Meta) -> Result<SnapshotWriter, FileError> {
         SnapshotWriter::begin(dir, meta, None, None)
     }
 
-    /// Starts a file in `dir` that is signed with the first of `keys`.
+    /// Starts writing a snapshot file in `dir` that will be signed with the first of `keys`.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotWriter::create`], and [`FileError::Rejected`] when there is no key.
+    /// Returns [`FileError::Rejected`] if `keys` is empty. See [`SnapshotWriter::create`] for other
+    /// errors.
     pub fn create_signed(
         dir: &Dir,
         meta: Meta,
@@ -82,13 +85,14 @@ impl SnapshotWriter {
         SnapshotWriter::begin(dir, meta, Some(keys), None)
     }
 
-    /// Starts a file in `dir`. It is signed with the first of `keys`, if there are any. It contains
-    /// an allocation table, if there is one, which must be in address order.
+    /// Starts writing a snapshot file in `dir`. If `keys` is given, the file will be signed with
+    /// the first key. If `allocations` is given, it must be sorted by address, and becomes the
+    /// file's allocation table.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotWriter::create_signed`], and [`FileError::Rejected`] when the
-    /// allocation table is invalid.
+    /// Returns [`FileError::Rejected`] if the allocation table is invalid. See
+    /// [`SnapshotWriter::create_signed`] for other errors.
     pub fn begin(
         dir: &Dir,
         meta: Meta,
@@ -137,17 +141,19 @@ impl SnapshotWriter {
         })
     }
 
-    /// The facts of the snapshot.
+    /// Returns the metadata of the snapshot that is being written.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Adds a chunk. Chunks can come in any order, and are checked for overlaps at the end.
+    /// Appends a chunk of memory to the file. Chunks can be appended in any order, and overlaps are
+    /// only detected by [`SnapshotWriter::finish`].
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the chunk is damaged, outside the memory, or belongs to another
-    /// cut. [`FileError::Io`] when it cannot be written. Both end the writer.
+    /// Returns [`FileError::Rejected`] if the chunk is damaged, lies outside the address space, or
+    /// belongs to another snapshot, and [`FileError::Io`] if writing fails. After any error, the
+    /// file is deleted and the writer is unusable.
     pub fn append(&mut self, chunk: &EncodedChunk) -> Result<(), FileError> {
         let mut out = self.take_out()?;
         let address = chunk.address();
@@ -189,18 +195,20 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any
-    /// order, and are checked at the end.
+    /// Records blocks as poisoned, meaning that their saved bytes might be stale or torn. `ranges`
+    /// are block-aligned address ranges in any order, which [`SnapshotWriter::finish`] validates.
     pub fn poison(&mut self, ranges: &[Range<u64>]) {
         self.poisoned.extend_from_slice(ranges);
     }
 
-    /// Writes the footer, syncs the file, gives it its final name, and syncs the folder.
+    /// Completes the snapshot: writes the footer, syncs the file, renames it to its final name, and
+    /// syncs the folder.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when chunks overlap, or marks are invalid. [`FileError::Io`] when
-    /// the file cannot be made durable, or its name exists. Both remove the file.
+    /// Returns [`FileError::Rejected`] if chunks overlap or the poisoned ranges are invalid, and
+    /// [`FileError::Io`] if writing or syncing fails or the name already exists. After any error,
+    /// the file is deleted.
     pub fn finish(mut self) -> Result<FinishedSnapshot, FileError> {
         let mut out = self.take_out()?;
         let entries = std::mem::take(&mut self.entries);
@@ -231,8 +239,8 @@ impl SnapshotWriter {
         })
     }
 
-    /// Takes the output. The caller puts it back on success, so an error drops it and removes the
-    /// file.
+    /// Moves the output file out of `self`. The caller puts it back only on success, so an early
+    /// return with an error drops the file and thereby deletes it.
     fn take_out(&mut self) -> Result<SnapshotOutput, FileError> {
         let ended = || {
             FormatError::new(

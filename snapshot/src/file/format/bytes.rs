@@ -1,9 +1,9 @@
-//! The fixed structures of the file, byte for byte.
+//! The on-disk layout of the fixed-size structures in a snapshot file.
 //!
-//! All fields are little-endian and unaligned, so the structures have the same bytes on every
-//! machine. Their sizes and offsets are asserted at compile time, as `docs/snapshot.md` describes
-//! them. The values of the fields are checked by the modules that parse them: `header`,
-//! `allocation_table`, `chunk`, `poison` and `footer`.
+//! All fields are little-endian and unaligned, so the layout is the same on every machine.
+//! Compile-time assertions check the sizes and offsets that `docs/snapshot.md` specifies. The
+//! values of the fields are validated by the modules that parse them: `header`, `allocation_table`,
+//! `chunk`, `poison` and `footer`.
 
 use std::mem::{offset_of, size_of};
 
@@ -13,30 +13,31 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::name::MAX_CLUSTER_BYTES;
 
-/// First eight bytes of every snapshot file.
+/// The magic bytes at the start of every snapshot file.
 pub(crate) const MAGIC: [u8; 8] = *b"MCOMPSNP";
-/// First four bytes of every chunk.
+/// The magic bytes at the start of every chunk.
 pub(crate) const CHUNK_MARKER: [u8; 4] = *b"CHNK";
-/// First eight bytes of the trailer.
+/// The magic bytes at the start of the trailer, the last structure in the file.
 pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"MCOMPEND";
-/// Version of the format.
+/// The version of the file format that this build reads and writes.
 pub(crate) const VERSION: u32 = mcomp_wire::versions::Formats::NEWEST.snapshot;
-/// Flag of a file with a MAC.
+/// Header flag: the file is signed with a MAC.
 pub(crate) const FLAG_SIGNED: u32 = 1;
-/// Flag of a file with an allocation table.
+/// Header flag: the file contains an allocation table.
 pub(crate) const FLAG_ALLOCATIONS: u32 = 2;
-/// Flag of a file that the schedule made, and may remove.
+/// Header flag: the snapshot was created on a schedule rather than by a user, so it can be pruned
+/// automatically.
 pub(crate) const FLAG_SCHEDULED: u32 = 4;
-/// Bytes of the key id.
+/// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 
 pub(crate) const HEADER_BYTES: usize = size_of::<HeaderBytes>();
 pub(crate) const SERVER_BYTES: usize = size_of::<ServerBytes>();
 pub(crate) const CHUNK_HEADER_BYTES: usize = size_of::<ChunkBytes>();
-/// Bytes of the record of an allocation, without its name and labels.
+/// Size of the fixed part of an allocation record, without the name, labels and extents.
 pub(crate) const ALLOCATION_BYTES: usize = size_of::<AllocationBytes>();
 const ENTRY_BYTES: usize = size_of::<EntryBytes>();
-/// Bytes of the hash of a chunk, which follows its entry in a signed file.
+/// Size of the chunk hash that a signed file appends to each entry of its chunk table.
 pub(crate) const DIGEST_BYTES: usize = blake3::OUT_LEN;
 pub(crate) const POISONED_RANGE_BYTES: usize = size_of::<PoisonedRangeBytes>();
 pub(crate) const TOTALS_BYTES: usize = size_of::<TotalsBytes>();
@@ -154,7 +155,8 @@ pub(crate) struct TrailerBytes {
     pub(crate) hash: [u8; 32],
 }
 
-/// Bytes of one entry of the chunk table.
+/// Returns the size of one entry in the chunk table. In a signed file, each entry also contains a
+/// hash of its chunk.
 pub(crate) const fn entry_bytes(is_signed: bool) -> usize {
     if is_signed {
         ENTRY_BYTES + DIGEST_BYTES

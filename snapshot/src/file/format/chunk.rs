@@ -1,11 +1,13 @@
-//! One chunk: up to 1 MiB of memory, encoded for a file, and decoded again.
+//! Encodes and decodes *chunks*. A chunk is a contiguous range of up to 1 MiB of memory that is
+//! compressed and checksummed as a unit.
 //!
-//! Encoding needs no file. So many threads or machines can compress at the same time, while one
-//! writer appends.
+//! Encoding doesn't involve the file, so many threads or machines can compress in parallel while a
+//! single writer appends the results.
 //!
-//! The CRC-32 covers the cut id, the address and the stored bytes. So a chunk that was copied from
-//! another snapshot, or to another address, is rejected. Decoding accepts only exactly the length
-//! in the table, which is at most 1 MiB.
+//! A chunk's CRC-32 covers the snapshot's unique cut ID and the chunk's address as well as its
+//! data. We therefore detect a chunk that was copied from another snapshot or moved to another
+//! address. A chunk must decompress to exactly the length in the chunk table, which is at most 1
+//! MiB, so a decompression bomb is harmless.
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
@@ -14,23 +16,23 @@ use super::bytes::{CHUNK_HEADER_BYTES, CHUNK_MARKER, ChunkBytes};
 use crate::file::error::{FilePart, FormatError, ensure};
 use crate::file::{BLOCK_BYTES, FileError};
 
-/// Maximum number of bytes of memory in one chunk.
+/// Maximum uncompressed size of a chunk, in bytes.
 pub const MAX_CHUNK_BYTES: u32 = 1 << 20;
 
-/// Encoding of the stored bytes of a chunk.
+/// How a chunk's memory is encoded in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Codec {
-    /// The memory itself.
+    /// The memory is stored uncompressed.
     Raw = 0,
-    /// One zstd frame, which is smaller than the memory.
+    /// The memory is stored as one zstd frame, which must be smaller than the uncompressed data.
     Zstd = 1,
-    /// No stored bytes: the memory is zero.
+    /// The memory is all zeros, so no data is stored.
     Zero = 2,
 }
 
 impl Codec {
-    /// The codec with this number, if there is one.
+    /// Returns the codec with this on-disk number, or `None` if the number is unknown.
     pub fn from_number(number: u8) -> Option<Codec> {
         [Codec::Raw, Codec::Zstd, Codec::Zero]
             .into_iter()
@@ -38,11 +40,14 @@ impl Codec {
     }
 }
 
-/// A chunk as it will be in a file.
+/// A range of memory that has been compressed and checksummed, ready to be appended to a snapshot
+/// file.
 ///
-/// - `address` and `length` are multiples of 4096, and `length` is 4096 to 1 MiB.
-/// - `stored` has `length` bytes if raw, 1 to `length - 1` if zstd, and none if zero.
-/// - `crc` is not verified before [`SnapshotWriter::append`](crate::file::SnapshotWriter::append).
+/// - `address` and `length` are multiples of 4096, and `length` is between 4096 bytes and 1 MiB.
+/// - `stored` is `length` bytes long for the raw codec, shorter but not empty for zstd, and empty
+///   for the zero codec.
+/// - `crc` can be wrong, because only
+///   [`SnapshotWriter::append`](crate::file::SnapshotWriter::append) verifies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedChunk {
     address: u64,
@@ -53,11 +58,13 @@ pub struct EncodedChunk {
 }
 
 impl EncodedChunk {
-    /// Encodes memory with the codec that needs the fewest bytes. `level` is that of zstd.
+    /// Encodes the `memory` at `address` for the snapshot with the ID `cut`, using whichever codec
+    /// gives the smallest result. `level` is the zstd compression level.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when no chunk can have this address or length, or zstd fails.
+    /// Returns [`FileError::Rejected`] if the address or length is invalid for a chunk, or if zstd
+    /// fails.
     pub fn encode(
         cut: Uuid,
         address: u64,
@@ -80,12 +87,13 @@ impl EncodedChunk {
         })
     }
 
-    /// Creates a chunk from its encoded parts. This checks the lengths, and the writer later checks
-    /// the CRC.
+    /// Reassembles a chunk that was encoded elsewhere, for example by another snapshot process.
+    /// This validates the address and lengths. The CRC is only verified when the chunk is appended
+    /// to a file.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] with the invalid value.
+    /// Returns [`FileError::Rejected`] if the address or a length is invalid.
     pub fn from_parts(
         address: u64,
         length: u32,
@@ -104,39 +112,42 @@ impl EncodedChunk {
         })
     }
 
-    /// Address of its first byte of memory.
+    /// Returns the address at which the chunk's memory starts.
     pub fn address(&self) -> u64 {
         self.address
     }
 
-    /// Bytes of memory.
+    /// Returns the chunk's uncompressed size in bytes.
     pub fn length(&self) -> u32 {
         self.length
     }
 
-    /// Encoding of the stored bytes.
+    /// Returns the codec that the chunk's data is encoded with.
     pub fn codec(&self) -> Codec {
         self.codec
     }
 
-    /// CRC-32 of cut id, address, length, codec and stored bytes.
+    /// Returns the chunk's CRC-32, which covers the snapshot's ID and the chunk's address, length,
+    /// codec and encoded data.
     pub fn crc(&self) -> u32 {
         self.crc
     }
 
-    /// The stored bytes.
+    /// Returns the encoded data, as it is stored in the file.
     pub fn stored(&self) -> &[u8] {
         &self.stored
     }
 
-    /// Whether the CRC is correct for a chunk of this cut.
+    /// Verifies the chunk's CRC. The CRC covers the snapshot's ID, `cut`, so this also fails for a
+    /// chunk from another snapshot.
     pub(crate) fn belongs_to(&self, cut: Uuid) -> bool {
         self.crc == checksum(cut, self.address, self.length, self.codec, &self.stored)
     }
 }
 
 impl<'a> From<&'a EncodedChunk> for mcomp_wire::Chunk<'a> {
-    /// Body of SNAPSHOT_CHUNK.
+    /// Borrows the chunk as the body of a `SNAPSHOT_CHUNK` message, for sending it to the process
+    /// that writes the file.
     fn from(chunk: &'a EncodedChunk) -> mcomp_wire::Chunk<'a> {
         mcomp_wire::Chunk {
             addr: chunk.address,
@@ -148,7 +159,7 @@ impl<'a> From<&'a EncodedChunk> for mcomp_wire::Chunk<'a> {
     }
 }
 
-/// The header of a chunk in the file, before the stored bytes.
+/// Builds the header that precedes a chunk's encoded data in the file.
 pub(crate) fn chunk_bytes(
     address: u64,
     length: u32,
@@ -167,7 +178,8 @@ pub(crate) fn chunk_bytes(
     }
 }
 
-/// Rejects addresses and lengths that no chunk can have.
+/// Checks that a chunk's address and uncompressed `length` are valid, and that its encoded size,
+/// `stored`, is consistent with its codec.
 pub(crate) fn check_shape(
     address: u64,
     length: u32,
@@ -185,7 +197,7 @@ pub(crate) fn check_shape(
     })
 }
 
-/// CRC-32 of a chunk of this cut.
+/// Computes a chunk's CRC-32. Including the snapshot's ID, `cut`, ties the chunk to that snapshot.
 pub(crate) fn checksum(cut: Uuid, address: u64, length: u32, codec: Codec, stored: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(cut.as_bytes());
@@ -196,7 +208,8 @@ pub(crate) fn checksum(cut: Uuid, address: u64, length: u32, codec: Codec, store
     hasher.finalize()
 }
 
-/// Hash of a chunk in a signed file: of its header and the stored bytes.
+/// Hashes a chunk's header and encoded data. A signed file stores this hash in its chunk table,
+/// because a CRC doesn't protect against tampering.
 pub(crate) fn digest(header: &[u8], stored: &[u8]) -> blake3::Hash {
     blake3::Hasher::new()
         .update(header)
@@ -204,17 +217,18 @@ pub(crate) fn digest(header: &[u8], stored: &[u8]) -> blake3::Hash {
         .finalize()
 }
 
-/// A chunk that was read, and its memory. Reusing it saves allocations.
+/// Buffers for reading and decompressing one chunk. Reuse them across reads to avoid allocations.
 #[derive(Debug, Default)]
 pub struct Decoded {
-    /// The chunk as in the file.
+    /// The chunk's header and encoded data, as read from the file.
     pub(crate) chunk: Vec<u8>,
-    /// The decoded memory. None if the stored bytes are the memory.
+    /// The decompressed memory. `None` if the chunk is stored uncompressed, in which case we use
+    /// the data in `chunk` directly.
     pub(crate) memory: Option<Vec<u8>>,
 }
 
 impl Decoded {
-    /// The memory. Empty before a chunk was read.
+    /// Returns the chunk's uncompressed memory, which is empty if no chunk has been read yet.
     pub fn memory(&self) -> &[u8] {
         match &self.memory {
             Some(memory) => memory,
@@ -223,7 +237,7 @@ impl Decoded {
     }
 }
 
-/// Why the stored bytes of a chunk do not decode to its memory.
+/// An error from decompressing a chunk.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error("zstd does not decode it into {length} bytes: {source}")]
@@ -232,7 +246,8 @@ pub(crate) enum DecodeError {
     WrongLength { decoded: usize, length: u32 },
 }
 
-/// Decodes `stored` into `memory`, which gets `length` bytes. The lengths were checked before.
+/// Decodes a chunk's data, `stored`, into `memory`. Fails unless the result is exactly `length`
+/// bytes long. The caller must already have validated `length`, since we allocate that much.
 pub(crate) fn decode(
     codec: Codec,
     stored: &[u8],
@@ -290,8 +305,9 @@ fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
 
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(memory: &[u8]) -> bool {
-    // Every byte equals the next one. This is one `memcmp`, which is several times faster than a
-    // loop over bytes.
+    // If the first byte is zero and every byte equals its successor, they are all zero. This
+    // comparison compiles to a single `memcmp`, which is several times faster than a loop over the
+    // bytes.
     memory
         .first()
         .is_none_or(|first| *first == 0 && memory[1..] == memory[..memory.len() - 1])

@@ -1,60 +1,64 @@
-//! Divides blocks into chunks.
+//! Groups the blocks that a snapshot has to store into chunks.
 //!
-//! A chunk starts and ends with a block that must be recorded. It may include gaps of fewer than
-//! [`GAP_BLOCKS`] other blocks. Compressed, sixteen unnecessary blocks need less space than another
-//! table entry and read. A chunk has at most [`MAX_CHUNK_BLOCKS`] blocks.
+//! A full snapshot has to store every nonzero block, and an incremental one every changed block. We
+//! call these blocks *wanted*. A chunk starts and ends with a wanted block and spans at most
+//! [`MAX_CHUNK_BLOCKS`] blocks. It bridges gaps of fewer than [`GAP_BLOCKS`] unwanted blocks, which
+//! costs some space but saves a chunk table entry and a separate read.
 //!
-//! So two chunks that are not full are at least 17 blocks apart, from start to start. The chunk
-//! table has 32 bytes for each chunk, and stays below 1/1000 of the memory.
+//! As a result, consecutive chunks start at least 17 blocks apart. At 32 bytes per entry, or 64 in
+//! a signed file, the chunk table therefore stays below 1/1000 of the size of the memory.
 //!
-//! This module only computes with block numbers. A full snapshot must record the blocks that are
-//! not zero, an incremental one those that have changed. The caller also copies the blocks in gaps.
-//! They come from the same cut, so their contents are correct.
+//! This module only deals with block numbers. The caller copies the contents, including the blocks
+//! in the gaps. Storing those is harmless, because they are read as of the same instant as all
+//! other blocks.
 
-/// Size of a gap that ends a chunk.
+/// A gap of this many consecutive blocks that don't need to be stored ends a chunk. Shorter gaps
+/// are included in the chunk.
 pub const GAP_BLOCKS: u64 = 16;
 
-/// Maximum number of blocks in a chunk: 1 MiB.
+/// Maximum number of blocks in a chunk, which amounts to 1 MiB.
 pub const MAX_CHUNK_BLOCKS: u64 = 256;
 
-/// The blocks of one chunk.
+/// The contiguous range of blocks that makes up one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockRange {
-    /// Number of the first block.
+    /// Index of the first block.
     pub first: u64,
-    /// Number of blocks.
+    /// Number of blocks in the range.
     pub blocks: u64,
 }
 
-/// Divides an ascending sequence of blocks into chunks.
+/// Groups an ascending sequence of blocks into the chunks of a snapshot file.
 ///
-/// A chunk is returned as soon as no later block can extend it. So a caller that copies the blocks
-/// needs space for [`MAX_CHUNK_BLOCKS`] blocks, and no more.
+/// Each chunk is returned as soon as no later block could extend it. A caller that copies the
+/// blocks as it goes therefore never has to buffer more than [`MAX_CHUNK_BLOCKS`] of them.
 #[derive(Debug, Default)]
 pub struct Chunker {
-    /// First and last recorded block of the open chunk.
+    /// The first and last block that must be stored in the chunk under construction, if there is
+    /// one.
     open: Option<(u64, u64)>,
-    /// Lowest number that the next block can have.
+    /// The lowest block index that `push` accepts next.
     next: u64,
 }
 
 impl Chunker {
-    /// Starts with no blocks.
+    /// Creates a chunker that hasn't seen any blocks yet.
     pub fn new() -> Chunker {
         Chunker::default()
     }
 
-    /// First block of the open chunk, if there is one.
+    /// Returns the first block of the chunk under construction, if there is one.
     pub fn open_at(&self) -> Option<u64> {
         self.open.map(|(first, _)| first)
     }
 
-    /// Adds the next block, and returns the chunk that it completes. `wanted` means that the block
-    /// must be recorded. Blocks must ascend, and skipped ones count as not wanted.
+    /// Processes the next block, and returns a chunk if one is now complete. `wanted` says whether
+    /// the block must be stored in the snapshot. Any blocks that the caller skips count as not
+    /// wanted.
     ///
     /// # Panics
     ///
-    /// If blocks do not ascend, which is a bug of the caller.
+    /// If `block` isn't greater than the previous block.
     pub fn push(&mut self, block: u64, wanted: bool) -> Option<BlockRange> {
         assert!(
             block >= self.next,
@@ -67,12 +71,13 @@ impl Chunker {
             let first = self.open.map_or(block, |(first, _)| first);
             self.open = Some((first, block));
         }
-        // Only one of the two can return a chunk. After the first one, the open chunk has at most
-        // this block.
+        // We can't lose a chunk here. If `close_before` closed one, the new chunk contains at most
+        // this block, so it can't be full as well.
         done.or_else(|| self.close_when_full(block))
     }
 
-    /// Returns the chunk that is still open after the last block.
+    /// Returns the final, partially filled chunk, if there is one. Call this after pushing the last
+    /// block.
     pub fn finish(mut self) -> Option<BlockRange> {
         self.close()
     }
@@ -104,8 +109,8 @@ impl Chunker {
     }
 }
 
-/// The chunks for the given block numbers, which must ascend. Otherwise the iterator panics, like
-/// [`Chunker::push`].
+/// Groups the indices of the blocks that must be stored into chunks. Like [`Chunker::push`], the
+/// iterator panics unless the indices are strictly ascending.
 pub fn chunk_runs(wanted: impl IntoIterator<Item = u64>) -> impl Iterator<Item = BlockRange> {
     let mut blocks = wanted.into_iter();
     let mut chunker = Some(Chunker::new());

@@ -1,12 +1,13 @@
-//! The footer: the chunk table, the marks, the totals and the trailer.
+//! The footer of a snapshot file: the chunk table, the list of poisoned blocks, the totals, and the
+//! trailer.
 //!
-//! The table is sorted by address. So a reader finds a byte by binary search, and merges the files
-//! of a chain. The table also shows that the file is complete. Its chunks are disjoint in memory,
-//! and leave no gap in the file between the allocation table and the footer. So no byte is hidden
-//! between them.
+//! The chunk table is the file's index. It is sorted by address, so a reader can find an address by
+//! binary search and merge the tables of several files. It also proves that the file is complete:
+//! the chunks must not overlap in memory, and must exactly fill the file between the allocation
+//! table and the footer, so no unchecked bytes can hide between them.
 //!
-//! The BLAKE3 hash in the trailer covers everything except the chunks, which have CRCs in the
-//! table.
+//! The BLAKE3 hash in the trailer covers everything before the MAC except for the chunks, whose
+//! CRCs are in the chunk table.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
@@ -18,40 +19,41 @@ use super::bytes::{
 use super::chunk::{Codec, check_shape};
 use crate::file::error::{FilePart, FormatError, ensure};
 
-/// The totals and the trailer, the fixed end of every file.
+/// Size of the fixed-size end of a snapshot file, which consists of the totals and the trailer.
 pub(crate) const TAIL_BYTES: usize = TOTALS_BYTES + TRAILER_BYTES;
 
-/// Position of a chunk in memory and in the file: one entry of the chunk table.
+/// An entry in the chunk table, the index of a snapshot file. It says which memory a chunk
+/// contains, and where in the file the chunk is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkEntry {
-    /// Address of its first byte of memory.
+    /// The address at which the chunk's memory starts.
     pub address: u64,
-    /// Bytes of memory.
+    /// The chunk's uncompressed size in bytes.
     pub length: u32,
-    /// Stored bytes, without the chunk header.
+    /// Size of the chunk's encoded data in bytes, excluding the chunk header.
     pub stored: u32,
-    /// Offset of the chunk header in the file.
+    /// File offset of the chunk header.
     pub offset: u64,
-    /// Encoding of the stored bytes.
+    /// How the chunk's data is encoded.
     pub codec: Codec,
-    /// CRC-32 of cut id, address, length, codec and stored bytes.
+    /// CRC-32 of the snapshot's ID and the chunk's address, length, codec and encoded data.
     pub crc: u32,
-    /// Hash of the chunk header and the stored bytes, in a signed file.
+    /// Hash of the chunk's header and encoded data. Only signed files have it.
     pub digest: Option<blake3::Hash>,
 }
 
 impl ChunkEntry {
-    /// Address after its last byte of memory.
+    /// Returns the address just past the end of the chunk's memory.
     pub fn end(&self) -> u64 {
         self.address + u64::from(self.length)
     }
 
-    /// Bytes of the chunk in the file, with its header.
+    /// Returns the number of bytes that the chunk occupies in the file, including its header.
     pub(crate) fn file_bytes(&self) -> u64 {
         CHUNK_HEADER_BYTES as u64 + u64::from(self.stored)
     }
 
-    /// Encodes the entry.
+    /// Encodes the entry in its on-disk format.
     pub(crate) fn to_bytes(self) -> Vec<u8> {
         let fixed = EntryBytes {
             address: U64::new(self.address),
@@ -67,7 +69,8 @@ impl ChunkEntry {
         bytes
     }
 
-    /// Parses an entry, which is longer in a signed file.
+    /// Decodes and validates a chunk table entry. In a signed file, `bytes` also includes the
+    /// chunk's hash.
     pub(crate) fn parse(bytes: &[u8]) -> Result<ChunkEntry, FormatError> {
         let (raw, digest) = EntryBytes::ref_from_prefix(bytes)
             .expect("the caller passes entries of the right size");
@@ -100,10 +103,8 @@ impl ChunkEntry {
     }
 }
 
-/// The entries of a chunk table.
-///
-/// - They are sorted by address, and disjoint.
-/// - All are within the memory of `space_bytes` bytes.
+/// The index of a snapshot file's chunks. The entries are sorted by address, don't overlap, and lie
+/// within an address space of `space_bytes` bytes.
 #[derive(Debug)]
 pub(crate) struct ChunkTable {
     entries: Vec<ChunkEntry>,
@@ -118,7 +119,8 @@ impl ChunkTable {
         }
     }
 
-    /// Creates the table for chunks in any order.
+    /// Builds a chunk table from entries in any order. Fails if they overlap or lie outside the
+    /// address space.
     pub(crate) fn from_unsorted(
         mut entries: Vec<ChunkEntry>,
         space_bytes: u64,
@@ -134,7 +136,8 @@ impl ChunkTable {
         Ok(table)
     }
 
-    /// Adds the next entry in address order.
+    /// Appends an entry. Fails if it starts before the end of the previous entry, or lies outside
+    /// the address space.
     pub(crate) fn push(&mut self, entry: ChunkEntry) -> Result<(), FormatError> {
         let floor = self.entries.last().map_or(0, ChunkEntry::end);
         ensure(entry.address >= floor, FilePart::Table, || {
@@ -152,8 +155,8 @@ impl ChunkTable {
         &self.entries
     }
 
-    /// Checks that the chunks fill the file from offset `start` to `end` without a gap. Returns the
-    /// indexes of the entries, in the order of the file.
+    /// Checks that the chunks exactly fill the file from offset `start` to `end`, without gaps or
+    /// overlaps. Returns the indices of the entries, sorted by file offset.
     pub(crate) fn tiling(&self, start: u64, end: u64) -> Result<Vec<usize>, FormatError> {
         let mut order: Vec<usize> = (0..self.entries.len()).collect();
         order.sort_unstable_by_key(|i| self.entries[*i].offset);
@@ -182,7 +185,7 @@ impl ChunkTable {
     }
 }
 
-/// Sums of a chunk table.
+/// Totals over a file's chunks: their number, their uncompressed size, and their encoded size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) count: u64,
@@ -191,7 +194,7 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Encodes the totals without a MAC.
+    /// Encodes the totals, leaving the MAC field zeroed for the caller to fill in.
     pub(crate) fn to_bytes(self) -> TotalsBytes {
         TotalsBytes {
             count: U64::new(self.count),
@@ -202,14 +205,14 @@ impl Totals {
     }
 }
 
-/// The part of the totals that the hash covers. The MAC is made from the hash, so it cannot be
-/// included.
+/// Returns the bytes of `totals` that go into the file's hash. We exclude the MAC field, because
+/// the MAC is computed from that hash.
 pub(crate) fn hashed_totals(totals: &TotalsBytes) -> &[u8] {
     &totals.as_bytes()[..std::mem::offset_of!(TotalsBytes, mac)]
 }
 
-/// The trailer of a file whose chunk table and marks have `table_bytes`, and begin at
-/// `footer_offset`.
+/// Builds the trailer, the last structure in a file. The footer starts at `footer_offset`, and
+/// `table_bytes` is the combined size of its chunk table and its list of poisoned blocks.
 pub(crate) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) -> TrailerBytes {
     TrailerBytes {
         magic: TRAILER_MAGIC,
@@ -219,14 +222,15 @@ pub(crate) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) 
     }
 }
 
-/// The end of a file. Its offsets match the size of the file.
+/// The decoded totals and trailer from the end of a snapshot file. Their offsets and sizes have
+/// been checked against the file's size.
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) totals: Totals,
     pub(crate) footer_offset: u64,
-    /// Number of runs of poisoned blocks.
+    /// Number of entries in the footer's list of poisoned block ranges.
     pub(crate) poisoned_ranges: u64,
-    /// Zero if the file is not signed.
+    /// The file's MAC, or all zeros if the file isn't signed.
     pub(crate) mac: blake3::Hash,
     pub(crate) hash: blake3::Hash,
 }
@@ -284,7 +288,7 @@ impl Tail {
     }
 }
 
-/// Rejects a chunk that exceeds the memory.
+/// Checks that a chunk lies within an address space of `space_bytes` bytes.
 pub(crate) fn check_space(address: u64, length: u32, space_bytes: u64) -> Result<(), FormatError> {
     let fits = address
         .checked_add(u64::from(length))

@@ -1,11 +1,12 @@
-//! The fixed header and the server section, as bytes.
+//! Encodes and decodes the start of a snapshot file: the fixed-size header, and the *server
+//! section* after it, which has one record per server.
 //!
-//! The header has its own CRC-32. So a listing reads only 512 bytes to get the facts of a file. The
-//! server section follows, with N records and a CRC-32.
+//! Each of the two has its own CRC-32, so reading just the 512-byte header is enough to identify a
+//! snapshot reliably.
 //!
-//! The magic and the version are checked before the CRC, so that a file of another format gets a
-//! precise error. Then each field is checked. Fields with only one valid value are compared with
-//! it.
+//! We check the magic bytes and the version before the CRC, so that a file in another format gets a
+//! precise error message instead of a checksum mismatch. After that we validate every field,
+//! including the reserved and unused bytes.
 
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 use uuid::Uuid;
@@ -24,25 +25,27 @@ use crate::file::{BLOCK_BYTES, Lineage};
 
 const CRC_BYTES: usize = 4;
 
-/// Bytes of the server section for `n` servers.
+/// Returns the size of the file section that follows the header: one record for each of `n`
+/// servers, plus a CRC.
 pub(crate) fn server_section_bytes(n: usize) -> usize {
     n * SERVER_BYTES + CRC_BYTES
 }
 
-/// Content of the header.
+/// The decoded header of a snapshot file.
 #[derive(Debug)]
 pub(crate) struct FileHeader {
-    /// The facts. `servers` has the right length, but blank records, which the server section
-    /// fills.
+    /// The snapshot's metadata. `meta.servers` has the right length, but its records stay zeroed
+    /// until [`parse_servers`] fills them in.
     pub(crate) meta: Meta,
-    /// Id of the key. None if the file is not signed.
+    /// ID of the signing key, or `None` if the file isn't signed.
     pub(crate) key: Option<KeyId>,
-    /// Bytes of the allocation table, if there is one.
+    /// Size of the allocation table in bytes, or `None` if the file has none.
     pub(crate) allocations_bytes: Option<u64>,
 }
 
-/// Encodes the header and the server section for valid facts. `key` is the id of the key in a
-/// signed file. `allocations_bytes` is the size of the allocation table, if there is one.
+/// Encodes the header and the per-server records. `meta` must already have been validated. `key` is
+/// the ID of the signing key and `allocations_bytes` is the size of the allocation table, if the
+/// file has them.
 pub(crate) fn encode_head(
     meta: &Meta,
     key: Option<KeyId>,
@@ -59,7 +62,7 @@ pub(crate) fn encode_head(
     head
 }
 
-/// Parses and checks the header of a file.
+/// Decodes and validates a snapshot file's header.
 pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, FormatError> {
     let header = HeaderBytes::ref_from_bytes(bytes).expect("the sizes are equal");
     let flags = check_fixed_fields(header)?;
@@ -119,7 +122,8 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
     })
 }
 
-/// Fills the servers of `meta` from the server section, and checks all facts.
+/// Decodes the per-server records in `section` into `meta.servers`, and validates the completed
+/// metadata.
 pub(crate) fn parse_servers(meta: &mut Meta, section: &[u8]) -> Result<(), FormatError> {
     assert_eq!(
         section.len(),
@@ -209,7 +213,8 @@ fn server_bytes(server: &ServerRecord) -> ServerBytes {
     }
 }
 
-/// Checks the fields before the CRC, and returns the flags.
+/// Checks the header fields that identify the format (magic bytes, version, flags and structure
+/// sizes), and returns the flags. This runs before we verify the CRC.
 fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
     ensure(header.magic == MAGIC, FilePart::Header, || {
         format!(
@@ -250,7 +255,7 @@ fn parse_cluster(header: &HeaderBytes) -> Result<String, FormatError> {
     ensure(rest.iter().all(|b| *b == 0), FilePart::Header, || {
         "bytes follow the cluster name".into()
     })?;
-    // Invalid bytes become U+FFFD, which the check of the name rejects.
+    // Invalid UTF-8 becomes U+FFFD, which is rejected later when we validate the cluster name.
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 

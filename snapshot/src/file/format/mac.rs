@@ -1,15 +1,16 @@
-//! The MAC of a snapshot file, which proves its origin, and the keys that create and check it.
+//! Signs and authenticates snapshot files with a message authentication code (MAC).
 //!
-//! The MAC is a keyed BLAKE3 hash of the hash in the trailer. That hash covers the header, the
-//! server section and the tables. In a signed file, the chunk table contains a BLAKE3 hash of every
-//! chunk. So the MAC covers every byte, and can be checked without reading a chunk.
+//! The MAC is a keyed BLAKE3 hash of the hash in the file's trailer. That hash covers the header,
+//! the server records and the tables, and in a signed file, the chunk table contains a BLAKE3 hash
+//! of every chunk. The MAC thus protects the whole file, yet we can check it without reading any
+//! chunks. The comparison takes constant time.
 //!
-//! Its key is derived from a node key of the secret. The header names that key by an id that
-//! differs in every file and reveals nothing to a reader without the key. Hashes are compared in
-//! constant time.
+//! We derive the MAC key from a *node key*, the key in the cluster's secret that servers and
+//! snapshot processes use. The header identifies the node key by an ID that is different in every
+//! file, and that reveals nothing to someone who doesn't have the key.
 //!
-//! Leaves out: which of several signed files is the newest. An old file that replaces a newer one
-//! still has a correct MAC.
+//! A MAC doesn't protect against replay: if a file is replaced with an older one, that file's MAC
+//! is still valid.
 
 use std::fmt;
 
@@ -19,75 +20,81 @@ use mcomp_wire::Role;
 use super::bytes::KEY_ID_BYTES;
 use crate::file::Meta;
 
-/// Purpose for which the key of the MAC is derived, with the name of the cluster.
+/// The domain separation string for deriving the MAC key. The cluster name is the other input.
 const MAC_PURPOSE: &str = "mcomp snapshot file";
-/// Purpose for which the id of the key is derived, with the id of the cut.
+/// The domain separation string for deriving a file's key ID. The snapshot's random cut ID is the
+/// other input, so the key ID differs from file to file.
 const ID_PURPOSE: &str = "mcomp snapshot key id";
 
-/// Id of a key in the header of one file.
+/// Identifies the signing key in a snapshot file's header. The same key has a different ID in each
+/// file.
 pub(crate) type KeyId = [u8; KEY_ID_BYTES];
 
-/// The keys that sign and check snapshot files: the node keys of a secret, with the current one
-/// first.
+/// The keys for signing and authenticating snapshot files. These are the keys for the node role in
+/// the cluster's secret, with the current key first, followed by the old one during a key rotation.
 ///
-/// There are none if the secret contains only keys of other roles. Then no file can be checked.
+/// The list is empty if the secret only has keys for other roles. In that case, no file can be
+/// authenticated.
 #[derive(Clone, Debug)]
 pub struct FileKeys(Vec<Key>);
 
-/// Result of the check of a file's MAC.
+/// The result of checking a snapshot file's MAC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mac {
-    /// The MAC was made with a key that is known here, and is correct.
+    /// The file is signed with one of our keys, and its MAC is valid.
     Fits,
-    /// The MAC names a key that is known here, but is wrong.
+    /// The file claims to be signed with one of our keys, but its MAC is invalid.
     Wrong,
-    /// The MAC was made with a key that is not known here.
+    /// The file is signed with a key that we don't have.
     UnknownKey,
-    /// There is a MAC, but no secret here to check it.
+    /// The file is signed, but we have no secret to check its MAC with.
     NotChecked,
-    /// There is no MAC.
+    /// The file isn't signed.
     None,
 }
 
-/// Treatment of files that no known key has signed, if there is a secret.
+/// What to do with files that are unsigned or signed with an unknown key. This only matters if the
+/// cluster has a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsigned {
-    /// Reject them.
+    /// Reject such files.
     Reject,
-    /// Accept them, because the caller knows their origin.
+    /// Accept such files, because the user trusts their origin.
     Accept,
 }
 
-/// Key id and MAC of a signed file.
+/// The key ID and MAC that are stored in a signed file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Signature {
     pub(crate) key: KeyId,
     pub(crate) mac: blake3::Hash,
 }
 
-/// The keys for one file.
+/// The key ID and MAC key that we derive for one particular snapshot file.
 pub(crate) struct Signer {
     id: KeyId,
     mac_key: [u8; 32],
 }
 
 impl FileKeys {
-    /// Takes the node keys of a secret.
+    /// Extracts the keys for the node role, which sign snapshots, from the cluster's keyring.
     pub fn of(keyring: &Keyring) -> FileKeys {
         FileKeys(keyring.of(Role::Node).cloned().collect())
     }
 
-    /// Whether there are no keys, so that no file can be checked.
+    /// Whether there are no keys, in which case no file can be signed or authenticated.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Only the key that signs new files.
+    /// Returns only the current key, which signs new files. This drops any old key that is being
+    /// rotated out.
     pub(crate) fn current(&self) -> FileKeys {
         FileKeys(self.0.iter().take(1).cloned().collect())
     }
 
-    /// The keys for a new file.
+    /// Derives a signer for a new snapshot file from the current key. Returns `None` if there are
+    /// no keys.
     pub(crate) fn signer(&self, meta: &Meta) -> Option<Signer> {
         self.0.first().map(|key| Signer::of(key, meta))
     }
@@ -101,7 +108,7 @@ impl FileKeys {
 }
 
 impl Mac {
-    /// Stable word for programs.
+    /// Returns a stable, machine-readable name for this result.
     pub fn word(self) -> &'static str {
         match self {
             Mac::Fits => "fits",
@@ -112,12 +119,13 @@ impl Mac {
         }
     }
 
-    /// Whether the file has a MAC.
+    /// Whether the file is signed, regardless of whether its MAC is valid.
     pub fn is_signed(self) -> bool {
         self != Mac::None
     }
 
-    /// Checks the signature of a file, if there is one. `hash` is the one in its trailer.
+    /// Checks a file's signature, if it has one, against `keys`. `hash` is the hash from the file's
+    /// trailer, which the MAC signs.
     pub(crate) fn check(
         signature: Option<&Signature>,
         hash: &blake3::Hash,
@@ -164,7 +172,7 @@ impl Signer {
         self.id
     }
 
-    /// The MAC of a file with this hash in its trailer.
+    /// Computes a file's MAC from the `hash` in its trailer.
     pub(crate) fn mac(&self, hash: &blake3::Hash) -> blake3::Hash {
         blake3::keyed_hash(&self.mac_key, hash.as_bytes())
     }

@@ -1,7 +1,9 @@
-//! The facts of a snapshot: its cluster, its cut, its parent and its servers.
+//! A snapshot's metadata: which cluster and servers it comes from, when it was taken, and which
+//! snapshot it builds on.
 //!
-//! These are the values of the header and the server section. [`Meta::check`] validates them alone,
-//! and [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
+//! The `header` module defines how these values are stored in a file. [`Meta::check`] validates
+//! them on their own, and [`Meta::check_parent`] checks that an incremental snapshot matches its
+//! parent.
 
 use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
@@ -11,89 +13,104 @@ use super::name::{MAX_CLUSTER_BYTES, SnapshotName, is_cluster};
 use crate::file::error::{FilePart, FormatError, ensure};
 use crate::file::{BLOCK_BYTES, FileError};
 
-/// Maximum number of servers.
+/// Maximum number of servers in a snapshot.
 pub const MAX_SERVERS: usize = 256;
 
-/// Maximum number of a snapshot. One snapshot a microsecond would take nine years to reach it.
+/// The highest valid sequence number of a snapshot. Even at one snapshot per microsecond, it would
+/// take nine years to get there.
 pub const MAX_NUMBER: u64 = 1 << 48;
 
-/// The first time after the year 9999: 10000-01-01, in microseconds since 1970.
+/// The start of the year 10000, in microseconds since the Unix epoch. Snapshot timestamps must be
+/// earlier than this.
 const YEAR_10000_US: i64 = 253_402_300_800_000_000;
 
-/// The facts of one snapshot.
+/// The metadata of a snapshot, which is stored at the start of its file.
 ///
-/// Invariants, after [`Meta::check`]:
-/// - `cluster` has 1 to 48 characters of `a-z 0-9 _ -`, and starts with a letter or digit.
-/// - There are 1 to 256 servers. `k_bytes` is a positive multiple of 4096. Their product is below
-///   2^63.
-/// - `cut` is not nil. `parent` is another cut of an earlier epoch, if there is one.
-/// - In a full snapshot, `change_from_epoch` is 0 for every server. In an incremental one, it is at
-///   most the server's own `cut_epoch`.
-/// - `created_us` is in the years 1970 to 9999.
-/// - `number` is at most [`MAX_NUMBER`], and there are at most [`MAX_ANCESTORS`] ancestors.
+/// The snapshot captures the memory at an instant called the *cut*. Servers count time in *epochs*,
+/// and each cut starts a new one.
+///
+/// [`Meta::check`] enforces these invariants:
+///
+/// - `cluster` has 1 to 48 characters from `a-z 0-9 _ -`, and starts with a letter or digit.
+/// - There are 1 to 256 servers, `k_bytes` is a positive multiple of 4096, and the total memory is
+///   less than 2^63 bytes.
+/// - `cut` isn't nil. If there is a `parent`, it has a different ID and an earlier epoch.
+/// - In a full snapshot, every server's `change_from_epoch` is 0. In an incremental one, it is at
+///   most that server's `cut_epoch`.
+/// - `created_us` is between the years 1970 and 9999.
+/// - `number` is at most [`MAX_NUMBER`], and `lineage` has at most [`MAX_ANCESTORS`] ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meta {
     /// Name of the cluster.
     pub cluster: String,
-    /// Id of the cluster; 0 if no server has named it.
+    /// The cluster's unique ID, or 0 if no server reported it.
     pub cluster_id: u64,
-    /// Bytes that each server contributes.
+    /// Bytes of memory that each server contributes.
     pub k_bytes: u64,
-    /// One record for each server, in address order: server `i` has the bytes `i*k` to `(i+1)*k`.
+    /// One record per server, in address order. Server `i` stores the addresses
+    /// `i * k_bytes..(i + 1) * k_bytes`.
     pub servers: Vec<ServerRecord>,
-    /// Random id of the cut.
+    /// The *cut ID*, a random ID that uniquely identifies this snapshot.
     pub cut: Uuid,
-    /// The parent. None in a full snapshot.
+    /// The snapshot that this incremental snapshot builds on, or `None` for a full snapshot.
     pub parent: Option<Parent>,
-    /// The epoch that began with the cut. The file contains every write of earlier epochs, and none
-    /// of this one.
+    /// The epoch that the servers switched to when this snapshot was taken. The snapshot reflects
+    /// all writes from earlier epochs, and none from this epoch onward.
     pub cut_epoch: u64,
-    /// The restore epoch at the cut.
+    /// The cluster's restore epoch when the snapshot was taken. This counter increases each time
+    /// that the cluster is restored from a snapshot.
     pub restore_epoch: u64,
-    /// Time of the cut: microseconds since 1970, UTC.
+    /// When the snapshot was taken, in microseconds since the Unix epoch.
     pub created_us: i64,
-    /// Position among the snapshots of its folder: a new one has a higher number than all others.
-    /// The time does not show the order, because a clock may be wrong.
+    /// A sequence number that is higher than that of every earlier snapshot in the same folder. We
+    /// don't order snapshots by their timestamps, because clocks can be wrong.
     pub number: u64,
-    /// Whether the schedule made the snapshot. Otherwise it stays until a person removes it.
+    /// Whether the snapshot was created on a schedule, so that it can be pruned automatically.
+    /// Other snapshots are kept until a user deletes them.
     pub is_scheduled: bool,
-    /// Place in the history of the cluster.
+    /// Where the snapshot belongs in the cluster's history of snapshots and restores.
     pub lineage: Lineage,
 }
 
-/// Place of a snapshot in the history of its cluster.
+/// Where a snapshot belongs in its cluster's history. That history branches, because each restore
+/// starts a new *timeline* from the restored snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lineage {
-    /// Index of the metadata log at the cut; 0 if unknown.
+    /// The Raft log index when the snapshot was taken, or 0 if it is unknown.
     pub log_index: u64,
-    /// The timeline of the cut: see [`Position::timeline`].
+    /// Identifies the branch of history, started by the latest restore, on which the snapshot was
+    /// taken; see [`Position::timeline`].
     pub timeline: u64,
-    /// The restored snapshots from which the memory descends, the last one first. At most
-    /// [`MAX_ANCESTORS`].
+    /// The snapshots whose restores led to this one, starting with the most recently restored. We
+    /// remember at most [`MAX_ANCESTORS`]. These are unrelated to the parent of an incremental
+    /// snapshot.
     pub ancestors: Vec<Position>,
 }
 
-/// The parent of an incremental snapshot.
+/// Identifies the snapshot that an incremental snapshot builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parent {
-    /// Its cut id.
+    /// The parent's unique ID ([`Meta::cut`]).
     pub cut: Uuid,
-    /// Its cut epoch.
+    /// The parent's [`Meta::cut_epoch`].
     pub epoch: u64,
 }
 
-/// The part of one server in a snapshot.
+/// A snapshot's metadata about one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerRecord {
-    /// Id of the copied segment. Change epochs of different segments cannot be compared.
+    /// ID of the server's shared memory segment. An incremental snapshot must come from the same
+    /// segment as its parent, because the epochs that track block changes aren't comparable across
+    /// segments.
     pub segment: Uuid,
-    /// The file contains every block with this or a later change epoch. 0 in a full snapshot.
+    /// The file contains every block of this server that was modified in this epoch or later. It is
+    /// 0 in a full snapshot.
     pub change_from_epoch: u64,
-    /// The epoch that began with the cut on this server.
+    /// The epoch that this server switched to when the snapshot was taken.
     pub cut_epoch: u64,
 }
 
-/// Why a snapshot cannot be the parent of an incremental snapshot.
+/// Why an incremental snapshot can't build on a given parent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ParentMismatch {
     #[error("its parent is {claimed:?}, not cut {cut} of epoch {epoch}")]
@@ -126,16 +143,20 @@ pub(crate) enum ParentMismatch {
     },
 }
 
-/// Restore epoch of memory that was never restored.
+/// The initial value of the restore epoch, a counter that increases with each restore from a
+/// snapshot.
 const FIRST_RESTORE_EPOCH: u64 = 1;
 
 impl Meta {
-    /// Whether `older` is not needed to recover memory that was lost since. That is so if its
-    /// memory still existed at this snapshot, or if something was restored in between.
+    /// Whether this snapshot supersedes `older` for the purpose of disaster recovery. That is the
+    /// case if none of the shared memory segments in `older` has been lost since, or if the cluster
+    /// has been restored from a snapshot in the meantime.
     pub fn replaces(&self, older: &Meta) -> bool {
         let still_exists =
             |server: &ServerRecord| self.servers.iter().any(|own| own.segment == server.segment);
-        // A new segment begins with the first epoch. Beside other segments, it learns their epoch.
+        // Work out what the restore epoch would be if there had been no restore. Newly created
+        // segments adopt the epoch of any surviving segment. If none survived, the count starts
+        // over.
         let before = if older.servers.iter().any(still_exists) {
             older.restore_epoch
         } else {
@@ -144,8 +165,8 @@ impl Meta {
         older.servers.iter().all(still_exists) || self.restore_epoch > before
     }
 
-    /// Whether the cluster has the memory of `older`, except for that of servers that were removed
-    /// since.
+    /// Whether the cluster has merely shrunk since the snapshot `older`: it now has fewer servers,
+    /// but each remaining server still has the same shared memory segment.
     pub fn is_rest_of(&self, older: &Meta) -> bool {
         let is_kept = |(own, old): (&ServerRecord, &ServerRecord)| own.segment == old.segment;
         self.cluster_id == older.cluster_id
@@ -153,7 +174,8 @@ impl Meta {
             && self.servers.iter().zip(&older.servers).all(is_kept)
     }
 
-    /// Whether a server had the same memory at the time of `older`.
+    /// Whether this snapshot and `older` have a shared memory segment in common, which means that
+    /// at least one server's memory survived in between.
     pub fn shares_memory(&self, older: &Meta) -> bool {
         self.servers.iter().any(|server| {
             older
@@ -163,51 +185,54 @@ impl Meta {
         })
     }
 
-    /// Whether the snapshot is of another cluster than the one with this id, although that one
-    /// existed at the time. A cluster that began after the snapshot is regarded as a replacement
-    /// for the lost one.
+    /// Whether this snapshot comes from a cluster that is unrelated to the one with the ID
+    /// `cluster_id`. That is the case if the IDs differ, although the given cluster already existed
+    /// when the snapshot was taken. We regard a cluster that was created later as a replacement for
+    /// the snapshot's cluster. If either ID is unknown (0), we return false.
     pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
+        // The upper bits of a cluster ID are the time of its first start, in milliseconds.
         let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
         cluster_id != 0
             && ![0, cluster_id].contains(&self.cluster_id)
             && self.created_us >= began_us
     }
 
-    /// Number of servers, N.
+    /// Returns the number of servers.
     pub fn n(&self) -> usize {
         self.servers.len()
     }
 
-    /// Size of the whole memory in bytes, N times k.
+    /// Returns the size of the cluster's whole address space, in bytes.
     ///
     /// # Panics
     ///
-    /// If the product exceeds a u64, which [`Meta::check`] excludes.
+    /// If the size overflows a `u64`, which can't happen once [`Meta::check`] has passed.
     pub fn space_bytes(&self) -> u64 {
         self.checked_space_bytes().expect("N times k was checked")
     }
 
-    /// Whether the snapshot is a full one.
+    /// Whether this is a full snapshot rather than an incremental one.
     pub fn is_full(&self) -> bool {
         self.parent.is_none()
     }
 
-    /// Time of the cut.
+    /// Returns the time at which the snapshot was taken.
     pub fn created(&self) -> jiff::Timestamp {
         jiff::Timestamp::from_microsecond(self.created_us).unwrap_or(jiff::Timestamp::UNIX_EPOCH)
     }
 
-    /// Name of the file of this snapshot.
+    /// Returns the standard file name for this snapshot.
     pub fn name(&self) -> SnapshotName {
         SnapshotName::of(&self.cluster, self.created(), self.is_full(), self.cut)
     }
 
-    /// Rejects invalid facts, with an error that names the value.
+    /// Checks the invariants listed on [`Meta`]. The error includes the offending value.
     pub fn check(&self) -> Result<(), FileError> {
         self.validate().map_err(FormatError::into_rejection)
     }
 
-    /// Like [`Meta::check`], but the caller adds the origin of the facts to the error.
+    /// Like [`Meta::check`], but returns a bare format error, which the caller can attribute to a
+    /// file or to its own input.
     pub(crate) fn validate(&self) -> Result<(), FormatError> {
         check_cluster(&self.cluster)?;
         self.check_space()?;
@@ -226,7 +251,8 @@ impl Meta {
         Ok(())
     }
 
-    /// Fails with the reason if `parent` cannot be the parent of this snapshot.
+    /// Checks that `parent` is the snapshot that this incremental snapshot builds on, and that no
+    /// changes are missing between the two.
     pub(crate) fn check_parent(&self, parent: &Meta) -> Result<(), ParentMismatch> {
         let claimed = self.parent.map(|p| (p.cut, p.epoch));
         if claimed != Some((parent.cut, parent.cut_epoch)) {
@@ -271,7 +297,8 @@ impl Meta {
             FilePart::Header,
             || format!("k is {k} bytes, which is not a positive multiple of {BLOCK_BYTES}"),
         )?;
-        // File offsets are signed, so an exported image must be below 2^63 bytes.
+        // An exported image is as large as the address space, and file offsets are signed 64-bit
+        // integers.
         let fits = self
             .checked_space_bytes()
             .is_some_and(|bytes| i64::try_from(bytes).is_ok());
@@ -336,8 +363,9 @@ fn check_cluster(name: &str) -> Result<(), FormatError> {
     })
 }
 
-/// A child contains all changes since its parent only if both have the same segment, and the
-/// child's changes begin at the parent's cut or earlier.
+/// Checks that an incremental snapshot contains all of one server's changes since its parent. Both
+/// must come from the same shared memory segment, and the child must have recorded changes from the
+/// parent's epoch or earlier.
 fn check_server_parent(
     id: usize,
     child: &ServerRecord,

@@ -1,9 +1,9 @@
-//! The name of a snapshot file, and its validation.
+//! Generates and validates the names of snapshot files.
 //!
-//! An example is `demo-20260102T030405.678Z-full-0123abcd.mcs`: the cluster, the UTC time of the
-//! cut, `full` or `incr`, and the first 8 hexadecimal digits of the cut id. Names of one cluster
-//! sort by time, and need no quoting. The name is only a label, because the header contains the
-//! same facts.
+//! A name such as `demo-20260102T030405.678Z-full-0123abcd.mcs` consists of the cluster name, the
+//! snapshot's time in UTC, `full` or `incr`, and the first 8 hex digits of the snapshot's cut ID. A
+//! cluster's files therefore sort by time, and need no quoting in a shell. The name is only a
+//! convenience, since the header contains the same information.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,30 +13,32 @@ use uuid::Uuid;
 use crate::file::FileError;
 use crate::file::error::FilePart;
 
-/// Suffix of every snapshot file.
+/// The file name extension of snapshots.
 pub(crate) const SUFFIX: &str = ".mcs";
 
-/// Maximum length of a cluster's name in bytes.
+/// Maximum length of a cluster name, in bytes.
 pub const MAX_CLUSTER_BYTES: usize = 48;
 
-/// Format of the time. Its length is fixed, so that a name can be split from the right.
+/// The timestamp format in snapshot file names. It has a fixed length and contains no dashes, so
+/// that a name can be split at its dashes from the right.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// A valid name of a snapshot file, which is never a path.
+/// A validated snapshot file name of the form `<cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex
+/// digits>.mcs`.
 ///
-/// - It has the form `<cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>.mcs`, and at most
-///   87 bytes.
-/// - So it has no slash, no NUL and no leading dot, and can safely be joined to a folder.
+/// It is at most 87 bytes long and has no slash, NUL or leading dot, so it can safely be joined to
+/// a folder path even if it came from a peer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotName(String);
 
 impl SnapshotName {
-    /// The name as text.
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name of the file with these facts.
+    /// Generates the file name for a snapshot from its cluster name, creation time, kind and unique
+    /// ID.
     pub(crate) fn of(
         cluster: &str,
         created: jiff::Timestamp,
@@ -59,7 +61,8 @@ impl FromStr for SnapshotName {
         if is_name(text) {
             return Ok(SnapshotName(text.to_owned()));
         }
-        // The text may come from a peer, so it is escaped and truncated.
+        // The text might come from an untrusted peer, so we truncate and escape it for the error
+        // message.
         let shown: String = text.chars().take(96).collect();
         let why = format!(
             "{shown:?} is not <cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>{SUFFIX}"
@@ -78,10 +81,10 @@ impl fmt::Display for SnapshotName {
 }
 
 fn is_name(text: &str) -> bool {
-    // Split from the right, because the cluster's name may contain dashes.
     let Some(stem) = text.strip_suffix(SUFFIX) else {
         return false;
     };
+    // Split from the right, because the cluster name can contain dashes.
     let parts: Vec<&str> = stem.rsplitn(4, '-').collect();
     let [cut, kind, time, cluster] = parts[..] else {
         return false;
@@ -89,7 +92,8 @@ fn is_name(text: &str) -> bool {
     is_cut(cut) && matches!(kind, "full" | "incr") && is_time(time) && is_cluster(cluster)
 }
 
-/// Whether a cluster can have this name. It is a part of the names of files and segments.
+/// Whether `name` is a valid cluster name. The character set is restricted because the name becomes
+/// part of the file names of snapshots and shared memory segments.
 pub(crate) fn is_cluster(name: &str) -> bool {
     let plain = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = name.as_bytes();

@@ -1,14 +1,14 @@
-//! The order and the descent of snapshots. Neither depends on a clock, except between files without
-//! a log index.
+//! Decides which of two snapshots is newer, and whether one descends from the other. Both rely on
+//! the Raft log index and on epoch counters. Wall-clock time is only the last tie-breaker.
 //!
-//! [`mcomp_wire::lineage`] has an example.
+//! [`mcomp_wire::lineage`] explains with an example how restores make the history branch.
 
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 
 use super::meta::{Lineage, Meta};
 
 impl Meta {
-    /// Position of the cut.
+    /// Returns the snapshot's position in its cluster's history of snapshots and restores.
     pub fn position(&self) -> Position {
         let Lineage {
             log_index,
@@ -23,7 +23,7 @@ impl Meta {
         }
     }
 
-    /// Key that orders the snapshots of one cluster. A later one is greater.
+    /// Returns a sort key for the snapshots of one cluster. Newer snapshots have greater keys.
     pub(crate) fn order(&self) -> impl Ord + Copy + use<> {
         (
             self.lineage.log_index,
@@ -33,24 +33,27 @@ impl Meta {
         )
     }
 
-    /// Whether the snapshot is of the cluster with this id. A snapshot without an id is of every
-    /// cluster.
+    /// Whether the snapshot comes from the cluster with this ID. A snapshot whose cluster ID is
+    /// unknown (0) matches every cluster.
     pub fn belongs_to(&self, cluster_id: u64) -> bool {
         [0, cluster_id].contains(&self.cluster_id)
     }
 
-    /// Whether the memory went on from `older` to this snapshot, so that no rollback has passed
-    /// `older` over.
+    /// Whether the memory in this snapshot evolved from the state in the snapshot `older`. This is
+    /// false if, for example, the cluster was rolled back to an even earlier snapshot in between.
     pub fn descends_from(&self, older: &Meta) -> bool {
         let includes = |position: &Position| position.includes(&older.position());
-        // This also holds if the metadata was unavailable at one of the cuts.
+        // If there was no restore in between and some server kept its memory, this snapshot
+        // directly continues `older`. This test works even if the Raft log position of either
+        // snapshot is unknown.
         let is_same_memory = self.restore_epoch == older.restore_epoch
             && self.cut_epoch > older.cut_epoch
             && self.shares_memory(older);
         includes(&self.position()) || self.lineage.ancestors.iter().any(includes) || is_same_memory
     }
 
-    /// The ancestors of the timeline that a restore of this snapshot begins.
+    /// Returns the `Lineage::ancestors` that later snapshots get if this one is restored: this
+    /// snapshot, followed by its own ancestors, up to the maximum length.
     pub(crate) fn ancestors_after_restore(&self) -> Vec<Position> {
         let earlier = self.lineage.ancestors.iter().copied();
         std::iter::once(self.position())

@@ -1,8 +1,10 @@
-//! Marks: the blocks that were torn or lost at the cut.
+//! The list of *poisoned* blocks in a snapshot. These are blocks whose true contents were unknown
+//! when the snapshot was taken, because they had been torn by a crash, lost, or possibly modified
+//! by a pager whose lease had expired.
 //!
-//! The chunks have the last bytes of such a block, and the mark says that they are not its value.
-//! Each file lists all marks of its cut, so those of its ancestors do not matter. A set of blocks
-//! has one encoding, and no marks take no bytes.
+//! The chunks still contain the last known bytes of such a block, and this list says that they
+//! can't be trusted. Even an incremental snapshot has the complete list, so readers can ignore the
+//! lists in its parents. The encoding is canonical, and an empty list takes up no space.
 
 use std::ops::Range;
 
@@ -13,22 +15,20 @@ use super::bytes::PoisonedRangeBytes;
 use crate::file::BLOCK_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
 
-/// The poisoned blocks of a snapshot.
-///
-/// - Each run has at least one block, and only whole ones.
-/// - The runs are sorted, and at least one other block lies between two of them.
+/// The blocks in a snapshot whose saved bytes might be stale or torn, stored as address ranges. The
+/// ranges are block-aligned, non-empty and sorted, and neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PoisonedBlocks {
     ranges: Vec<Range<u64>>,
 }
 
 impl PoisonedBlocks {
-    /// Addresses of the runs of poisoned blocks, in ascending order.
+    /// Returns the address ranges of the poisoned blocks, in ascending order.
     pub fn runs(&self) -> &[Range<u64>] {
         &self.ranges
     }
 
-    /// Number of poisoned blocks.
+    /// Returns the number of poisoned blocks.
     pub fn blocks(&self) -> u64 {
         self.ranges
             .iter()
@@ -36,12 +36,12 @@ impl PoisonedBlocks {
             .sum()
     }
 
-    /// Address after the last poisoned block, or 0.
+    /// Returns the address just past the last poisoned block, or 0 if there are none.
     pub fn end(&self) -> u64 {
         self.ranges.last().map_or(0, |range| range.end)
     }
 
-    /// The marks of the blocks that a range of addresses touches.
+    /// Returns the poisoned blocks that overlap the address range `range`.
     pub(crate) fn within(&self, range: Range<u64>) -> PoisonedBlocks {
         if range.is_empty() {
             return PoisonedBlocks::default();
@@ -59,7 +59,8 @@ impl PoisonedBlocks {
         }
     }
 
-    /// Joins runs that come in any order, and must not overlap.
+    /// Builds the set from address ranges in any order, merging adjacent ones. Fails if the ranges
+    /// overlap, aren't block-aligned, or lie outside the address space.
     pub(crate) fn from_unsorted(
         mut ranges: Vec<Range<u64>>,
         space_bytes: u64,
@@ -76,7 +77,7 @@ impl PoisonedBlocks {
         Ok(poison)
     }
 
-    /// Parses the next entry of a file.
+    /// Decodes and validates one poisoned range from a file, and appends it to the set.
     pub(crate) fn parse_next(&mut self, bytes: &[u8], space_bytes: u64) -> Result<(), FormatError> {
         let entry = PoisonedRangeBytes::ref_from_bytes(bytes)
             .expect("the caller passes entries of the right size");
@@ -85,7 +86,7 @@ impl PoisonedBlocks {
         self.push(range)
     }
 
-    /// Encodes all entries.
+    /// Encodes the poisoned ranges in their on-disk format.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let entry = |range: &Range<u64>| PoisonedRangeBytes {
             start: U64::new(range.start),

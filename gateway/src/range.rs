@@ -1,6 +1,6 @@
 //! Parsers for the HTTP headers `Range`, `Content-Range`, `If-Match` and `If-None-Match`.
 //!
-//! We don't support several ranges in one request, and treat them as unsatisfiable.
+//! A `Range` header that lists several ranges is rejected as unsatisfiable.
 
 /// The bytes that a request's `Range` header selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -128,7 +128,8 @@ impl Chain {
         self.reject_poisoned_in(0..self.meta().space_bytes(), target)
     }
 
-    /// Like [`Chain::reject_poisoned`], but only considers the blocks that overlap `range`.
+    /// Fails if `range` overlaps a poisoned block, whose saved bytes might be stale. `target` names
+    /// the destination of the bytes in the error message.
     pub(super) fn reject_poisoned_in(
         &self,
         range: Range<u64>,

@@ -78,12 +78,12 @@ pub struct Meta {
 pub struct Lineage {
     /// The Raft log index when the snapshot was taken, or 0 if it is unknown.
     pub log_index: u64,
-    /// Identifies the branch of history, started by the latest restore, on which the snapshot was
-    /// taken; see [`Position::timeline`].
+    /// The Raft log index of the last restore before this snapshot, or 0 if there was none. Each
+    /// restore starts a new branch of the cluster's history, which this number identifies.
     pub timeline: u64,
-    /// The snapshots whose restores led to this one, starting with the most recently restored. We
-    /// remember at most [`MAX_ANCESTORS`]. These are unrelated to the parent of an incremental
-    /// snapshot.
+    /// The snapshot that the cluster was last restored from, then the one that it had been restored
+    /// from before that snapshot was taken, and so on, up to [`MAX_ANCESTORS`] entries. This is
+    /// unrelated to the parent of an incremental snapshot.
     pub ancestors: Vec<Position>,
 }
 

@@ -23,8 +23,11 @@ pub const MAX_CLUSTER_BYTES: usize = 48;
 /// that a name can be split at its dashes from the right.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// A validated snapshot file name of the form `<cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex
-/// digits>.mcs`.
+/// A validated snapshot file name, which has this form:
+///
+/// ```text
+/// <cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>.mcs
+/// ```
 ///
 /// It is at most 87 bytes long and has no slash, NUL or leading dot, so it can safely be joined to
 /// a folder path even if it came from a peer.

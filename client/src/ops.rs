@@ -1,5 +1,6 @@
-//! The operations on memory that a [`Cluster`](crate::Cluster) offers, such as reads, copies,
-//! atomics, batches, waits and barriers.
+//! The memory operations of a [`Cluster`](crate::Cluster), such as reads, copies, atomics, batches,
+//! waits and barriers. Most of these modules add methods to `Cluster`, and leave connections and
+//! resending to [`crate::transport`].
 
 pub(crate) mod accumulate;
 pub(crate) mod atomics;

@@ -1,8 +1,12 @@
-//! Sums, minima and maxima that the servers compute in their memory.
+//! Accumulation: element-wise sums, minima and maxima that the servers compute in place.
 //!
-//! A call goes through rounds. In each round, each server gets one request, because its progress
-//! record counts the parts of only one. [`crate::transport::pipeline`] repeats a request that a
-//! restart has interrupted. This module waits for a server that is down before a round.
+//! An addition is not idempotent, so a server counts the finished parts of each accumulation in a
+//! *progress record*. The record lives in shared memory and survives a crash, which lets
+//! [`crate::transport::pipeline`] resend an interrupted request without applying any part twice.
+//!
+//! A session's progress record only covers its latest request. A large call therefore proceeds in
+//! rounds, with one request per server in each round. If a server is down when a round starts, we
+//! wait for it to come back.
 
 use std::time::Instant;
 
@@ -15,29 +19,38 @@ use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Combines the elements from each address on with those of its slice, which are little-endian.
+    /// Combines values into memory element by element, for example by adding them. Each entry of
+    /// `ranges` is a start address and the little-endian operands for the consecutive elements
+    /// there.
     ///
-    /// Each operand counts, also if ranges overlap, and in the given order. Each element changes
-    /// atomically, the call does not. Up to 16,384 ranges and 1 MiB for each server take one round
-    /// trip; with replicas, in up to 1,024 blocks. The slices must not lie in a mapping of the
-    /// ranges.
+    /// The operands are applied in order, and all of them take effect even if ranges overlap. Each
+    /// element is updated atomically, but the call as a whole is not atomic. The operands must not
+    /// lie in a [`Mapping`](crate::Mapping) of the memory that is being updated.
     ///
-    /// No operand counts twice. The call waits for [`Options::timeout`](crate::Options::timeout)
-    /// while a server restarts, also after a kill, and then continues.
+    /// One round trip can carry up to 16,384 ranges and 1 MiB per server. With replication, it is
+    /// also limited to 1,024 blocks per server.
+    ///
+    /// No operand is ever applied twice. If a server restarts, even after being killed, the call
+    /// waits up to [`Options::timeout`](crate::Options::timeout) and then continues where it left
+    /// off.
     ///
     /// ```no_run
     /// # use mcomp_client::{AccumulateOp, ElementType};
     /// # fn f(sums: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// let half = 0.5f64.to_le_bytes();
-    /// sums.accumulate(AccumulateOp::Add, ElementType::F64, &[(0, &half), (64, &half), (0, &half)])?;
+    /// sums.accumulate(
+    ///     AccumulateOp::Add,
+    ///     ElementType::F64,
+    ///     &[(0, &half), (64, &half), (0, &half)],
+    /// )?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
-    /// - [`Error::Unaligned`], [`Error::Usage`]: an address or a length is not a multiple of the
-    ///   element's size.
-    /// - [`Error::Unknown`]: each operand has counted once or not at all.
+    /// - [`Error::Unaligned`]: an address is not a multiple of the element size.
+    /// - [`Error::Usage`]: a length is not a multiple of the element size.
+    /// - [`Error::Unknown`]: each operand was applied either once or not at all.
     pub fn accumulate(
         &self,
         op: AccumulateOp,
@@ -56,8 +69,11 @@ impl Cluster {
         pinned.accumulate_planned(Accumulation { op, element }, plan, ranges)
     }
 
-    /// Like [`Cluster::accumulate`], for a run of `len` bytes at each offset. `operands` has the
-    /// runs one after the other, as for [`Cluster::scatter`], and may lie in any mapping.
+    /// Like [`Cluster::accumulate`], but for ranges that all have the same length: `len` bytes at
+    /// each of the `offsets`.
+    ///
+    /// `operands` holds the operands of all ranges back to back, as in [`Cluster::scatter`]. It can
+    /// lie in a [`Mapping`](crate::Mapping), even one of the memory that is being updated.
     pub fn accumulate_runs(
         &self,
         op: AccumulateOp,
@@ -100,8 +116,8 @@ impl Cluster {
         })
     }
 
-    /// Repeats a step until the timeout, as long as it has no effect because a server is down or
-    /// starts.
+    /// Retries `step` until the timeout, as long as it fails without any effect and for a temporary
+    /// reason, such as a server that is down or still starting.
     fn retry_while_down<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
@@ -113,7 +129,7 @@ impl Cluster {
     }
 }
 
-/// Rejects ranges that do not consist of whole, aligned elements.
+/// Checks that each range, given as an address and a length, consists of whole, aligned elements.
 fn check_elements(
     element: ElementType,
     ranges: impl Iterator<Item = (u64, usize)>,

@@ -1,4 +1,4 @@
-//! Atomic operations on integers of 8 and 16 bytes, little-endian in memory.
+//! Atomic operations on 8-byte and 16-byte integers, which are stored in little-endian byte order.
 
 use mcomp_net::CallError;
 use mcomp_wire::{AtomicOp, AtomicReply, Cas16Reply, Malformed, Request, ServerRange};
@@ -8,31 +8,35 @@ use crate::layout::Located;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
-/// Result of a compare-exchange of 8 bytes.
+/// The result of an 8-byte compare-exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exchanged {
     /// Whether the new value was stored.
     pub swapped: bool,
-    /// Value before the operation.
+    /// The value in memory before the operation.
     pub previous: u64,
 }
 
-/// Result of a compare-exchange of 16 bytes.
+/// The result of a 16-byte compare-exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exchanged16 {
     /// Whether the new value was stored.
     pub swapped: bool,
-    /// Value before the operation.
+    /// The value in memory before the operation.
     pub previous: u128,
 }
 
 /// # Atomic operations
 ///
-/// Each is linearizable, and is executed exactly once even if a connection breaks, or fails with
-/// [`Error::Unknown`]. Integers are unsigned and little-endian. An address that is not a multiple
-/// of the size fails with [`Error::Unaligned`].
+/// These operations are linearizable. A successful call was executed exactly once, even if its
+/// request had to be resent after a broken connection. If we can't tell whether it was executed,
+/// the call fails with [`Error::Unknown`].
+///
+/// Integers are unsigned and little-endian. The address must be a multiple of the integer's size;
+/// otherwise the call fails with [`Error::Unaligned`].
 impl Cluster {
-    /// Stores `new` at `addr` if the value there is `expected`. Another value is not an error.
+    /// Stores `new` at `addr` if the current value equals `expected`. A mismatch is not an error;
+    /// check [`Exchanged::swapped`].
     pub fn compare_exchange(&self, addr: u64, expected: u64, new: u64) -> Result<Exchanged, Error> {
         let AtomicReply { previous, applied } =
             self.call_atomic(addr, AtomicOp::CompareExchange, new, expected)?;
@@ -42,7 +46,8 @@ impl Cluster {
         })
     }
 
-    /// Like [`Cluster::compare_exchange`] for 16 bytes. `addr` is a multiple of 16.
+    /// Like [`Cluster::compare_exchange`], but for a 16-byte integer. `addr` must be a multiple
+    /// of 16.
     pub fn compare_exchange_16(
         &self,
         addr: u64,
@@ -65,37 +70,40 @@ impl Cluster {
         })
     }
 
-    /// Adds `delta`, wrapping around at 2^64. Returns the previous value.
+    /// Adds `delta` to the `u64` at `addr`, wrapping around on overflow, and returns the previous
+    /// value.
     pub fn fetch_add(&self, addr: u64, delta: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Add, delta)
     }
 
-    /// Stores the bitwise "and" with `mask`. Returns the previous value.
+    /// Applies a bitwise AND with `mask` to the `u64` at `addr`, and returns the previous value.
     pub fn fetch_and(&self, addr: u64, mask: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::And, mask)
     }
 
-    /// Stores the bitwise "or" with `mask`. Returns the previous value.
+    /// Applies a bitwise OR with `mask` to the `u64` at `addr`, and returns the previous value.
     pub fn fetch_or(&self, addr: u64, mask: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Or, mask)
     }
 
-    /// Stores the bitwise "exclusive or" with `mask`. Returns the previous value.
+    /// Applies a bitwise XOR with `mask` to the `u64` at `addr`, and returns the previous value.
     pub fn fetch_xor(&self, addr: u64, mask: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Xor, mask)
     }
 
-    /// Stores `value` if it is smaller. Returns the previous value.
+    /// Sets the `u64` at `addr` to the minimum of its current value and `value`, and returns the
+    /// previous value.
     pub fn fetch_min(&self, addr: u64, value: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Min, value)
     }
 
-    /// Stores `value` if it is larger. Returns the previous value.
+    /// Sets the `u64` at `addr` to the maximum of its current value and `value`, and returns the
+    /// previous value.
     pub fn fetch_max(&self, addr: u64, value: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Max, value)
     }
 
-    /// Stores `new`. Returns the previous value.
+    /// Replaces the `u64` at `addr` with `new`, and returns the previous value.
     pub fn swap(&self, addr: u64, new: u64) -> Result<u64, Error> {
         self.atomic(addr, AtomicOp::Swap, new)
     }
@@ -127,7 +135,8 @@ impl Cluster {
         })
     }
 
-    /// Home server and address of an aligned integer.
+    /// Checks the bounds and alignment of an integer of `align` bytes at `addr`. Returns the server
+    /// that stores the integer, and its cluster-wide address.
     pub(crate) fn locate_atomic(&self, addr: u64, align: u64) -> Result<ServerRange, Error> {
         aligned_word(self.check_range(addr, align)?, addr)
     }
@@ -139,8 +148,11 @@ impl Cluster {
     }
 }
 
-/// Checks the alignment of an integer at the address `addr` of a call. Extents are whole blocks, so
-/// it then has one piece.
+/// Checks that an integer is naturally aligned, and returns its server and cluster-wide address.
+/// `addr` is the address that the caller passed in, and is only used in the error.
+///
+/// An allocation is only ever split at block boundaries, so an aligned integer always lies in a
+/// single piece.
 #[inline]
 pub(crate) fn aligned_word(word: Located<'_>, addr: u64) -> Result<ServerRange, Error> {
     let align = word.len();

@@ -1,6 +1,7 @@
-//! A barrier in one word of the memory.
+//! A reusable barrier whose whole state is one 8-byte counter in the cluster's memory.
 //!
-//! The word counts all arrivals. Round `r` is over when the count has reached `r * parties`.
+//! The counter holds the total number of arrivals and is never reset. Round `r` is complete once
+//! the counter reaches `r * parties`.
 
 use std::time::{Duration, Instant};
 
@@ -9,13 +10,16 @@ use mcomp_wire::control::Until;
 
 use crate::{Cluster, Error, Status};
 
-/// Meeting point of a fixed number of threads on any machines; made by [`Cluster::barrier`]. It
-/// serves any number of rounds.
+/// A barrier for a fixed number of threads (*parties*), which can run on any machines. It is
+/// created by [`Cluster::barrier`], and can be reused for any number of rounds.
 ///
-/// An arrival costs two round trips, an addition and a wait, and the last one only the addition.
-/// Snapshots contain the state. A party that dies after its arrival still counts for that round.
-/// [`Session::barrier`](crate::Session::barrier) needs no memory, and writes each arrival to the
-/// disks.
+/// Arriving costs two round trips: one to increment a counter, and one to wait for the other
+/// parties. The last party to arrive doesn't wait. A party that dies after arriving still counts
+/// for that round.
+///
+/// The counter is ordinary memory, so snapshots include it. In contrast,
+/// [`Session::barrier`](crate::Session::barrier) needs no memory, but writes each arrival to the
+/// servers' disks.
 #[derive(Clone, Debug)]
 pub struct Barrier {
     cluster: Cluster,
@@ -25,8 +29,9 @@ pub struct Barrier {
 }
 
 impl Cluster {
-    /// Returns the barrier in the 8 bytes at `addr`, which are zero before its first use. All
-    /// callers give the same `parties`.
+    /// Returns a barrier that keeps its counter in the 8 bytes at `addr`. These bytes must be
+    /// aligned, and zero before the barrier is first used. All callers must pass the same number of
+    /// `parties`.
     pub fn barrier(&self, addr: u64, parties: u32) -> Result<Barrier, Error> {
         if parties == 0 {
             return Err(Error::Usage(
@@ -43,12 +48,13 @@ impl Cluster {
 }
 
 impl Barrier {
-    /// Waits until all parties have arrived. Returns the number of the round, from 1.
+    /// Blocks until all parties have arrived, and returns the round number. The first round is 1.
     ///
     /// # Errors
     ///
-    /// [`Error::Timeout`] after `timeout`. A failed call takes its arrival back, so it can be
-    /// repeated. If that fails too, the outcome is unknown.
+    /// Returns [`Error::Timeout`] if some parties haven't arrived within `timeout`. A failed wait
+    /// withdraws its arrival, so it is safe to call this method again. If the withdrawal fails too,
+    /// the error's outcome is unknown.
     pub fn wait(&self, timeout: Duration) -> Result<u64, Error> {
         let cluster = self.cluster.pin_epoch()?;
         let began = Instant::now();
@@ -76,7 +82,8 @@ impl Barrier {
         match self.withdraw(&cluster, count, full) {
             Ok(true) => Err(error),
             Ok(false) => Ok(round),
-            // The arrival is gone with the old memory.
+            // The counter's memory has been restored or freed, so there is no arrival left to
+            // withdraw.
             Err(
                 gone @ (Error::StaleEpoch(_)
                 | Error::Metadata {
@@ -88,8 +95,12 @@ impl Barrier {
         }
     }
 
-    /// Takes one arrival back. Returns false if the count has become `full` first.
+    /// Withdraws our arrival by decrementing the counter, whose last known value is `count`.
+    /// Returns `false` if the counter reaches `full` first, which means that the round has
+    /// completed after all.
     fn withdraw(&self, cluster: &Cluster, mut count: u64, full: u64) -> Result<bool, Error> {
+        // The wait might have failed because it was cancelled. Don't let that cancel this cleanup
+        // before it has started.
         Cancellation::begin_anew();
         while count < full {
             let exchanged = cluster.compare_exchange(self.addr, count, count.saturating_sub(1))?;

@@ -1,8 +1,12 @@
-//! Batches: many small requests of any kind, in few frames.
+//! Batches, which pack many small operations of any kind into a few network frames.
 //!
-//! Each request is encoded into its frame when it is added. Adding a small one allocates nothing;
-//! only a read without a buffer allocates its bytes when they arrive. The methods that add a
-//! request inline the encoding by force, because it is short once the kind of the request is known.
+//! Each operation that the program adds is an *item*. An item is split into one or more *parts*,
+//! each of which is a request to a single server. A *frame* carries many parts for the same server.
+//!
+//! We encode each part into its frame as soon as the item is added, so a small item needs no heap
+//! allocation of its own. The exception is [`Batch::read`], which allocates its result when the
+//! bytes arrive. The encoding functions are `#[inline(always)]`, because very little of them
+//! remains once the compiler knows the kind of request.
 
 use std::borrow::Cow;
 use std::time::Instant;
@@ -24,19 +28,22 @@ mod frame;
 mod handles;
 mod progress;
 
-/// Items for which a batch reserves memory at first.
+/// The number of items for which a batch initially reserves memory.
 const INITIAL_CAPACITY: usize = 64;
 
-/// Writes up to this many bytes are copied when they are added. Longer ones are copied or borrowed
-/// when their frame is sent.
+/// The largest write, in bytes, that is copied into its frame as soon as it is added. For a larger
+/// write, we decide whether to copy or borrow the data when the frame is sent.
 const MAX_COPIED_WRITE: usize = 256;
 
-/// Requests that are collected and sent together; made by [`Cluster::batch`].
+/// A list of operations (*items*) that are sent to the servers together. It is created by
+/// [`Cluster::batch`] and executed by [`Batch::run`].
 ///
-/// The items are independent: the failure of one does not stop the others. Items for the same
-/// server are executed in the order in which they were added. There is no order between servers.
-/// With replicas, only items with common bytes keep their order. Reads that come before all changes
-/// use the memory of a server on this machine directly, like [`Cluster::read_at`].
+/// A batch is not a transaction: if one item fails, the others are still executed. Items for the
+/// same server are executed in the order in which they were added, but there is no order between
+/// servers. With replication, only items that access the same bytes keep their order.
+///
+/// If a server runs on this machine, reads that precede all modifications on that server access its
+/// memory directly, as [`Cluster::read_at`] does.
 ///
 /// ```no_run
 /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -59,18 +66,18 @@ const _: () = {
     is_shared::<Batch<'_>>();
 };
 
-/// Result of one item of a batch.
+/// The result of a successful operation in a [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// A write or fill was executed, or the caller's buffer holds the bytes of a read.
+    /// A write or fill was executed, or [`Batch::read_into`] has filled the caller's buffer.
     Done,
-    /// Bytes of a read.
+    /// The bytes that [`Batch::read`] requested.
     Bytes(Vec<u8>),
-    /// Value before an atomic operation.
+    /// The value in memory before an atomic operation.
     Previous(u64),
-    /// Result of a compare-exchange.
+    /// The result of an 8-byte compare-exchange.
     Exchanged(Exchanged),
-    /// Result of a compare-exchange of 16 bytes.
+    /// The result of a 16-byte compare-exchange.
     Exchanged16(Exchanged16),
 }
 
@@ -86,21 +93,23 @@ impl Cluster {
 }
 
 impl<'a> Batch<'a> {
-    /// Lets the next items use the addresses of `handle`, which may also be the whole cluster. So
-    /// one round trip can serve many allocations. An item fails if its allocation has ended.
+    /// Makes the addresses of all subsequent items relative to `handle`, so that one round trip can
+    /// access many allocations. `handle` can also be the whole cluster. If its allocation no longer
+    /// exists, these items fail.
     ///
-    /// All items have the fencing token of the cluster that has made the batch. If that is a handle
-    /// too, they may all fail after the end of its allocation.
+    /// All items still carry the fencing token of the `Cluster` that created the batch. If that
+    /// `Cluster` is itself a handle and its allocation is freed, all items might fail, even those
+    /// for other handles.
     pub fn on(&mut self, handle: &Cluster) -> &mut Self {
         self.handles.select(handle);
         self
     }
 
-    /// Adds a read. Its result is [`BatchOutcome::Bytes`].
+    /// Adds a read of `len` bytes at `addr`. Its result is [`BatchOutcome::Bytes`].
     pub fn read(&mut self, addr: u64, len: u64) -> &mut Self {
         let mut bytes = Vec::new();
-        // A read of one part allocates when its bytes arrive. A longer one allocates now, so that
-        // it fails before it is sent.
+        // A short read allocates its result when the reply arrives. For a long read we allocate
+        // now, so that if this machine lacks the memory, the read fails before anything is sent.
         if len > MAX_PART {
             match self.handles.locate(addr, len).and_then(|_| zeros(len)) {
                 Ok(zeros) => bytes = zeros,
@@ -116,10 +125,10 @@ impl<'a> Batch<'a> {
         )
     }
 
-    /// Adds a read into `buffer`. Its result is [`BatchOutcome::Done`]. After an error `buffer` may
-    /// have changed.
+    /// Adds a read into `buffer`. Its result is [`BatchOutcome::Done`]. If the read fails, `buffer`
+    /// might still have been overwritten.
     ///
-    /// For many small reads this is faster than [`Batch::read`], because it allocates nothing.
+    /// For many small reads, this is faster than [`Batch::read`], because it doesn't allocate.
     pub fn read_into(&mut self, addr: u64, buffer: &'a mut [u8]) -> &mut Self {
         self.add(
             (addr, buffer.len() as u64),
@@ -130,7 +139,7 @@ impl<'a> Batch<'a> {
         )
     }
 
-    /// Adds a write of borrowed or owned bytes.
+    /// Adds a write of `data` to `addr`. The data can be borrowed or owned.
     pub fn write(&mut self, addr: u64, data: impl Into<Cow<'a, [u8]>>) -> &mut Self {
         if let Err(error) = self.handles.check_mutable() {
             return self.add_failed(error);
@@ -169,7 +178,7 @@ impl<'a> Batch<'a> {
         )
     }
 
-    /// Adds a write of `byte` to each of the `len` bytes from `addr` on.
+    /// Adds an operation that sets the `len` bytes starting at `addr` to `byte`.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> &mut Self {
         if let Err(error) = self.handles.check_mutable() {
             return self.add_failed(error);
@@ -188,9 +197,10 @@ impl<'a> Batch<'a> {
         )
     }
 
-    /// Adds an atomic operation. Its result is [`BatchOutcome::Previous`].
+    /// Adds an atomic operation on the `u64` at `addr`. Its result is [`BatchOutcome::Previous`].
     ///
-    /// [`AtomicOp::CompareExchange`] expects zero here; see [`Batch::compare_exchange`].
+    /// [`AtomicOp::CompareExchange`] is the exception: it is treated as a
+    /// [`Batch::compare_exchange`] with an expected value of zero.
     pub fn atomic(&mut self, addr: u64, op: AtomicOp, operand: u64) -> &mut Self {
         if op == AtomicOp::CompareExchange {
             return self.compare_exchange(addr, 0, operand);
@@ -203,7 +213,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Adds a compare-exchange. Its result is [`BatchOutcome::Exchanged`].
+    /// Adds an 8-byte compare-exchange. Its result is [`BatchOutcome::Exchanged`].
     pub fn compare_exchange(&mut self, addr: u64, expected: u64, new: u64) -> &mut Self {
         let exchanged = BatchOutcome::Exchanged(Exchanged {
             swapped: false,
@@ -218,7 +228,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Adds a compare-exchange of 16 bytes. Its result is [`BatchOutcome::Exchanged16`].
+    /// Adds a 16-byte compare-exchange. Its result is [`BatchOutcome::Exchanged16`].
     pub fn compare_exchange_16(&mut self, addr: u64, expected: u128, new: u128) -> &mut Self {
         let exchanged = BatchOutcome::Exchanged16(Exchanged16 {
             swapped: false,
@@ -231,18 +241,18 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Number of items.
+    /// Returns the number of operations that have been added to the batch.
     pub fn len(&self) -> usize {
         self.progress.len()
     }
 
-    /// Whether the batch has no items.
+    /// Returns `true` if no operations have been added to the batch.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Sends all items, waits for them, and returns their results in the order in which they were
-    /// added.
+    /// Executes the batch and waits for it to finish. Returns one result per operation, in the
+    /// order in which the operations were added.
     pub fn run(self) -> Vec<Result<BatchOutcome, Error>> {
         let Batch {
             handles,
@@ -270,7 +280,8 @@ impl<'a> Batch<'a> {
         progress.finish(cluster)
     }
 
-    /// Adds an atomic of `len` bytes. `request` gets its address in the cluster.
+    /// Adds an atomic operation on an integer of `len` bytes. `request` builds the request from the
+    /// integer's cluster-wide address.
     #[inline(always)]
     fn add_atomic(
         &mut self,
@@ -291,9 +302,12 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds an item for an address and a length, split into requests for at most `max_len` bytes
-    /// each. `request` gets the position of a part in the item. `outcome` is the result of a
-    /// successful item; replies fill in its values.
+    /// Adds an operation on `range` (an address and a length) to the batch, split into requests of
+    /// at most `max_len` bytes.
+    ///
+    /// `request` builds each request from the part's offset within the range and its location on a
+    /// server. `outcome` is a placeholder for the successful result, which the replies fill in
+    /// later.
     #[inline(always)]
     fn add<'r>(
         &mut self,
@@ -311,7 +325,9 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Adds an item whose parts are put into frames by `push`, which returns the frame.
+    /// Adds an operation to the batch, split into parts of at most `max_len` bytes. `push` must
+    /// append each part to a frame and return that frame. Its arguments are the batch's frames, the
+    /// operation's index, the part's offset within the operation, and the part's location.
     #[inline(always)]
     fn add_parts<P>(
         &mut self,
@@ -340,7 +356,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Adds an item that is not sent.
+    /// Adds an operation that has already failed, so that `error` is reported at its position in
+    /// the results. Nothing is sent for it.
     fn add_failed(&mut self, error: Error) -> &mut Self {
         self.progress.add_failed(error);
         self
@@ -355,13 +372,15 @@ fn read_of(_at: u64, part: ServerRange) -> Request<'static> {
     }
 }
 
-/// Executes reads with segments on this machine, and removes the frames that are complete then.
+/// Serves as many reads as possible directly from the shared memory of servers on this machine, and
+/// removes the frames that have nothing left to send.
 fn read_local(
     handles: &BatchHandles<'_>,
     frames: &mut Vec<BatchFrame<'_>>,
     progress: &mut BatchProgress<'_>,
 ) {
-    // A server with a frame that is not complete. Its later frames must wait.
+    // The server whose previous frame still has to be sent. Its later frames must be sent as well,
+    // because reading them locally now would overtake that frame.
     let mut waits_for = None;
     frames.retain_mut(|frame| {
         let server = frame.server();
@@ -372,7 +391,8 @@ fn read_local(
     });
 }
 
-/// Sends the frames to all their servers at once, and takes the replies.
+/// Sends the frames to all their servers concurrently, and records the replies and failures in
+/// `progress`. The frames must be sorted by server.
 fn send(
     cluster: &Cluster,
     reconnect_epoch: u32,
@@ -380,7 +400,7 @@ fn send(
     progress: &mut BatchProgress<'_>,
 ) {
     if let [frame] = frames {
-        // Most batches are one frame.
+        // Most batches fit into a single frame, which doesn't need a pipeline.
         let result = cluster.call_into(
             frame.server(),
             frame.request(0),
@@ -428,7 +448,7 @@ fn send(
     }
 }
 
-/// Sends the frames to replicas, one after the other.
+/// Executes a batch on replicated memory, one frame at a time.
 fn run_replicated(
     handles: &BatchHandles<'_>,
     frames: &[BatchFrame<'_>],
@@ -443,8 +463,12 @@ fn run_replicated(
     }
 }
 
-/// Sends a [scattered](crate::transport::scattered) frame, of which each item counts as one block.
-/// An error ends the whole frame, so that the call does not wait for one timeout after the other.
+/// Sends a frame with many requests to replicated memory in several slices, to limit the number of
+/// blocks that the replicas work on at once (see [`crate::transport::scattered`]). We assume that
+/// each request touches one block.
+///
+/// If a slice fails, we also fail the rest of the frame. Otherwise, the call could wait for one
+/// timeout per slice.
 fn send_in_slices(
     handles: &BatchHandles<'_>,
     frame: &BatchFrame<'_>,
@@ -462,8 +486,11 @@ fn send_in_slices(
     }
 }
 
-/// Sends a frame to a replica. Then sends the items that need another replica, each on its own.
-/// After one of them has failed slowly, the others fail without another attempt.
+/// Sends a frame to one replica. Any requests in it that this replica couldn't complete are then
+/// retried individually, failing over to the other replicas.
+///
+/// Once such a retry has used up half of the timeout and failed, we fail the remaining requests
+/// without trying them.
 fn send_to_replicas(
     handles: &BatchHandles<'_>,
     frame: &BatchFrame<'_>,
@@ -480,8 +507,8 @@ fn send_to_replicas(
         })?;
     let mut has_timed_out = false;
     for &RetryPart { index, status } in &retries {
-        // An item with an expired id gets a new one, unless an earlier replica may have executed
-        // the item.
+        // The retry ID lets replicas detect a duplicate request. If it has expired, we can only
+        // switch to a new one if no earlier replica might have executed the request.
         let needs_new_id = status == Status::RetryExpired && !may_be_done;
         let retry_id = if needs_new_id { None } else { whole.retry_id };
         let mut reply = Vec::new();

@@ -1,4 +1,8 @@
-//! Copies inside the address space, and between allocations.
+//! Copies from one range of the cluster's memory to another, within or between allocations.
+//!
+//! We first split a copy into *stretches* that are contiguous on both sides, and then into *steps*
+//! that have a single source server and a single target server. As in memmove(3), we work backwards
+//! if the target starts inside the source.
 
 use mcomp_wire::Request;
 
@@ -6,27 +10,33 @@ use crate::cluster::zeros;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
-/// Maximum bytes of a copy between two servers that this process holds at a time.
+/// The maximum number of bytes that this process buffers at a time while it copies between two
+/// servers.
 const MAX_BUFFERED: u64 = 4 << 20;
 
 impl Cluster {
-    /// Copies `len` bytes from `from` to `to`. The ranges may overlap.
+    /// Copies `len` bytes from the address `from` to the address `to`. The ranges can overlap, as
+    /// with memmove(3).
     ///
-    /// A copy inside one server stays there. A copy between two servers passes through this
-    /// process, at most 4 MiB at a time, and so does a copy between overlapping ranges of
-    /// replicated memory. Writes by others during the copy may be copied or not.
+    /// If both ranges lie on the same server, that server copies the bytes itself. A copy between
+    /// two servers passes through this process, at most 4 MiB at a time, and so does a copy between
+    /// overlapping ranges of replicated memory.
+    ///
+    /// The copy is not atomic, so it might or might not include concurrent writes to the source.
     pub fn copy(&self, from: u64, to: u64, len: u64) -> Result<(), Error> {
         self.copy_into(from, self, to, len)
     }
 
-    /// Like [`Cluster::copy`], from the address `from` of this handle to the address `to` of
-    /// `target`. Each of the two may be the whole cluster. The servers check both allocations, and
-    /// the fencing token of `target`.
+    /// Like [`Cluster::copy`], but `from` is an address in `self` and `to` is an address in
+    /// `target`. Each of them can be a handle for an allocation, or the whole cluster. The servers
+    /// check that both allocations still exist, and check the fencing token of `target`.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`], and if plain addresses
-    /// overlap the bytes of a split allocation.
+    /// Returns [`Error::Usage`] in these cases:
+    /// - `self` and `target` don't originate from the same call to [`Cluster::connect`].
+    /// - One side is an allocation that is split into several ranges, the other side is the whole
+    ///   cluster, and the two ranges overlap.
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
         self.check_same_client(target)?;
         target.check_mutable()?;
@@ -34,7 +44,8 @@ impl Cluster {
         let target = target.pin_epoch()?;
         let mut is_partly_done = false;
         for Stretch { at, addresses } in source.stretches(from, &target, to, len)? {
-            // Equal addresses need no copy, unless one of two allocations there has ended.
+            // Copying a range onto itself needs no requests. But if a handle is involved, its
+            // allocation might have been freed and the memory reused, and then the copy must fail.
             if addresses.from == addresses.to
                 && (source.handle().is_some() || target.handle().is_some())
             {
@@ -56,8 +67,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks a copy, and splits it where an extent ends. No stretch overwrites the source of a
-    /// later one.
+    /// Validates a copy, and splits it into stretches whose source and target are both contiguous
+    /// in the cluster's address space. The stretches are ordered so that none overwrites the source
+    /// of a later one.
     fn stretches(
         &self,
         from: u64,
@@ -67,7 +79,9 @@ impl Cluster {
     ) -> Result<Vec<Stretch>, Error> {
         let read = self.check_range(from, len)?;
         let written = target.check_range(to, len)?;
-        // Ranks cannot order the bytes of a split allocation and plain addresses.
+        // We choose the direction of the copy by comparing ranks (see `Layout::rank_of`). The ranks
+        // of a non-contiguous allocation can't be compared with plain cluster addresses, so we
+        // reject such a copy if it overlaps.
         let is_mixed = self.layout().is_split() != target.layout().is_split();
         let has_plain_addresses = self.handle().is_none() || target.handle().is_none();
         if is_mixed
@@ -105,7 +119,9 @@ impl Cluster {
         Ok(stretches)
     }
 
-    /// `from_offset` and `to_offset` are the addresses of the step in the two handles.
+    /// Executes one step of a copy, on the server if possible, and otherwise through a local
+    /// buffer. `step` holds cluster-wide addresses; `from_offset` and `to_offset` are the same
+    /// positions relative to `self` and `target`.
     fn copy_step(
         &self,
         from_offset: u64,
@@ -115,8 +131,8 @@ impl Cluster {
     ) -> Result<(), Error> {
         let CopyStep { from, to, len } = step;
         let server = self.home_server(from_offset);
-        // A second replica that repeats such a copy would read bytes that the first one has already
-        // written.
+        // An overlapping copy is not idempotent. If we failed over to a second replica, it would
+        // read source bytes that the first replica had already overwritten.
         let is_unsafe_to_repeat = self.replicas() > 1 && from.abs_diff(to) < len;
         if server == target.home_server(to_offset) && !is_unsafe_to_repeat {
             let copy = Request::Copy {
@@ -136,12 +152,12 @@ impl Cluster {
 /// A part of a copy whose source and target are both contiguous.
 #[derive(Clone, Copy, Debug)]
 struct Stretch {
-    /// Position in the copy.
+    /// The number of bytes from the start of the whole copy to the start of this stretch.
     at: u64,
     addresses: CopyStep,
 }
 
-/// A copy between addresses of the cluster.
+/// A copy of `len` contiguous bytes between two cluster-wide addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CopyStep {
     from: u64,
@@ -149,16 +165,17 @@ struct CopyStep {
     len: u64,
 }
 
-/// Splits a copy into steps with one source server and one target server. No step overwrites the
-/// source of a later one.
+/// Splits a contiguous copy into steps that each have a single source server and a single target
+/// server. The steps are ordered so that none overwrites the source of a later one.
 ///
-/// `max_len` limits the steps inside one server.
+/// `k` is the number of bytes per server. A step within one server is at most `max_len` bytes long,
+/// and a step between servers at most [`MAX_BUFFERED`].
 fn copy_steps(
     k: u64,
     max_len: u64,
     CopyStep { from, to, len }: CopyStep,
 ) -> impl Iterator<Item = CopyStep> {
-    // If the target begins inside the source, the copy has to start at the end, like memmove.
+    // If the target starts inside the source, we must copy from the end backwards, as memmove does.
     let backward = to > from && to - from < len;
     let mut left = if from == to { 0 } else { len };
     std::iter::from_fn(move || {

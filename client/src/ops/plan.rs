@@ -1,53 +1,57 @@
-//! [`TransferPlan`]: the ranges of one call, sorted by server and cut into frames.
+//! Plans a call with many ranges, such as a gather, by grouping the ranges by server and packing
+//! them into request frames.
 //!
-//! A range is cut only at the border of a block, so its part in each block stays atomic. A plan
-//! allocates no memory for a single range.
+//! We only split a range at block boundaries, so the access to each block stays atomic. Planning
+//! needs no heap allocation per range.
 //!
-//! Replicas exchange a whole block for each block that a request changes. So a scattered call is
-//! sorted by block, and each of its frames has few blocks. The parts of each block keep their
-//! order.
+//! With replication, the replicas exchange a whole block for every block that a request modifies,
+//! however few bytes change. For a call with many ranges, we therefore sort the ranges by block and
+//! limit the number of blocks per frame. Accesses to the same block keep their order.
 
 use std::ops::Range;
 
 use mcomp_wire::{BLOCK_SIZE, Ranges, limits};
 
-/// Bytes of a range in a request.
+/// The encoded size of one range (an address and a length) in a request, in bytes.
 const RANGE_LEN: usize = 16;
-/// Maximum bytes of all ranges and data in a request. The rest of the body is for the fields before
-/// them.
+/// The maximum combined size of a request's range list and data, in bytes. The rest of the body is
+/// reserved for the fields that precede them.
 const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
 
-/// The checked ranges of one call.
+/// The bounds-checked ranges of one call, grouped by server.
 #[derive(Debug, Default)]
 pub(crate) struct TransferPlan {
-    /// For each server up to the last one with parts, its parts in the order of their execution.
+    /// The ranges for each server, indexed by server ID, in the order in which they must be
+    /// executed. The list ends with the last server that the call involves.
     pub(crate) parts: Vec<Vec<Part>>,
 }
 
-/// Bytes of one server, at most [`limits::MAX_PAYLOAD`], and their place in the caller's buffers.
+/// A contiguous range of at most [`limits::MAX_PAYLOAD`] bytes on one server, and the place of its
+/// bytes in the caller's buffers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     pub(crate) addr: u64,
     pub(crate) len: usize,
-    /// Index of the buffer.
+    /// Which of the caller's buffers holds the bytes.
     pub(crate) buffer: usize,
-    /// Position in the buffer.
+    /// The offset of the bytes within the caller's buffer.
     pub(crate) at: usize,
 }
 
-/// Parts of one request.
+/// The ranges that are sent to a server in a single request.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Frame<'p> {
     pub(crate) parts: &'p [Part],
-    /// Bytes of all parts.
+    /// The total length of the parts, in bytes.
     pub(crate) total: usize,
 }
 
-/// A server and its frames.
+/// One server's share of a call: the server's ID, and the frames to send to it.
 pub(crate) type Share<'p> = (u32, Vec<Frame<'p>>);
 
 impl TransferPlan {
-    /// Adds a part, or extends the last one of its server.
+    /// Appends a part to a server's list. If the part continues the previous one both in memory and
+    /// in the caller's buffer, the two are merged.
     #[inline]
     pub(crate) fn push(&mut self, server: u32, part: Part) {
         if self.parts.len() <= server as usize {
@@ -60,7 +64,8 @@ impl TransferPlan {
         }
     }
 
-    /// Cuts the parts at the borders of blocks, and sorts them by block.
+    /// Splits all parts at block boundaries, and sorts each server's parts by block. The sort is
+    /// stable, so accesses to the same block keep their order.
     pub(crate) fn sort_by_block(&mut self) {
         for parts in &mut self.parts {
             for mut part in std::mem::take(parts) {
@@ -79,7 +84,8 @@ impl TransferPlan {
         }
     }
 
-    /// The frames of READV or WRITEV for all servers that have parts, in rising order of servers.
+    /// Packs the parts into frames for vectored reads or writes. Returns the frames of each server
+    /// that is involved, in ascending order of server ID.
     pub(crate) fn shares(&self) -> Vec<Share<'_>> {
         let mut shares = Vec::new();
         for (server, parts) in (0..).zip(&self.parts) {
@@ -98,17 +104,18 @@ impl TransferPlan {
 }
 
 impl Part {
-    /// Position in the buffer.
+    /// Returns the index range that this part occupies in the caller's buffer.
     pub(crate) fn bytes(&self) -> Range<usize> {
         self.at..self.at + self.len
     }
 
-    /// Block of the first byte.
+    /// Returns the number of the block that contains the part's first byte.
     fn block(&self) -> u64 {
         self.addr / BLOCK_SIZE
     }
 
-    /// Whether `next` follows in the memory and in the buffer, and both fit into one part.
+    /// Whether `next` can be merged into this part. It must follow directly, both in memory and in
+    /// the caller's buffer, and the result must fit into one request.
     fn can_take(&self, next: Part) -> bool {
         let follows_in_memory = self.addr + self.len as u64 == next.addr;
         let follows_in_buffer = self.buffer == next.buffer && self.bytes().end == next.at;
@@ -117,7 +124,11 @@ impl Part {
 }
 
 impl<'p> Frame<'p> {
-    /// Takes as many of the first parts as fit. With `max_blocks`, the parts are sorted by block.
+    /// Builds a frame from as many leading `parts` as fit into one request, and advances `parts`
+    /// past them.
+    ///
+    /// `max_blocks` also limits the number of distinct blocks in the frame. That requires the parts
+    /// to be sorted by block.
     pub(crate) fn take(
         parts: &mut &'p [Part],
         max_ranges: usize,
@@ -144,7 +155,7 @@ impl<'p> Frame<'p> {
         frame
     }
 
-    /// Address and length of each part.
+    /// Returns the address and length of each part.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
         self.parts
             .iter()
@@ -152,14 +163,14 @@ impl<'p> Frame<'p> {
             .collect()
     }
 
-    /// The list of ranges, as READV and WRITEV have it.
+    /// Encodes the list of ranges with which the body of a vectored read or write starts.
     pub(crate) fn encode_ranges(&self) -> Vec<u8> {
         let mut body = Vec::new();
         Ranges::emit(&self.ranges(), &mut body);
         body
     }
 
-    /// Appends the bytes of all parts to `body`.
+    /// Appends the data of all parts to `body`, copying it from the caller's `buffers`.
     pub(crate) fn append_data(&self, buffers: &[(u64, &[u8])], body: &mut Vec<u8>) {
         body.reserve(self.total);
         for part in self.parts {

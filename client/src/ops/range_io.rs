@@ -1,25 +1,28 @@
-//! A range of memory as a file, through `std::io::{Read, Write, Seek}`.
+//! Adapts a range of the cluster's memory to the `Read`, `Write` and `Seek` traits of `std::io`.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use crate::{Cluster, Error};
 
-/// A range of memory that can be used like a file; made by [`Cluster::range`].
+/// A range of memory that can be read and written like a fixed-size file. It is created by
+/// [`Cluster::range`].
 ///
-/// Each call is one request. Wrap the range in [`std::io::BufReader`] or [`std::io::BufWriter`] for
-/// many small ones. At the end of the range, reads and writes return 0 bytes. An [`io::Error`]
-/// contains the [`Error`] as its inner error.
+/// There is no buffering, so wrap it in a [`std::io::BufReader`] or [`std::io::BufWriter`] if you
+/// make many small calls. At the end of the range, reads and writes return `Ok(0)`. If a read or
+/// write fails, the [`io::Error`] wraps the original [`Error`].
 #[derive(Clone, Debug)]
 pub struct RangeIo {
     cluster: Cluster,
     addr: u64,
     len: u64,
-    /// Offset from the start of the range. May be behind its end, as in a file.
+    /// The current offset from the start of the range. As with a file, a seek can move it past the
+    /// end.
     position: u64,
 }
 
 impl Cluster {
-    /// Returns the `len` bytes from `addr` on as a file. Its position 0 is `addr`.
+    /// Returns a file-like view of the `len` bytes starting at `addr`. Position 0 in the view
+    /// corresponds to `addr`.
     pub fn range(&self, addr: u64, len: u64) -> Result<RangeIo, Error> {
         self.check_range(addr, len)?;
         Ok(RangeIo {
@@ -32,7 +35,8 @@ impl Cluster {
 }
 
 impl RangeIo {
-    /// Returns the next address, and how many of `wanted` bytes are left there.
+    /// Returns the address at the current position, and the length `wanted` clamped to the end of
+    /// the range.
     fn remaining(&self, wanted: usize) -> (u64, usize) {
         let left = self.len.saturating_sub(self.position);
         (

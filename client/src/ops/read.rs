@@ -1,4 +1,7 @@
-//! Reads, from segments on this machine if possible, and from servers otherwise.
+//! Reads of a single range.
+//!
+//! If the server runs on this machine, we copy the bytes directly from its shared memory segment.
+//! Otherwise, or if the direct read fails, we send a request.
 
 use mcomp_pager::mapped_address;
 use mcomp_wire::{Request, ServerRange};
@@ -10,11 +13,13 @@ use crate::transport::request::{OutgoingRequest, ReadTarget};
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Fills `buffer` with the bytes from `addr` on. After an error `buffer` may have changed, but
-    /// a handle leaves no byte of another allocation there.
+    /// Reads `buffer.len()` bytes starting at `addr` into `buffer`.
     ///
-    /// The buffer may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes. The
-    /// result is that of memmove(3).
+    /// `buffer` can lie in a [`Mapping`](crate::Mapping), even one that overlaps the source. The
+    /// read then behaves like memmove(3).
+    ///
+    /// If the read fails, `buffer` might still have been overwritten. A read through a handle never
+    /// leaves bytes of another allocation in it, though.
     pub fn read_at(&self, addr: u64, buffer: &mut [u8]) -> Result<(), Error> {
         if let Some(target) = mapped_address(buffer.as_ptr()) {
             return self.read_to_mapping(addr, buffer, target);
@@ -31,8 +36,8 @@ impl Cluster {
         read
     }
 
-    /// Zeroes the buffer of a read through a handle that has failed. It may have bytes of the
-    /// memory's next owner.
+    /// Zeroes the buffer after a failed read through an allocation handle. The allocation might
+    /// have been freed, in which case the buffer could hold the next owner's data.
     #[cold]
     pub(crate) fn discard_read(&self, buffer: &mut [u8]) {
         if self.handle().is_some() {
@@ -60,8 +65,8 @@ impl Cluster {
         self.check_epoch(reconnect_epoch)
     }
 
-    /// Returns the `len` bytes from `addr` on. For ranges that are too large for this machine, see
-    /// [`Cluster::chunks`].
+    /// Reads the `len` bytes starting at `addr` into a new vector. If the range is too large for
+    /// this machine's memory, use [`Cluster::chunks`].
     pub fn read_vec(&self, addr: u64, len: u64) -> Result<Vec<u8>, Error> {
         self.check_range(addr, len)?;
         let mut bytes = zeros(len)?;
@@ -69,14 +74,17 @@ impl Cluster {
         Ok(bytes)
     }
 
-    /// Whether reads from `server` use its memory directly: it runs on this machine, as the same
-    /// user, and an earlier call has connected to it.
+    /// Returns whether reads from `server` access its shared memory directly, without a request.
+    ///
+    /// This requires that the server runs on this machine as the same user, that the memory isn't
+    /// replicated, and that an earlier call has already connected to the server.
     pub fn is_local(&self, server: u32) -> Result<bool, Error> {
         Ok(self.listed_pool(server)?.is_local())
     }
 
-    /// Reads what segments on this machine hold, and returns the parts that servers must be asked
-    /// for, with positions.
+    /// Reads as much of `range` as possible directly from the shared memory of servers on this
+    /// machine. Returns the parts that we still have to request from their servers, each with its
+    /// offset in `buffer`.
     pub(crate) fn read_local(
         &self,
         range: Located<'_>,
@@ -92,8 +100,12 @@ impl Cluster {
         Ok(missing)
     }
 
-    /// Fills `buffer` from the segment of `server`, if it is on this machine. Returns whether that
-    /// worked.
+    /// Tries to fill `buffer` directly from `server`'s shared memory segment. Returns `false` if
+    /// the caller must send a read request instead, for example because the server is on another
+    /// machine.
+    ///
+    /// For an allocation handle, this also verifies that the allocation still existed after the
+    /// copy.
     #[inline(always)]
     pub(crate) fn read_segment(
         &self,
@@ -112,8 +124,11 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Copies bytes of any owner from the segment of `server`, and returns its word `ended`. `None`
-    /// if the server must be asked.
+    /// Copies bytes directly from `server`'s shared memory segment, without checking which
+    /// allocation owns them. Returns `None` if the caller must send a read request instead.
+    ///
+    /// On success, returns the segment's `ended` word, which changes whenever memory is reassigned.
+    /// The caller needs it for the ownership check (see [`crate::handle`]).
     #[inline(always)]
     pub(crate) fn copy_from_segment(
         &self,
@@ -128,7 +143,9 @@ impl Cluster {
         }
     }
 
-    /// Asks the server whether the allocation has outlasted a read from its segment.
+    /// Asks the server whether the handle's allocation still exists after a direct read from shared
+    /// memory. If so, the bytes were ours, and further direct reads need no check until the
+    /// segment's `ended` word changes.
     #[cold]
     #[inline(never)]
     fn confirm_read(
@@ -143,7 +160,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends an empty read, which `server` rejects if the allocation of this handle has ended.
+    /// Checks that this handle's allocation still exists, by sending an empty read that `server`
+    /// would otherwise reject.
     pub(crate) fn check_allocation(&self, server: u32, addr: u64) -> Result<(), Error> {
         self.call(
             server,

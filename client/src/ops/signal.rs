@@ -1,9 +1,10 @@
-//! Writes that add 1 to a counter when they are complete, as the put-with-signal of OpenSHMEM does.
+//! Writes that increment a counter once they are complete, like OpenSHMEM's put-with-signal. The
+//! counter is never incremented after an incomplete write.
 //!
-//! The write and the addition are one batch that stops at its first failure, if one server without
-//! replicas has both and one frame holds them. The frame has the generation of the counter, so a
-//! counter that has ended prevents the write. In all other cases the addition is sent after the
-//! reply to the write.
+//! If the data fits into one frame and lies on the same unreplicated server as the counter, we send
+//! the write and the increment as one batch that stops at its first failure. That frame carries the
+//! generation of the counter's allocation, so if the counter has been freed, the write isn't
+//! executed either. In all other cases, we wait for the write's reply before we send the increment.
 
 use mcomp_wire::{
     AtomicOp, BatchItems, Generation, Kind, Request, Status, emit_item, emit_item_generation,
@@ -15,17 +16,17 @@ use crate::ops::plan::Frame;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
-/// A counter that a write increments: a word of 8 aligned bytes.
+/// The location of the counter that [`Cluster::write_and_signal`] increments after its write.
 #[derive(Clone, Copy, Debug)]
 pub struct Signal<'a> {
-    /// The handle or the cluster in which `addr` is counted.
+    /// The allocation handle, or the whole cluster, that `addr` is relative to.
     pub counters: &'a Cluster,
-    /// Address of the word.
+    /// The address of the counter, a `u64`. It must be a multiple of 8.
     pub addr: u64,
 }
 
-/// Bytes of a batch beside its data and its ranges: the prefix of the frame, the headers of two
-/// items, and the addition.
+/// An upper bound, in bytes, on what a write-and-signal batch needs besides its data and its range
+/// list: the frame's prefix, two item headers, and the increment request.
 const MAX_FRAMING: usize = 256;
 const _: () =
     assert!(limits::MAX_PAYLOAD + limits::MAX_RANGES * 16 + MAX_FRAMING <= limits::MAX_BODY);
@@ -34,8 +35,9 @@ impl Cluster {
     /// Writes `data` to `addr`, and then adds 1 to a counter. A program that sees the new count
     /// also sees all of `data`.
     ///
-    /// The call takes one round trip if one server without replicas has the bytes and the counter,
-    /// and `data` has at most 1 MiB. Otherwise it takes two. Empty data only adds.
+    /// The call needs one round trip if the destination and the counter lie on the same server, the
+    /// memory isn't replicated, and `data` is at most 1 MiB long. Otherwise, it needs two. If
+    /// `data` is empty, the call just increments the counter.
     ///
     /// ```no_run
     /// # use mcomp_client::{Cluster, Error, Signal};
@@ -50,8 +52,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// The counter never grows after an incomplete write. If only the addition fails, the error is
-    /// [`Error::Unknown`].
+    /// If the write fails, the counter is not incremented. If the write succeeds but the increment
+    /// fails, the call returns [`Error::Unknown`].
     pub fn write_and_signal(
         &self,
         addr: u64,
@@ -63,8 +65,8 @@ impl Cluster {
         })
     }
 
-    /// Like [`Cluster::write_and_signal`], with the arguments of [`Cluster::scatter`]. One round
-    /// trip takes up to 4096 runs.
+    /// Like [`Cluster::write_and_signal`], but writes many ranges, as [`Cluster::scatter`] does. A
+    /// single round trip can carry up to 4,096 ranges.
     pub fn scatter_and_signal(
         &self,
         offsets: &[u64],
@@ -77,7 +79,9 @@ impl Cluster {
         })
     }
 
-    /// `data` has a run of `len` bytes for each offset, and `write` writes them.
+    /// Writes `len` bytes of `data` to each offset, and then increments the signal's counter. We
+    /// send both in one batch if possible. Otherwise, we call `write` to write the data, and send
+    /// the increment afterwards.
     fn signal_after(
         &self,
         offsets: &[u64],
@@ -109,7 +113,9 @@ impl Cluster {
         }
     }
 
-    /// Whether one batch can have ordered requests of both handles.
+    /// Whether requests for `self` and `other` can share one batch frame and be executed in order.
+    /// A frame carries only one fencing token, and replicated memory doesn't order changes to
+    /// different blocks.
     fn shares_frames_with(&self, other: &Cluster) -> bool {
         self.replicas() == 1
             && self.fence() == other.fence()
@@ -117,8 +123,8 @@ impl Cluster {
     }
 }
 
-/// The body of a batch that writes `data` to the ranges of a frame, and then increments the word at
-/// `counter`.
+/// Encodes a batch that writes `data` to the ranges in `frame`, and then increments the `u64` at
+/// the address `counter`. The server skips the increment if the write fails.
 fn encode_batch(
     frame: &Frame<'_>,
     data: &[u8],
@@ -148,7 +154,8 @@ fn encode_batch(
     batch
 }
 
-/// Decodes the reply to [`encode_batch`]. The outer error is that of a malformed reply.
+/// Decodes the reply to a batch from [`encode_batch`]. The outer error means that the reply is
+/// malformed, and the inner one that the server rejected the write or the increment.
 fn result_of_batch(body: &[u8], label: &ServerLabel) -> Result<Result<(), Error>, Error> {
     let replies =
         BatchItems::parse_reply(body).map_err(|error| label.protocol(error.to_string()))?;

@@ -1,4 +1,5 @@
-//! Transfers of any length in bounded memory: to an iterator, from a reader, and to a writer.
+//! Streams ranges of any length using a bounded amount of local memory: as an iterator over chunks,
+//! from an `io::Read`, or to an `io::Write`.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -11,35 +12,37 @@ use mcomp_process::thread;
 use crate::cluster::zeros;
 use crate::{Cluster, Error, Outcome};
 
-/// Bytes that an iterator reads at once if its chunks are smaller.
+/// How many bytes the chunk iterator fetches at a time if its chunks are smaller than this.
 const READ_AHEAD: u64 = 4 << 20;
-/// Bytes that a copy reads or writes at once.
+/// The size in bytes of each buffer in `copy_from` and `copy_to`.
 const BUFFER_LEN: u64 = 4 << 20;
-/// Buffers of a copy: one is filled while the other is emptied.
+/// A streaming copy is double-buffered: one buffer is filled while the other is drained.
 const BUFFERS: usize = 2;
 
-/// Iterator over the chunks of a range; made by [`Cluster::chunks`].
+/// An iterator that reads a range of memory chunk by chunk. It is created by [`Cluster::chunks`].
 ///
-/// Each item is an address and the bytes from there on. The iterator ends after an error.
+/// Each item is a chunk's start address and its bytes. After an error, the iterator yields no more
+/// items.
 #[derive(Debug)]
 pub struct Chunks {
     cluster: Cluster,
     rest: Range<u64>,
     chunk_len: u64,
-    /// Bytes that were read ahead. Those before `ahead_at` have been returned.
+    /// The read-ahead buffer. The bytes before the index `ahead_at` have already been yielded.
     ahead: Vec<u8>,
     ahead_at: usize,
 }
 
 impl Cluster {
-    /// Iterates over the `len` bytes from `addr` on in chunks of `chunk_len` bytes. The last chunk
-    /// may be shorter.
+    /// Returns an iterator that reads the `len` bytes starting at `addr` in chunks of `chunk_len`
+    /// bytes. The last chunk can be shorter.
     ///
-    /// Small chunks are read ahead. Holds at most 4 MiB, or one chunk if that is more.
+    /// If the chunks are small, the iterator reads ahead. It buffers at most 4 MiB or one chunk,
+    /// whichever is larger.
     ///
     /// # Panics
     ///
-    /// If `chunk_len` is zero.
+    /// Panics if `chunk_len` is zero.
     pub fn chunks(&self, addr: u64, len: u64, chunk_len: u64) -> Result<Chunks, Error> {
         assert!(chunk_len > 0, "chunk_len must be at least 1");
         let cluster = self.pin_epoch()?;
@@ -53,14 +56,15 @@ impl Cluster {
         })
     }
 
-    /// Writes up to `len` bytes from `reader` to `addr`, and returns how many the reader had.
+    /// Copies up to `len` bytes from `reader` into memory, starting at `addr`. Returns the number
+    /// of bytes copied, which is less than `len` if the reader reaches its end first.
     ///
-    /// Calls `progress` with the number of bytes written so far. Holds two buffers of 4 MiB: one is
-    /// read while the other is written.
+    /// The copy uses two 4 MiB buffers, so that reading and writing overlap. It periodically calls
+    /// `progress` with the number of bytes written so far.
     ///
     /// # Errors
     ///
-    /// After [`Error::Unknown`] the memory holds everything before the part that failed.
+    /// After [`Error::Unknown`], everything before the part that failed has been written.
     pub fn copy_from(
         &self,
         mut reader: impl Read,
@@ -88,7 +92,8 @@ impl Cluster {
                 *write_result = pinned.write_buffers(&full, &empty_sender);
             };
             scope.spawn(c"mcomp-copy", writer).map_err(no_thread)?;
-            // The channel ends when the writer fails.
+            // The writer thread hands each buffer back once it has written it. If a write fails,
+            // the thread exits and closes the channel, which ends this loop.
             while let Some(mut buffer) = helpers.receive(&empty) {
                 written += buffer.len() as u64;
                 progress(written);
@@ -125,10 +130,11 @@ impl Cluster {
         }
     }
 
-    /// Copies the `len` bytes from `addr` on to `writer`, and returns `len`.
+    /// Copies the `len` bytes starting at `addr` to `writer`, flushes the writer, and returns
+    /// `len`.
     ///
-    /// Calls `progress` with the number of bytes copied so far. Holds two buffers of 4 MiB: one is
-    /// read while the other is written.
+    /// The copy uses 4 MiB buffers, and reads ahead while `writer` is busy. It periodically calls
+    /// `progress` with the number of bytes copied so far.
     pub fn copy_to(
         &self,
         addr: u64,
@@ -162,7 +168,8 @@ impl Cluster {
         })
     }
 
-    /// Writes the received buffers to memory, and returns each one for reuse.
+    /// Writes each buffer that arrives on `full` to its address, and then sends it back on `empty`
+    /// for reuse.
     fn write_buffers(
         &self,
         full: &Receiver<(u64, Vec<u8>)>,
@@ -176,12 +183,15 @@ impl Cluster {
                     _ => error,
                 })?;
             is_partly_done = true;
-            // The receiver is gone if the reader has ended.
+            // Sending only fails if the reading thread has stopped, and then nobody needs the
+            // buffer.
             let _ = empty.send(buffer);
         }
         Ok(())
     }
 
+    /// Converts an error at `addr` into one with an unknown outcome, because an earlier part of the
+    /// same call has already modified memory.
     pub(crate) fn partly_done_at(&self, addr: u64, error: Error) -> Error {
         self.pool(self.home_server(addr)).label().partly_done(error)
     }
@@ -194,7 +204,8 @@ fn no_thread(source: io::Error) -> Error {
     }
 }
 
-/// Sends chunks until the range ends or the receiver is gone.
+/// Reads chunks and sends them to the channel, until the range is exhausted or the receiver is
+/// dropped.
 fn send_chunks(chunks: Chunks, sender: &SyncSender<Result<Vec<u8>, Error>>) {
     for chunk in chunks {
         if sender.send(chunk.map(|(_, bytes)| bytes)).is_err() {
@@ -203,7 +214,8 @@ fn send_chunks(chunks: Chunks, sender: &SyncSender<Result<Vec<u8>, Error>>) {
     }
 }
 
-/// Sends the buffers of a copy of `len` bytes, no larger than needed.
+/// Allocates the buffers for a copy of `len` bytes, and sends them to the `empty` channel. A short
+/// copy gets correspondingly small buffers.
 fn send_empty_buffers(empty: &SyncSender<Vec<u8>>, len: u64) -> Result<(), Error> {
     for _ in 0..BUFFERS {
         let mut buffer = zeros(len.min(BUFFER_LEN))?;
@@ -213,7 +225,8 @@ fn send_empty_buffers(empty: &SyncSender<Vec<u8>>, len: u64) -> Result<(), Error
     Ok(())
 }
 
-/// Reads until the buffer is full or the reader ends.
+/// Reads until the buffer is full or the reader reaches end of file. Returns the number of bytes
+/// read.
 fn read_full(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {
@@ -245,7 +258,7 @@ impl Chunks {
             .ahead
             .len()
             .min(self.ahead_at.saturating_add(self.chunk_len as usize));
-        // A single chunk is returned without a copy.
+        // If the buffer holds exactly one chunk, return the buffer itself to avoid a copy.
         let chunk = if self.ahead_at == 0 && end == self.ahead.len() {
             std::mem::take(&mut self.ahead)
         } else {

@@ -1,13 +1,15 @@
-//! Reads and writes of many ranges in one call, with as few frames per server as possible.
+//! Reads and writes of many ranges in one call, packed into as few frames per server as possible.
 //!
-//! All ranges are checked first. All servers then get their frames at once.
+//! We check the bounds of all ranges first, and then send the frames to all servers concurrently.
 //!
-//! The later of two overlapping writes wins. One server executes its frames in order. Replicas do
-//! not, because an earlier frame may be repeated at another replica. So with replicas, overlapping
-//! frames are sent in rounds, one after the other.
+//! If two writes overlap, the later one must win. A single server guarantees this by executing its
+//! frames in order. With replication that isn't enough, because an earlier frame might be retried
+//! on another replica after a later frame has been executed. So we send overlapping frames in
+//! *rounds*, and wait for each round before we start the next.
 //!
-//! The same holds for [scattered](crate::transport::scattered) frames. Their parts are sorted by
-//! block, so that a round has few blocks. The parts of each block keep their order.
+//! With replication, we also use rounds for frames with many ranges, to limit the load on the
+//! replicas (see [`crate::transport::scattered`]). The ranges are then sorted by block, so that
+//! each round touches few blocks. Accesses to the same block keep their order.
 
 use std::ops::Range;
 
@@ -21,11 +23,15 @@ use crate::transport::scattered::{ScatteredCall, is_scattered};
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Reads a run of `len` bytes from each offset. `into` gets the runs one after the other.
+    /// Reads `len` bytes from each of the `offsets`, and stores these ranges back to back in
+    /// `into`.
     ///
-    /// Up to 4,096 runs and 1 MiB for each server take one round trip; with replicas, in up to
-    /// 1,024 blocks, which the threads of a process share. The part of a run in one block is read
-    /// atomically. `into` may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes.
+    /// The part of a range that lies within one block is read atomically. `into` can lie in a
+    /// [`Mapping`](crate::Mapping), even one of the memory that is being read.
+    ///
+    /// One round trip can carry up to 4,096 ranges and 1 MiB per server. With replication, it is
+    /// also limited to 1,024 blocks per server, and concurrent calls in this process share that
+    /// limit.
     ///
     /// ```no_run
     /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -36,7 +42,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`]: the length of `into` differs from `offsets.len() * len`.
+    /// Returns [`Error::Usage`] if the length of `into` is not `offsets.len() * len`.
     pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
         let plan = self.plan_runs(offsets, len, into.len())?;
         if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
@@ -51,19 +57,22 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes a run of `len` bytes to each offset. `data` has the runs one after the other.
+    /// Writes `len` bytes to each of the `offsets`. `data` holds the bytes of all ranges back to
+    /// back.
     ///
-    /// The last of several runs for the same bytes wins. Round trips, atomicity and errors are
-    /// those of [`Cluster::gather`].
+    /// If ranges overlap, the last one wins. Atomicity, errors and the limits per round trip are
+    /// the same as for [`Cluster::gather`].
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
         let plan = self.plan_runs(offsets, len, data.len())?;
         let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
         self.write_planned(plan, &[(0, copy.as_deref().unwrap_or(data))])
     }
 
-    /// Fills each buffer with the bytes from its address on.
+    /// Reads many ranges in one call. Each entry of `ranges` is a start address and the buffer to
+    /// fill from there.
     ///
-    /// The ranges are read independently, so other programs may write between two of them.
+    /// The call as a whole is not atomic: another program can write between the reads of two
+    /// ranges.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -76,13 +85,15 @@ impl Cluster {
         self.read_planned(plan, ranges)
     }
 
-    /// Writes each slice to its address. The last of several slices for the same bytes wins.
+    /// Writes many ranges in one call. Each entry of `ranges` is a start address and the bytes to
+    /// write there. If ranges overlap, the last one wins.
     pub fn write_vectored(&self, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
         let plan = self.plan_buffers(ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
         self.write_planned(plan, ranges)
     }
 
-    /// Plans runs of `len` bytes that follow each other in one buffer of `total` bytes.
+    /// Plans a transfer of `len` bytes at each offset, where the ranges lie back to back in a
+    /// single buffer. Fails if the buffer's length, `total`, doesn't match.
     pub(crate) fn plan_runs(
         &self,
         offsets: &[u64],
@@ -104,7 +115,8 @@ impl Cluster {
         )
     }
 
-    /// Plans ranges with a buffer for each. A range is an address and a length.
+    /// Plans a transfer in which each range has a buffer of its own. `ranges` yields the address
+    /// and length of each range.
     pub(crate) fn plan_buffers(
         &self,
         ranges: impl Iterator<Item = (u64, usize)>,
@@ -116,7 +128,8 @@ impl Cluster {
         )
     }
 
-    /// A range is an address, the index of its buffer, and its position there.
+    /// Checks the bounds of all ranges, and groups them by server. `ranges` yields each range's
+    /// address, the index of the caller's buffer for it, and its position within that buffer.
     fn plan(
         &self,
         ranges: impl Iterator<Item = (u64, usize, Range<usize>)>,
@@ -159,7 +172,8 @@ impl Cluster {
         read
     }
 
-    /// Reads the parts that segments on this machine hold, and removes them from the plan.
+    /// Reads as many parts as possible directly from the shared memory of servers on this machine,
+    /// and removes them from the plan.
     fn read_from_segments(
         &self,
         plan: &mut TransferPlan,
@@ -236,7 +250,8 @@ impl Cluster {
     }
 
     fn write_frames(&self, frames: &[Share<'_>], buffers: &[(u64, &[u8])]) -> Result<(), Error> {
-        // Each body is built just before it is sent, so copies exist only of the frames in flight.
+        // We build each request body lazily, just before it is sent. That way, we only hold copies
+        // of the data that is in flight.
         let request = |frame: &Frame<'_>| {
             let mut body = frame.encode_ranges();
             frame.append_data(buffers, &mut body);
@@ -249,7 +264,8 @@ impl Cluster {
         self.call_many(shares, &mut |_, _, _: &[u8]| Ok(()))
     }
 
-    /// Calls `send` with at most one frame of this kind for each server, until all parts are done.
+    /// Executes a plan in rounds. Each round calls `send` with at most one frame per server, sized
+    /// for requests of the given `kind`. The next round only starts after `send` has succeeded.
     pub(crate) fn in_rounds(
         &self,
         kind: Kind,
@@ -291,7 +307,7 @@ fn has_scattered_frame((_, frames): &Share<'_>) -> bool {
     frames.iter().any(|frame| is_scattered(frame.parts.len()))
 }
 
-/// Whether any two parts have a byte in common.
+/// Whether any two ranges in these frames overlap.
 fn has_overlap(frames: &[Frame<'_>]) -> bool {
     let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
     parts.sort_unstable_by_key(|part| part.addr);

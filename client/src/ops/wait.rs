@@ -1,9 +1,12 @@
-//! Waiting for the change of a word, across machines.
+//! Futex-like waiting for an 8-byte word to change, across machines.
 //!
-//! The request WAIT sleeps at a server, and returns the word. The server checks it like a read, and
-//! the client accepts it only from a connection to the memory that its reads use. After any failure
-//! of WAIT, an ordinary read gives the value or the error. So a lost wake or a failed WAIT costs
-//! time, and never a wrong result.
+//! A WAIT request blocks on the server until its condition holds or it times out, and then returns
+//! the word. The server applies the same checks to it as to a read. We in turn only send it over a
+//! connection that reaches the same memory as our reads, and not, say, memory that has since been
+//! restored from a snapshot.
+//!
+//! If a WAIT fails for any reason, we fall back to an ordinary read to get the value or the error.
+//! So a lost wakeup or a failed WAIT only costs time, and never produces a wrong result.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +18,18 @@ use crate::transport::pool::REPLICA_TIMEOUT;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
-/// Time between two reads while no server executes WAIT, for example at its limit of connections.
+/// How often we poll the word with ordinary reads while WAIT requests fail, for example because the
+/// server has reached its connection limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Cluster {
-    /// Waits until the 8 bytes at `addr` differ from `seen`, and returns their value. Returns
-    /// `None` after `timeout`.
+    /// Blocks until the `u64` at `addr` differs from `seen`, and returns its new value. Returns
+    /// `None` if `timeout` expires first.
     ///
-    /// This is a futex that spans machines. Each call that changes the word ends the wait. A store
-    /// through a mapping needs [`Cluster::notify`], or is found within a second. A change that is
-    /// undone at once may be missed, so prefer words that only grow. A wait costs one round trip
-    /// for each second that it begins.
+    /// This works like a futex across machines. Any call that changes the word wakes the waiters. A
+    /// store through a mapping doesn't: follow it with [`Cluster::notify`], or the waiters can take
+    /// up to a second to notice it. A waiter can miss a change that is quickly undone, so prefer
+    /// counters that only grow.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -36,16 +40,18 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     ///
-    /// Each waiting thread has a connection in addition to
-    /// [`Options::max_connections`](crate::Options::max_connections). The wait outlasts a server
-    /// that is back within [`Options::timeout`](crate::Options::timeout).
+    /// Waiting costs one round trip, plus one for each further second. Each waiting thread uses its
+    /// own connection, which doesn't count towards
+    /// [`Options::max_connections`](crate::Options::max_connections). The wait survives a server
+    /// restart if the server is back within [`Options::timeout`](crate::Options::timeout).
     pub fn wait(&self, addr: u64, seen: u64, timeout: Duration) -> Result<Option<u64>, Error> {
         let value = self.wait_until(addr, Until::Differs(seen), timeout)?;
         Ok((value != seen).then_some(value))
     }
 
-    /// Like [`Cluster::wait`], until the word is at least `minimum`. Smaller changes cost no
-    /// message.
+    /// Like [`Cluster::wait`], but blocks until the `u64` at `addr` is at least `minimum`. The
+    /// server evaluates the condition, so changes that stay below `minimum` send no message to the
+    /// waiter.
     pub fn wait_at_least(
         &self,
         addr: u64,
@@ -56,7 +62,9 @@ impl Cluster {
         Ok((value >= minimum).then_some(value))
     }
 
-    /// Returns the first value that meets the condition, or the value after `timeout`.
+    /// Blocks until the `u64` at `addr` meets the condition `until`, and returns its value. If
+    /// `timeout` expires first, returns the last value seen, so the caller must check the condition
+    /// again.
     pub(crate) fn wait_until(
         &self,
         addr: u64,
@@ -69,8 +77,9 @@ impl Cluster {
         let began = Instant::now();
         let mut down_since = None;
         let left = || timeout.saturating_sub(began.elapsed());
-        // A segment on this machine has the word without a message. The first read also identifies
-        // the memory.
+        // Start with an ordinary read if the server is local, because that needs no message. We
+        // also need one if this is our first contact with the server, to learn which memory the
+        // WAIT connection must match.
         let mut must_read = pool.is_local() || !pool.is_epoch_checked() || timeout.is_zero();
         let mut has_failed = false;
         loop {
@@ -107,8 +116,11 @@ impl Cluster {
         }
     }
 
-    /// Lets all callers of [`Cluster::wait`] for `addr` read the word again, after a store through
-    /// a mapping. Returns whether any of them was asleep.
+    /// Wakes all threads, on any machine, that are blocked in [`Cluster::wait`] on `addr`, so that
+    /// they check the word again. Returns whether any thread was waiting.
+    ///
+    /// You only need this after a store through a mapping. All other writes wake the waiters
+    /// automatically.
     pub fn notify(&self, addr: u64) -> Result<bool, Error> {
         let ServerRange {
             server: home, addr, ..
@@ -127,8 +139,9 @@ impl Cluster {
         Ok(u64::from_le_bytes(word))
     }
 
-    /// Sends one WAIT to the server that also gets the notifications: the first replica that
-    /// replies.
+    /// Sends one WAIT request, which blocks on the server for up to a second, and returns the
+    /// word's value. With replication, we send it to the first responsive replica, because
+    /// notifications go there too.
     fn sleep_at_server(
         &self,
         place: ServerRange,
@@ -166,7 +179,11 @@ impl Cluster {
         value.map_err(|error| self.pool(server).label().no_reply(error, false, sleep))
     }
 
-    /// A connection outside the pool, to the same memory as the connections of the pool.
+    /// Returns a connection for a WAIT request. It comes from outside the server's regular pool, so
+    /// that waiting threads can't exhaust that pool.
+    ///
+    /// Fails if the connection reaches different memory than the pooled ones, for example after a
+    /// restore from a snapshot.
     fn connection_for_wait(
         &self,
         server: u32,

@@ -1,4 +1,7 @@
-//! Frames of a batch: encoding of their requests, and decoding of their replies.
+//! Packs the requests of a batch into frames, and decodes the replies.
+//!
+//! A frame is a single BATCH message to one server. Each request in it is called a *part*, because
+//! a long operation (*item*) of the batch is split into several requests.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -18,17 +21,18 @@ use crate::error::ServerLabel;
 use crate::transport::pipeline::is_for_other_replica;
 use crate::transport::request::{BodyParts, MAX_COPIED, OutgoingRequest, is_copied};
 
-/// Frames of a batch, in the order in which they were begun.
+/// All frames of a batch, in the order in which they were created.
 #[derive(Debug, Default)]
 pub(super) struct Frames<'a> {
     frames: Vec<BatchFrame<'a>>,
-    /// For each server, the index of the frame that takes new parts; an invalid index if there is
-    /// none.
+    /// For each server, the index of its newest frame, to which we append new requests.
+    /// `usize::MAX` means that the server has no frame yet.
     newest: Vec<usize>,
 }
 
 impl<'a> Frames<'a> {
-    /// Returns a frame for `server` with space for this request.
+    /// Returns the newest frame for `server` if `request` still fits into it, and otherwise starts
+    /// a new frame.
     #[inline(always)]
     pub(super) fn frame_for(&mut self, server: u32, request: &Request<'_>) -> &mut BatchFrame<'a> {
         let newest = self
@@ -60,41 +64,43 @@ impl<'a> Frames<'a> {
         at
     }
 
-    /// Returns all frames in rising order of servers.
+    /// Returns all frames, sorted by server ID. Frames for the same server keep their order.
     pub(super) fn by_server(mut self) -> Vec<BatchFrame<'a>> {
         self.frames.sort_by_key(BatchFrame::server);
         self.frames
     }
 }
 
-/// A part of a frame that another replica must execute.
+/// A request in a frame that one replica couldn't complete, and that we must retry on its own.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryPart {
-    /// Index in the frame.
+    /// The request's index within its frame.
     pub(super) index: usize,
-    /// Status with which the first replica rejected it.
+    /// The status with which the replica rejected the request.
     pub(super) status: Status,
 }
 
-/// One request of a frame: a whole item, or a part of it.
+/// One request in a frame. It covers a whole operation (*item*) of the batch, or part of an
+/// operation that had to be split.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ItemPart {
-    /// Index of the item in the batch.
+    /// The index of the batch operation that this request belongs to.
     pub(super) item: usize,
-    /// Offset of the part in the item's bytes.
+    /// Where this request's bytes start within the whole operation's range.
     pub(super) offset: usize,
-    /// Bytes of a successful reply.
+    /// The length of a successful reply, in bytes.
     pub(super) reply_len: usize,
-    /// Whether the request may change memory.
+    /// Whether the request can modify memory.
     pub(super) modifies: bool,
     handle: HandleIndex,
-    /// Address of a read.
+    /// The address to read from, or `None` if the request isn't a read.
     read_from: Option<u64>,
-    /// Position of the request in the frame's body.
+    /// The byte offset of the encoded request in the frame's body.
     at: usize,
 }
 
-/// Data of a large write, which several frames may share.
+/// The data of a large write. Cloning it is cheap, so a write that is split over several frames can
+/// share it.
 #[derive(Clone, Debug)]
 pub(super) enum WriteData<'a> {
     Borrowed(&'a [u8]),
@@ -119,7 +125,7 @@ impl WriteData<'_> {
     }
 }
 
-/// A write whose data is not copied before its frame is sent.
+/// A write request that refers to its data, instead of copying it into the frame's body.
 #[derive(Clone, Debug)]
 pub(super) struct LargeWrite<'a> {
     addr: u64,
@@ -128,7 +134,7 @@ pub(super) struct LargeWrite<'a> {
 }
 
 impl<'a> LargeWrite<'a> {
-    /// Writes this range of `data` to `addr`.
+    /// Creates a request that writes `data[range]` to `addr`.
     pub(super) fn new(addr: u64, data: &WriteData<'a>, range: Range<usize>) -> LargeWrite<'a> {
         LargeWrite {
             addr,
@@ -149,29 +155,34 @@ impl<'a> LargeWrite<'a> {
     }
 }
 
-/// Requests that travel in one frame. There are at most [`limits::MAX_BATCH`].
+/// Up to [`limits::MAX_BATCH`] requests that are sent to one server in a single frame.
 ///
-/// With more than one request:
-/// - The body of the frame and that of its reply have at most [`limits::MAX_PAYLOAD`] bytes each.
-/// - All fills together have at most [`limits::MAX_SPAN`] bytes, so that a frame takes no longer
-///   than the longest fill.
-/// - The reply to a frame that modifies memory is short enough for the server to store it.
+/// A frame with more than one request also stays within these limits:
+/// - Its body and the body of its reply are each at most [`limits::MAX_PAYLOAD`] bytes long.
+/// - Its fills cover at most [`limits::MAX_SPAN`] bytes in total, so that the server spends no more
+///   time on the frame than on the largest single fill.
+/// - If it modifies memory, its reply fits into the server's reply cache, so that the frame can be
+///   resent safely.
 #[derive(Debug)]
 pub(super) struct BatchFrame<'a> {
     server: u32,
     parts: Vec<ItemPart>,
-    /// Encoded requests, without the data of large writes.
+    /// The encoded requests. For a large write, this only contains the header, not the data.
     body: Vec<u8>,
-    /// Large writes, each with the index of its part. Their data belongs behind their encoded heads
-    /// in `body`.
+    /// The large writes, each with its index in `parts`. On the wire, a write's data follows its
+    /// header from `body`.
     large: Vec<(usize, LargeWrite<'a>)>,
     large_len: usize,
     reply_len: usize,
     touched_len: u64,
     modifies: bool,
-    /// The word `ended` of the segment before the frame was sent, if a handle needs a confirmation.
+    /// Set if a direct read from a local server's shared memory couldn't be used, because the
+    /// server must first confirm that the allocation still exists. The value is the segment's
+    /// `ended` word (which changes whenever memory is reassigned), as loaded before sending this
+    /// frame.
     ended: Option<u64>,
-    /// Relaxed: one thread runs a batch. It is atomic only to make the batch `Sync`.
+    /// Whether the reply has been processed. Only one thread runs a batch, so Relaxed is enough;
+    /// the field is atomic only to keep the batch `Sync`.
     has_reply: AtomicBool,
 }
 
@@ -195,12 +206,13 @@ impl<'a> BatchFrame<'a> {
         self.server
     }
 
-    /// Number of requests.
+    /// Returns the number of requests in the frame.
     pub(super) fn part_count(&self) -> usize {
         self.parts.len()
     }
 
-    /// Returns some of the requests, at least one, as a frame that is ready to be sent.
+    /// Copies a non-empty range of this frame's requests into a new frame. The new frame is only
+    /// meant to be sent, so don't add requests to it.
     pub(super) fn slice(&self, range: Range<usize>) -> BatchFrame<'a> {
         let start = self.parts[range.start].at;
         let end = self.end_of(range.end - 1);
@@ -224,17 +236,17 @@ impl<'a> BatchFrame<'a> {
         }
     }
 
-    /// Whether a request of the frame may change memory.
+    /// Whether any request in the frame can modify memory.
     pub(super) fn modifies(&self) -> bool {
         self.modifies
     }
 
-    /// Whether the reply has arrived.
+    /// Whether the server's reply to this frame has been received and processed.
     pub(super) fn has_reply(&self) -> bool {
         self.has_reply.load(Relaxed)
     }
 
-    /// Whether another request fits.
+    /// Whether `request` can be added without exceeding any of the frame's limits.
     #[inline(always)]
     pub(super) fn has_space(&self, request: &Request<'_>) -> bool {
         let is_stored = self.modifies || request.modifies();
@@ -250,14 +262,16 @@ impl<'a> BatchFrame<'a> {
             && self.touched_len + request.touched_len() <= limits::MAX_SPAN
     }
 
-    /// Adds a request that fits, or that is the first one.
+    /// Appends a request. Unless the frame is empty, the caller must have checked
+    /// [`BatchFrame::has_space`].
     #[inline(always)]
     pub(super) fn push(&mut self, item: usize, offset: usize, request: &Request<'_>) {
         self.count(item, offset, request);
         emit_item(request, &mut self.body);
     }
 
-    /// Adds a large write.
+    /// Appends a large write. Only its header is encoded now; the data stays where it is until the
+    /// frame is sent.
     pub(super) fn push_large(&mut self, item: usize, write: LargeWrite<'a>) {
         self.count(item, 0, &write.request());
         emit_write_head(write.addr, write.range.len(), &mut self.body);
@@ -265,7 +279,9 @@ impl<'a> BatchFrame<'a> {
         self.large.push((self.parts.len() - 1, write));
     }
 
-    /// Assigns the last request to another handle than that of the batch.
+    /// Marks the most recently added request as belonging to a handle selected with `Batch::on`.
+    /// The request then carries the generation (unique ID) of that handle's allocation, which
+    /// overrides the frame's.
     pub(super) fn set_handle_of_last(
         &mut self,
         handle: HandleIndex,
@@ -282,13 +298,15 @@ impl<'a> BatchFrame<'a> {
         self.parts[index].handle
     }
 
-    /// End of a part in `body`.
+    /// Returns the offset in `body` at which the request with this index ends.
     fn end_of(&self, index: usize) -> usize {
         self.parts
             .get(index + 1)
             .map_or(self.body.len(), |next| next.at)
     }
 
+    /// Records a request that is about to be encoded at the end of `body`, and counts it against
+    /// the frame's limits.
     #[inline(always)]
     fn count(&mut self, item: usize, offset: usize, request: &Request<'_>) {
         let reply_len = request.reply_len() as usize;
@@ -312,11 +330,13 @@ impl<'a> BatchFrame<'a> {
         });
     }
 
-    /// Executes the reads at the start of the frame with the segment of a server on this machine,
-    /// as far as possible, and removes them. Returns whether the frame is empty then.
+    /// Serves the frame's leading reads directly from the shared memory of a server on this
+    /// machine, and removes them from the frame. Returns `true` if that covered all requests, so
+    /// the frame needn't be sent.
     ///
-    /// A read behind a change stays, because it must see the change. So does a read whose handle
-    /// needs a confirmation: the frame then confirms all handles in one round trip.
+    /// We stop at the first request that modifies memory, because later reads must see its effect.
+    /// We also stop at a read for which the server must confirm that the allocation still exists.
+    /// Sending the rest of the frame then confirms all its allocations in one round trip.
     pub(super) fn read_local(
         &mut self,
         handles: &BatchHandles<'_>,
@@ -348,7 +368,8 @@ impl<'a> BatchFrame<'a> {
         true
     }
 
-    /// Lets the handles of successful parts read from the segment again.
+    /// Records that the server has confirmed the allocation of every successful request, so that
+    /// later reads of these allocations can go directly to the server's shared memory again.
     pub(super) fn confirm_handles(&self, handles: &BatchHandles<'_>, progress: &BatchProgress<'_>) {
         let Some(ended) = self.ended else { return };
         let accepted = self
@@ -360,7 +381,7 @@ impl<'a> BatchFrame<'a> {
         }
     }
 
-    /// Removes the first `count` parts, which are reads.
+    /// Removes the first `count` requests, which must all be reads.
     fn remove_first(&mut self, count: usize) {
         let start = self.parts[count].at;
         for part in self.parts.drain(..count) {
@@ -375,8 +396,8 @@ impl<'a> BatchFrame<'a> {
         self.body.drain(..start);
     }
 
-    /// Returns the frame as one request. Copies large writes if that costs less than borrowing
-    /// them.
+    /// Builds the BATCH request for this frame. The data of each large write is either copied into
+    /// the body or borrowed, as [`is_copied`] decides.
     pub(super) fn request(&self, tag: u64) -> OutgoingRequest<'_> {
         if self.large.is_empty() {
             return OutgoingRequest::from_bytes(
@@ -411,11 +432,11 @@ impl<'a> BatchFrame<'a> {
         OutgoingRequest::from_parts(tag, Kind::Batch, parts, self.reply_len, self.modifies)
     }
 
-    /// Gives the reply of each part to `progress`.
+    /// Decodes the reply to this frame, and records the result of each request in `progress`.
     ///
-    /// With `retries`, parts that another replica can execute go there instead of failing. Returns
-    /// an error if the reply does not match the requests. The remaining parts then have no result
-    /// yet.
+    /// If `retries` is given, requests that might succeed on another replica are added to it
+    /// instead of failing. Returns an error if the reply doesn't match the requests; the caller
+    /// must then fail the requests that have no result yet.
     pub(super) fn take_reply(
         &self,
         body: &[u8],
@@ -439,8 +460,9 @@ impl<'a> BatchFrame<'a> {
                     .map_err(malformed)?;
             } else {
                 let status = Status::from_wire(reply.status);
-                // An earlier replica may have executed the part before its allocation ended. The
-                // retry takes that into account.
+                // "Not found" doesn't prove that a write had no effect: an earlier replica might
+                // have executed it before the allocation was freed. The retry path knows whether
+                // that is possible, and then reports an unknown outcome.
                 let may_be_done = part.modifies && status == Status::NotFound;
                 if let Some(retries) = &mut retries
                     && (is_for_other_replica(status) || may_be_done)
@@ -456,8 +478,11 @@ impl<'a> BatchFrame<'a> {
         Ok(())
     }
 
-    /// Returns one part as a request of its own, tagged with its index. `retry_id` is that of the
-    /// frame.
+    /// Builds a standalone request from the frame's request at `index`, in order to retry it on
+    /// another replica. The request is tagged with `index`.
+    ///
+    /// `retry_id` is the ID with which the whole frame was sent. We derive the same ID for this
+    /// request as the replicas did, so that they can detect a duplicate.
     pub(super) fn request_of_part(
         &self,
         index: usize,
@@ -471,8 +496,11 @@ impl<'a> BatchFrame<'a> {
         request
     }
 
-    /// Whether a replica has executed a later write to bytes of part `index`, so that a retry would
-    /// reverse the two. `retries` has the parts that it has not executed, in their order.
+    /// Whether a later request in the frame has already written to bytes that the request at
+    /// `index` writes. Retrying the earlier request would then reverse the order of the two writes.
+    ///
+    /// `retries` lists the requests that still need a retry, sorted by index. All others count as
+    /// executed.
     pub(super) fn has_later_write(&self, index: usize, retries: &[RetryPart]) -> bool {
         let written = |index: usize| self.part(index).access().writes.iter();
         for later in index + 1..self.parts.len() {
@@ -502,7 +530,7 @@ impl<'a> BatchFrame<'a> {
             .expect("the request that was encoded there")
     }
 
-    /// Takes the result of a part that was sent on its own.
+    /// Records the result of a request that was retried on its own.
     pub(super) fn finish_part(
         &self,
         index: usize,
@@ -522,7 +550,7 @@ impl<'a> BatchFrame<'a> {
         progress.finish_part(part);
     }
 
-    /// Fails all parts.
+    /// Fails every request in the frame with `error`.
     pub(super) fn fail(&self, progress: &mut BatchProgress<'_>, error: &Error) {
         for part in &self.parts {
             progress.fail(part, error.clone());

@@ -1,23 +1,26 @@
-//! The handles whose addresses the items of a batch use.
+//! Tracks which allocation each operation of a batch refers to.
 //!
-//! Frames carry the generation of the cluster that has made the batch, if it is a handle. An item
-//! of another handle carries its own.
+//! Servers use an allocation's generation (its unique ID) to reject requests for freed memory. If
+//! the batch was created from a handle, each frame carries that handle's generation. An operation
+//! on any other handle carries its own generation.
 
 use mcomp_wire::Generation;
 
 use crate::layout::Located;
 use crate::{Cluster, Error};
 
-/// Number of a handle in its batch. The cluster that has made the batch has 0.
+/// Identifies a handle within a batch. Index 0 is the `Cluster` that created the batch.
 pub(super) type HandleIndex = u32;
 
-/// The cluster of a batch, and the handles that [`Batch::on`](super::Batch::on) has selected.
+/// The `Cluster` that created a batch, and the allocation handles that were selected later with
+/// [`Batch::on`](super::Batch::on).
 #[derive(Debug)]
 pub(super) struct BatchHandles<'a> {
     batch_cluster: &'a Cluster,
-    /// They have the fencing token of the batch. New items use the last one.
+    /// The handles selected so far, cloned so that they carry the batch's fencing token. New
+    /// operations use the last one.
     others: Vec<Cluster>,
-    /// Reason why the selected handle cannot be used.
+    /// If the currently selected handle can't be used, the error with which its operations fail.
     unusable: Option<Error>,
 }
 
@@ -52,7 +55,8 @@ impl<'a> BatchHandles<'a> {
             .push(handle.with_fence(self.batch_cluster.fence()));
     }
 
-    /// The selected handle and its generation, unless new items use the cluster of the batch.
+    /// Returns the index of the currently selected handle and its allocation's generation (unique
+    /// ID), or `None` if `Batch::on` was never called.
     #[inline(always)]
     pub(super) fn selected(&self) -> Option<(HandleIndex, Option<Generation>)> {
         self.others
@@ -60,7 +64,7 @@ impl<'a> BatchHandles<'a> {
             .map(|handle| (self.others.len() as HandleIndex, handle.generation()))
     }
 
-    /// Rejects a new item that would change an immutable allocation.
+    /// Fails if new operations currently refer to an immutable allocation.
     #[inline]
     pub(super) fn check_mutable(&self) -> Result<(), Error> {
         self.others
@@ -69,7 +73,8 @@ impl<'a> BatchHandles<'a> {
             .check_mutable()
     }
 
-    /// Checks the range of a new item, and returns its addresses in the cluster.
+    /// Checks the bounds of a new operation against the currently selected handle, and translates
+    /// its range to cluster-wide addresses.
     #[inline(always)]
     pub(super) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         match self.others.last() {

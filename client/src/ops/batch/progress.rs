@@ -1,4 +1,5 @@
-//! Results of the items of a batch.
+//! Collects the result of each operation (*item*) in a batch, as the replies to its requests
+//! (*parts*) arrive.
 
 use mcomp_wire::{AtomicReply, Cas16Reply, Malformed};
 
@@ -7,10 +8,12 @@ use super::{BatchOutcome, INITIAL_CAPACITY};
 use crate::cluster::zeros;
 use crate::{Cluster, Error, Exchanged, Exchanged16, Outcome};
 
-/// State of all items, by index.
+/// The results so far of all operations (*items*) in a batch, indexed in the order in which they
+/// were added.
 ///
-/// An item has succeeded if none of its parts is open or has failed. So a part without a reply can
-/// never count as a success. Until then `outcomes` only holds the kind of the expected result.
+/// An item can consist of several requests (*parts*). It has only succeeded once every part has a
+/// successful reply, so a lost reply can never pass for a success. Until then, an `Ok` in
+/// `outcomes` is just a placeholder that tells us which kind of result to expect.
 #[derive(Debug, Default)]
 pub(super) struct BatchProgress<'a> {
     outcomes: Vec<Result<BatchOutcome, Error>>,
@@ -19,30 +22,33 @@ pub(super) struct BatchProgress<'a> {
 
 #[derive(Debug, Default)]
 struct ItemState<'a> {
-    /// Number of parts without a reply.
+    /// The number of this operation's requests that are still waiting for a reply.
     open_parts: usize,
-    /// A server on which a part changed memory.
+    /// A server on which part of this operation has modified memory. If another part fails, the
+    /// operation's outcome is unknown.
     changed_on: Option<u32>,
-    /// Bytes of all parts.
+    /// The length of the whole operation, in bytes.
     len: u64,
-    /// The caller's buffer for a read.
+    /// The caller's destination buffer for `Batch::read_into`. It is empty for all other
+    /// operations.
     buffer: &'a mut [u8],
 }
 
 impl<'a> BatchProgress<'a> {
-    /// Number of items.
+    /// Returns the number of operations in the batch.
     pub(super) fn len(&self) -> usize {
         self.outcomes.len()
     }
 
-    /// Adds an item that is not sent.
+    /// Adds an operation that has already failed, and for which nothing will be sent.
     #[cold]
     pub(super) fn add_failed(&mut self, error: Error) {
         self.outcomes.push(Err(error));
         self.items.push(ItemState::default());
     }
 
-    /// Adds an item of `len` bytes, and returns its index.
+    /// Adds an operation on `len` bytes, and returns its index. `outcome` is a placeholder for its
+    /// result.
     #[inline(always)]
     pub(super) fn add(&mut self, outcome: BatchOutcome, len: u64, buffer: &'a mut [u8]) -> usize {
         if self.outcomes.capacity() == 0 {
@@ -59,7 +65,7 @@ impl<'a> BatchProgress<'a> {
         self.items.len() - 1
     }
 
-    /// Adds an open part to the last item.
+    /// Records that the most recently added operation needs one more reply.
     #[inline]
     pub(super) fn expect_part(&mut self) {
         self.items
@@ -68,18 +74,20 @@ impl<'a> BatchProgress<'a> {
             .open_parts += 1;
     }
 
-    /// Notes that a part succeeded or was rejected, and is no longer open.
+    /// Records that a request is no longer outstanding, because it has succeeded or was rejected.
     #[inline]
     pub(super) fn finish_part(&mut self, part: &ItemPart) {
         self.items[part.item].open_parts -= 1;
     }
 
-    /// Whether all parts of this part's item have succeeded.
+    /// Whether the whole operation that `part` belongs to has succeeded, including its other
+    /// requests.
     pub(super) fn has_succeeded(&self, part: &ItemPart) -> bool {
         self.items[part.item].open_parts == 0 && self.outcomes[part.item].is_ok()
     }
 
-    /// Lets `read` fill the buffer of an open part, and finishes the part if that worked.
+    /// Completes a read request without asking the server, by letting `read` fill its destination
+    /// buffer. If `read` returns `false`, so does this method, and the request stays outstanding.
     #[inline]
     pub(super) fn read_part(
         &mut self,
@@ -110,7 +118,8 @@ impl<'a> BatchProgress<'a> {
         is_read
     }
 
-    /// Takes the successful reply to a part from `server`.
+    /// Decodes the successful reply that `server` sent for one request, and stores it in the result
+    /// of the request's operation.
     #[inline(always)]
     pub(super) fn take_reply(
         &mut self,
@@ -125,7 +134,8 @@ impl<'a> BatchProgress<'a> {
         }
         let item = &mut self.items[part.item];
         match &mut self.outcomes[part.item] {
-            // A write or a fill, or another part of the item has failed.
+            // There is nothing to store for a write or a fill, whose reply is empty, or if another
+            // part of the operation has already failed.
             _ if body.is_empty() => {}
             Err(_) => {}
             Ok(BatchOutcome::Done) => {
@@ -158,8 +168,8 @@ impl<'a> BatchProgress<'a> {
         Ok(())
     }
 
-    /// Notes that a part failed. An item keeps its first error, unless a later one has an unknown
-    /// outcome.
+    /// Records that a request failed, which fails its whole operation. We keep the operation's
+    /// first error, unless that error claims "no effect" and the new one has an unknown outcome.
     pub(super) fn fail(&mut self, part: &ItemPart, error: Error) {
         let outcome = &mut self.outcomes[part.item];
         let replaces = match outcome {
@@ -171,7 +181,8 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
-    /// Fails all items before any was sent.
+    /// Fails every operation with `error`, and zeroes the callers' read buffers. Only call this
+    /// before anything has been sent.
     pub(super) fn fail_all(mut self, error: &Error) -> Vec<Result<BatchOutcome, Error>> {
         for item in &mut self.items {
             item.buffer.fill(0);
@@ -179,8 +190,10 @@ impl<'a> BatchProgress<'a> {
         vec![Err(error.clone()); self.len()]
     }
 
-    /// Returns the results of all items. A read that has failed leaves zeros, because it may have
-    /// seen another allocation.
+    /// Returns the final result of each operation.
+    ///
+    /// An operation that failed after part of it had modified memory gets an unknown outcome. The
+    /// buffer of a failed read is zeroed, because it might hold bytes of another allocation.
     pub(super) fn finish(mut self, cluster: &Cluster) -> Vec<Result<BatchOutcome, Error>> {
         for (outcome, item) in self.outcomes.iter_mut().zip(&mut self.items) {
             match (&mut *outcome, item.changed_on) {
@@ -198,7 +211,8 @@ impl<'a> BatchProgress<'a> {
     }
 }
 
-/// Stores the bytes at `offset` of a read of `len` bytes. Allocates `bytes` with the first part.
+/// Copies one reply's `body` to `offset` in `bytes`, the result of a read of `len` bytes in total.
+/// Allocates `bytes` if it is still empty.
 fn store_bytes(bytes: &mut Vec<u8>, len: u64, offset: usize, body: &[u8]) -> Result<(), Error> {
     if body.len() as u64 == len {
         bytes

@@ -1,5 +1,10 @@
-//! How requests reach the servers: finding the servers, opening and pooling connections, splitting
-//! and pipelining requests, and reading directly from the segment of a local server.
+//! Gets requests to the servers and their replies back.
+//!
+//! - [`server_list`] and [`seed`] discover the servers' current addresses.
+//! - [`connector`] opens a [`connection`], and each server's [`pool`] keeps it for later calls.
+//! - [`transfer`] executes a call, with one [`pipeline`] per server that resends requests after a
+//!   failure.
+//! - [`segment`] and [`staging`] are shortcuts through shared memory, for a server on this machine.
 
 pub(crate) mod connection;
 pub(crate) mod connector;

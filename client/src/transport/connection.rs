@@ -1,10 +1,12 @@
-//! One connection to one server, with a session that outlives it.
+//! A connection to one server, and the session that lets us resume it after a failure.
 //!
-//! Session and request id together identify an operation for the server. After a broken connection
-//! the client reconnects with the same session and resends a request under its old id, so the
-//! server executes it at most once.
+//! The server identifies a request by its session ID and request ID, and caches recent replies. If
+//! the connection breaks, we reconnect with the same session ID and resend requests under their
+//! original IDs. The server can then detect duplicates, so it executes each request at most once.
 //!
-//! Leaves out when to reconnect and what to resend: [`crate::transport::pipeline`] decides that.
+//! This session belongs to the transport, and is unrelated to the public
+//! [`Session`](crate::Session) type. [`crate::transport::pipeline`] decides when to reconnect and
+//! what to resend.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,51 +24,52 @@ use crate::records::ServerAddress;
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::staging::{OPEN_AFTER, StagingBuffer};
 
-/// Bytes of small frames that are collected before they are sent.
+/// Small frames are buffered, and flushed at the latest when the buffer reaches this many bytes.
 const SEND_BUFFER: usize = 64 << 10;
 
-/// A connection that was idle for less time is used without checking the socket, which costs system
-/// calls.
+/// If a connection has been idle for less than this many milliseconds, we reuse it without checking
+/// that its socket is still open. That check costs system calls.
 const FRESH_MS: u64 = 100;
 
-/// A connection with its session and request ids.
-///
-/// - Request ids grow within the session, also across reconnects.
-/// - `in_flight` counts the frames sent on the present connection whose replies were not received.
-/// - `broken` means that the connection cannot be used any more.
-/// - `is_resumed` means that the session outlived a broken connection. The calls that it belonged
-///   to may finish. Later calls get a new session, because a copy of this process in a copied
-///   virtual machine may have resumed the same one.
-/// - `closed_by_server` means that the server sent an error frame and closed it. The frame belongs
-///   to no request.
-/// - `is_moved` means that a reply was MOVED. The server may reject all further requests of the
-///   session.
+/// A connection to a server, with the session ID and request IDs by which the server detects resent
+/// requests. Request IDs keep increasing across reconnects.
 #[derive(Debug)]
 pub(crate) struct SessionConnection {
     socket: Connection,
-    /// Address of the process at the other end.
+    /// The address of the server process that we are connected to.
     address: Arc<ServerAddress>,
     session: Uuid,
-    /// Prefix of all requests for memory.
+    /// The fencing token and allocation generation that we prepend to every memory request.
     prefix: RequestPrefix,
-    /// Greatest clock that a replicated block has reported.
+    /// The highest logical clock that a replicated block has reported when rejecting a retry ID as
+    /// too old. New retry IDs must exceed it.
     block_clock: u64,
     last_id: u64,
     send_buffer: Vec<u8>,
+    /// The number of requests sent on the current socket whose replies we haven't received yet.
     in_flight: usize,
+    /// Whether the current socket has failed and must not be used any more.
     broken: bool,
+    /// Whether the session was resumed after a broken connection. The current call can finish, but
+    /// later calls must start a new session: if our virtual machine was cloned, the clone might
+    /// have resumed the same one.
     is_resumed: bool,
+    /// Whether the server sent an error frame and closed the connection. Such a frame is about the
+    /// whole connection, not a reply to any request.
     closed_by_server: bool,
+    /// Whether the server replied MOVED, because it is moving to another address. It might reject
+    /// all further requests in this session.
     is_moved: bool,
     socket_timeout: Duration,
     idle_since_ms: u64,
     staging: StagingState,
 }
 
-/// The fencing token and the generation of requests, encoded.
+/// The optional fencing token and allocation generation that precede the body of a memory request,
+/// already encoded for the wire.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestPrefix {
-    /// Flags of the header that announce them.
+    /// The frame header flags that tell the server which of the two prefix fields are present.
     flags: u16,
     len: u8,
     bytes: [u8; Fence::LEN + Generation::LEN],
@@ -94,7 +97,8 @@ impl RequestPrefix {
         &self.bytes[..self.len.into()]
     }
 
-    /// Appends the bytes. A copy of the whole array needs no call of `memcpy`.
+    /// Appends the prefix to `out`. We copy the whole fixed-size array and then truncate, because a
+    /// copy of constant length compiles without a call to `memcpy`.
     #[inline]
     fn emit(&self, out: &mut Vec<u8>) {
         let end = out.len() + usize::from(self.len);
@@ -103,18 +107,20 @@ impl RequestPrefix {
     }
 }
 
-/// Whether large writes use a staging buffer.
+/// Whether a connection passes large writes through a staging buffer (memory shared with a local
+/// server) instead of the socket.
 #[derive(Debug)]
 enum StagingState {
-    /// Not yet. Counts the bytes of large writes so far.
+    /// We haven't asked for a buffer yet. The value counts the bytes of large writes so far, and we
+    /// ask once it reaches [`OPEN_AFTER`].
     After(usize),
     Open(Box<StagingBuffer>),
-    /// The server has none for this connection.
+    /// No staging buffer is available for this connection, so all writes use the socket.
     Never,
 }
 
 impl SessionConnection {
-    /// Wraps a connection that was opened with `session`.
+    /// Wraps a socket whose handshake has just started the given `session`.
     pub(crate) fn new(
         socket: Connection,
         address: Arc<ServerAddress>,
@@ -127,7 +133,7 @@ impl SessionConnection {
             session,
             prefix: RequestPrefix::default(),
             block_clock: 0,
-            // The handshake has id 1.
+            // The handshake has already used request ID 1.
             last_id: 1,
             send_buffer: Vec::new(),
             in_flight: 0,
@@ -141,10 +147,10 @@ impl SessionConnection {
         }
     }
 
-    /// Continues on a new connection that was opened with the same session.
+    /// Resumes the session on a new socket, whose handshake used the same session ID.
     ///
-    /// Returns whether the server still has the replies of the session. Only then may a request
-    /// that modifies memory be resent.
+    /// Returns whether the server still has the session's cached replies. Without them, it can't
+    /// detect a duplicate, so resending a write could execute it twice.
     pub(crate) fn resume(
         &mut self,
         socket: Connection,
@@ -166,8 +172,8 @@ impl SessionConnection {
         resumed
     }
 
-    /// Continues with the connection of a new session, and closes the old one. The prefix and the
-    /// request ids go on.
+    /// Switches to a connection with a new session, and closes the old connection. The request
+    /// prefix and the sequence of request IDs carry over.
     pub(crate) fn replace(&mut self, new: SessionConnection) {
         let new = SessionConnection {
             prefix: self.prefix,
@@ -185,35 +191,38 @@ impl SessionConnection {
         self.session
     }
 
-    /// The server's part of the handshake.
+    /// Returns the server's handshake reply.
     pub(crate) fn welcome(&self) -> &Welcome {
         &self.socket.handshake().welcome
     }
 
-    /// Whether the server's segment has had a progress record of the session since its first
-    /// connection.
+    /// Whether the server has kept a progress record for this session since its first connection.
+    /// That record counts the finished parts of an accumulation and survives a server restart, so
+    /// the accumulation can be resent safely.
     pub(crate) fn has_progress_record(&self) -> bool {
         self.welcome().features & features::PROGRESS != 0
     }
 
-    /// A request id that is new in the session.
+    /// Returns the next unused request ID of this session.
     pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
-    /// Sets the fencing token and the generation of all further requests for memory.
+    /// Sets the fencing token and allocation generation that all subsequent memory requests carry.
     #[inline]
     pub(crate) fn set_prefix(&mut self, prefix: RequestPrefix) {
         self.prefix = prefix;
     }
 
-    /// Greatest clock that a replicated block has reported on this connection.
+    /// Returns the highest logical clock that a replicated block has reported on this connection.
+    /// New retry IDs must exceed it, or the replicas reject them as too old.
     pub(crate) fn block_clock(&self) -> u64 {
         self.block_clock
     }
 
-    /// Sends a request, or buffers it if it is small; see [`SessionConnection::flush`].
+    /// Sends a request. A small request is only buffered, so call [`SessionConnection::flush`]
+    /// before waiting for the reply.
     #[inline(always)]
     pub(crate) fn send(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
         if let Some((addr, data)) = request.large_write()
@@ -224,22 +233,24 @@ impl SessionConnection {
                 len: data.len() as u64,
                 at: at as u64,
             };
-            // Flushed at once, so that the server copies these bytes while this thread stages the
-            // next ones.
+            // Flush immediately, so that the server copies these bytes out of the staging buffer
+            // while we copy the next write into it.
             self.send_frame(id, &OutgoingRequest::new(request.tag, staged))?;
             return self.flush();
         }
         self.send_frame(id, request)
     }
 
-    /// Copies the data of a write into the staging buffer, and returns its position. `None` if
-    /// there is no buffer or no space.
+    /// Copies the data of a large write into the staging buffer that we share with a local server,
+    /// and returns its offset there. Returns `None` if there is no such buffer or it is full; the
+    /// data must then go through the socket.
     #[inline(never)]
     fn stage(&mut self, id: u64, addr: u64, data: &[u8]) -> Result<Option<usize>, CallError> {
         if let StagingState::After(bytes) = &mut self.staging {
             *bytes += data.len();
-            // The buffer's file descriptor comes with a reply, so no other reply may be
-            // outstanding.
+            // The server passes the buffer's file descriptor along with its reply. We can only ask
+            // for it while no other reply is outstanding, so that the next frame we receive is that
+            // reply.
             if *bytes >= OPEN_AFTER && self.in_flight == 0 {
                 self.staging = self.open_staging()?;
             }
@@ -254,7 +265,8 @@ impl SessionConnection {
         Ok(at)
     }
 
-    /// Requests a staging buffer.
+    /// Asks the server for a staging buffer: shared memory through which large writes can bypass
+    /// the socket. It is not an error if the server declines.
     fn open_staging(&mut self) -> Result<StagingState, CallError> {
         if self.welcome().features & features::STAGING == 0 {
             return Ok(StagingState::Never);
@@ -281,15 +293,17 @@ impl SessionConnection {
         }
     }
 
-    /// Opens a staging buffer with the next large write, because many bytes follow.
+    /// Hints that a lot of data is about to be written. The next large write then asks for a shared
+    /// memory staging buffer right away, without waiting for the usual threshold.
     pub(crate) fn expect_large_writes(&mut self) {
         if let StagingState::After(bytes) = &mut self.staging {
             *bytes = OPEN_AFTER;
         }
     }
 
-    /// Whether a request can be sent now the same way as the ones before it. A large write may have
-    /// to wait for space in the staging buffer.
+    /// Returns `false` if `request` is a large write that doesn't fit into the staging buffer right
+    /// now. The caller should then wait for replies, which free up space, instead of falling back
+    /// to the slower socket.
     pub(crate) fn has_space_for(&self, request: &OutgoingRequest<'_>) -> bool {
         match (&self.staging, request.large_write()) {
             (StagingState::Open(buffer), Some((addr, data))) => {
@@ -350,7 +364,8 @@ impl SessionConnection {
         }
     }
 
-    /// Sends the buffered frames, with one system call if the kernel accepts them all.
+    /// Sends all buffered frames. This needs only one system call if they fit into the kernel's
+    /// socket buffer.
     pub(crate) fn flush(&mut self) -> Result<(), CallError> {
         if self.send_buffer.is_empty() {
             return Ok(());
@@ -360,7 +375,8 @@ impl SessionConnection {
         self.track(sent)
     }
 
-    /// Waits until `deadline` for the reply to request `id`, the oldest one without a reply.
+    /// Waits until `deadline` for the reply to request `id`. Replies arrive in order, so this must
+    /// be the oldest unanswered request.
     pub(crate) fn receive(
         &mut self,
         id: u64,
@@ -373,8 +389,8 @@ impl SessionConnection {
         self.check_reply(received, id, kind)
     }
 
-    /// Like [`SessionConnection::receive`]. Returns `None` if the body went straight into the
-    /// sink's buffer.
+    /// Like [`SessionConnection::receive`], but avoids a copy if `sink` offers a buffer for the
+    /// reply. Returns `None` if the reply's body was received directly into that buffer.
     #[inline(always)]
     pub(crate) fn receive_into(
         &mut self,
@@ -397,7 +413,9 @@ impl SessionConnection {
         }
     }
 
-    /// Returns the frame if it is a successful reply to request `id`.
+    /// Checks that a received frame is a successful reply to request `id`, and updates the
+    /// connection's state. A rejection is returned as an error, and an unexpected frame also marks
+    /// the connection as broken.
     fn check_reply(
         &mut self,
         received: ReceivedFrame,
@@ -405,7 +423,8 @@ impl SessionConnection {
         kind: Kind,
     ) -> Result<ReceivedFrame, CallError> {
         let header = received.header;
-        // The server closes the connection after an error frame, whatever the frame is about.
+        // An error frame can arrive in place of any reply, and the server always closes the
+        // connection after sending it.
         let is_error = header.kind == Kind::Error as u8;
         let is_staged = kind == Kind::Write && header.kind == Kind::WriteStaged as u8;
         let is_of_kind = is_staged || header.kind == kind as u8;
@@ -441,12 +460,12 @@ impl SessionConnection {
         }
     }
 
-    /// Body of the reply that was received last.
+    /// Returns the body of a reply, which must be the most recently received one.
     pub(crate) fn body(&self, received: &ReceivedFrame) -> &[u8] {
         self.socket.body(received)
     }
 
-    /// Sends one request and waits for its reply, whose body is ignored.
+    /// Sends one request and waits for a successful reply, whose body is discarded.
     pub(crate) fn call(
         &mut self,
         request: &OutgoingRequest<'_>,
@@ -458,7 +477,8 @@ impl SessionConnection {
         self.receive(id, request.kind, deadline).map(drop)
     }
 
-    /// Sends one control request and decodes its reply.
+    /// Sends one control request (one with a serialized body, such as a metadata query), waits for
+    /// the reply, and deserializes it.
     pub(crate) fn control<A: serde::de::DeserializeOwned>(
         &mut self,
         kind: Kind,
@@ -472,12 +492,12 @@ impl SessionConnection {
         Ok(control::decode(self.body(&received))?)
     }
 
-    /// Whether the connection works and every request has its reply.
+    /// Whether the connection is intact and has no outstanding replies.
     pub(crate) fn is_clean(&self) -> bool {
         !self.broken && self.in_flight == 0
     }
 
-    /// Whether later calls can use the connection.
+    /// Whether the connection can go back into a pool, for later calls to use.
     pub(crate) fn is_reusable(&self) -> bool {
         self.is_clean() && !self.is_resumed && !self.is_moved
     }
@@ -486,33 +506,35 @@ impl SessionConnection {
         self.broken
     }
 
-    /// Whether the last error came in an error frame, which belongs to no request and closes the
-    /// connection.
+    /// Whether the server sent an error frame and closed the connection. That error concerns the
+    /// whole connection, not the request whose reply we were waiting for.
     pub(crate) fn is_closed_by_server(&self) -> bool {
         self.closed_by_server
     }
 
-    /// Prevents further use.
+    /// Marks the connection as broken, so that it won't be reused.
     pub(crate) fn mark_broken(&mut self) {
         self.broken = true;
     }
 
-    /// Begins a call of the program, which lasts until [`SessionConnection::mark_idle`]. Returns
-    /// whether it can use the connection.
+    /// Prepares an idle connection for an API call, and returns whether it is still usable.
+    ///
+    /// A forked child might have closed our file descriptor, so we verify it here. We then trust it
+    /// until the call ends with [`SessionConnection::mark_idle`].
     #[inline]
     pub(crate) fn begin_call(&self) -> bool {
         self.socket.stream().begin_call() && !self.is_stale()
     }
 
-    /// Notes that the connection is idle from now on.
+    /// Records that the current call has finished with this connection, and starts its idle time.
     #[inline]
     pub(crate) fn mark_idle(&mut self) {
         self.socket.stream().end_call();
         self.idle_since_ms = now_ms();
     }
 
-    /// Whether the server or the program closed the connection while it was idle, or the server has
-    /// left its address.
+    /// Whether this idle connection has become unusable: the server has closed it or moved to
+    /// another address, or the program has closed our file descriptor.
     pub(crate) fn is_stale(&self) -> bool {
         if self.address.is_stale() {
             return true;
@@ -521,21 +543,24 @@ impl SessionConnection {
             return false;
         }
         let stream = self.socket.stream();
-        // Unrequested bytes are an error frame, after which the server closes the connection.
+        // Any bytes waiting on an idle connection can only be an error frame, after which the
+        // server closes the connection.
         !stream.is_own() || stream.socket_state() != SocketState::Nothing
     }
 
-    /// Closes the connection and lets the server forget the session.
+    /// Closes the connection. If it is intact and idle, we also send BYE, so that the server can
+    /// free the session immediately.
     pub(crate) fn close(self) {
         if self.is_clean() {
             self.socket.close();
         }
     }
 
-    /// Sets the timeout of the socket, which costs system calls, unless the present one is close
-    /// enough.
+    /// Sets the socket's timeout to `left`. That costs system calls, so we skip it if the current
+    /// timeout is close enough.
     fn set_socket_timeout(&mut self, left: Duration) -> Result<(), CallError> {
-        // A slightly longer wait is harmless. A shorter one would end the call before its deadline.
+        // A slightly too long timeout is harmless, but a too short one would fail the call before
+        // its deadline.
         let slack = self.socket_timeout / 4;
         if left + slack < self.socket_timeout || left > self.socket_timeout {
             let set = self
@@ -543,14 +568,14 @@ impl SessionConnection {
                 .set_request_timeout(left)
                 .map_err(CallError::Lost);
             self.track(set)?;
-            // With zero the slack would be zero as well, and every later call would set the
-            // timeout.
+            // A socket timeout can't be zero, so `set_request_timeout` rounds it up to 1 ms.
+            // Remember the rounded value.
             self.socket_timeout = left.max(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    /// Marks the connection as broken after an error.
+    /// Passes `result` through, and marks the connection as broken if it is an error.
     fn track<T>(&mut self, result: Result<T, CallError>) -> Result<T, CallError> {
         self.broken |= result.is_err();
         result

@@ -1,4 +1,5 @@
-//! Opening a connection to an address: the client's HELLO and its credentials.
+//! Opens authenticated connections. This module builds the client's HELLO (the first message of the
+//! handshake), and supplies the credentials.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use mcomp_wire::control::{Hello, features};
 use crate::transport::credentials::{ClientCredentials, Loaded};
 use crate::{Checksum, Error, Options};
 
-/// The options of a client, with the keys and certificates that they name.
+/// Everything that is needed to open a connection: the client's options, and the keys and
+/// certificates loaded from the files named there.
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) options: Options,
@@ -25,7 +27,8 @@ impl Connector {
         })
     }
 
-    /// A HELLO for a server of this cluster. It has `wanted` in addition to the usual features.
+    /// Builds the HELLO handshake message for a server of this cluster. `wanted` holds the feature
+    /// bits to request in addition to the standard ones.
     pub(crate) fn hello(&self, server: u32, wanted: u32) -> Hello {
         let Options {
             cluster,
@@ -41,11 +44,11 @@ impl Connector {
         }
     }
 
-    /// Connects and performs the handshake within `timeout`.
+    /// Connects to `address` and performs the handshake, within `timeout`.
     ///
-    /// If the server rejects the keys or certificates, their files are read again, because they may
-    /// have been replaced. The new contents only count if the server accepts them. So wrong files
-    /// cost no connection to other servers.
+    /// If the server rejects our keys or certificates, they might have been rotated, so we reread
+    /// their files and try once more. We only keep the new credentials if the server accepts them.
+    /// That way, a bad file can't lock us out of servers that still accept the old ones.
     pub(crate) fn open(
         &self,
         address: &PeerAddress,
@@ -78,7 +81,8 @@ impl Connector {
     ) -> Result<Connection, ConnectError> {
         let options = &self.options;
         let server = hello.server;
-        // The segment and the Unix socket of a server have the name of its cluster.
+        // A local server's shared memory segment and Unix socket are named after its cluster. A
+        // client that is still bootstrapping doesn't know that name, so it can't look for either.
         let has_name = !hello.cluster.is_empty();
         let owner = if has_name {
             segment_owner(&hello.cluster, server)
@@ -118,7 +122,8 @@ impl Connector {
     }
 }
 
-/// Features for the transport of bytes.
+/// Returns the feature bits that determine how data is transferred. We request either checksums, or
+/// the optimizations for large reads and writes, but never both.
 fn transport(wants_checksum: bool) -> u32 {
     if wants_checksum {
         features::CHECKSUM

@@ -1,4 +1,5 @@
-//! Keys and certificates with which the client authenticates itself.
+//! Loads the keys and certificates with which the client authenticates itself, and reloads them
+//! after they have been rotated.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +11,12 @@ use mcomp_net::tls::{Tls, TlsError};
 
 use crate::{Error, Options};
 
-/// Contents of the files that the options name. They are read again when a server rejects them.
+/// The keys and certificates that the client currently uses. They come from the files named in the
+/// options, which we reread if a server rejects them.
 #[derive(Debug)]
 pub(crate) struct ClientCredentials(ArcSwap<Loaded>);
 
-/// Contents of the files at one time.
+/// The keys and certificates as they were read from their files at one point in time.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) keyring: Option<Keyring>,
@@ -22,8 +24,9 @@ pub(crate) struct Loaded {
 }
 
 impl ClientCredentials {
-    /// Reads the files. Inside a snapshot process or a gateway, it takes the contents that this
-    /// process has accepted.
+    /// Loads the credentials from the files named in the options. If this client runs inside one of
+    /// mcomp's own daemons, such as the gateway, we use the credentials that the daemon has already
+    /// loaded instead.
     pub(crate) fn load(options: &Options) -> Result<ClientCredentials, Error> {
         let loaded = read(options, in_effect::keyring, in_effect::tls)?;
         Ok(ClientCredentials(ArcSwap::from_pointee(loaded)))
@@ -33,7 +36,8 @@ impl ClientCredentials {
         self.0.load_full()
     }
 
-    /// Reads the files again. `None` if they cannot be used, or still have the `rejected` contents.
+    /// Rereads the credential files after a server has rejected their previous contents. Returns
+    /// `None` if the files are unchanged, unreadable or invalid.
     pub(crate) fn read_changed(options: &Options, rejected: &Loaded) -> Option<Loaded> {
         let new = read(options, Keyring::load, Tls::load).ok()?;
         let has_same_certificates = rejected
@@ -44,7 +48,7 @@ impl ClientCredentials {
         (rejected.keyring != new.keyring || !has_same_certificates).then_some(new)
     }
 
-    /// Replaces the contents with those that a server has accepted.
+    /// Switches to new credentials, after a server has accepted them.
     pub(crate) fn replace(&self, accepted: Loaded) {
         self.0.store(accepted.into());
     }

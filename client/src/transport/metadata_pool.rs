@@ -1,4 +1,5 @@
-//! Connections for metadata requests, and threads that wait until allocated memory is ready.
+//! Per-process state for metadata requests: a pool of connections, and the queues in which threads
+//! wait for a server to finish zeroing newly allocated memory.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -13,22 +14,30 @@ use crate::Error;
 use crate::lock::{Condvar, Mutex};
 use crate::transport::connection::SessionConnection;
 
-/// Time after which a waiting thread looks at the queue without a notification.
+/// The longest time that a thread waits for a notification before it rechecks the queue anyway.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of idle connections.
+/// The maximum number of idle connections that we keep, over all servers.
 const MAX_IDLE: usize = 256;
 
-/// Connections for commands, queries and waits, apart from those for memory.
+/// Connections for metadata commands, queries and WAIT requests. These requests can block for a
+/// long time, so they don't share the connection pools for reads and writes.
 #[derive(Debug)]
 pub(crate) struct MetadataPool {
-    /// Guards the idle connections, each with its server. A leaf lock, not held during IO.
+    /// The idle connections, each with its server's ID. We never acquire another lock or do IO
+    /// while holding this lock.
     idle: Mutex<Vec<(u32, SessionConnection)>>,
-    /// Server to ask first: the leader, if it is known. Relaxed, because any server can reply.
+    /// The server to send metadata requests to first: the Raft leader, if we know it. Relaxed is
+    /// enough, because any other server can handle the request too.
     pub(crate) preferred: AtomicU32,
-    /// For each possible server: threads that wait until allocated memory is ready there.
+    /// The threads that are waiting for a server to zero newly allocated memory, with one queue per
+    /// possible server ID.
     pub(crate) ready: Vec<SingleFlight>,
-    /// The session of mappings, while there are any. It is weak, and its type is unknown here,
-    /// because a session keeps its cluster. A leaf lock.
+    /// The metadata session in which this process's mappings register their references to
+    /// allocations, as long as there are any mappings.
+    ///
+    /// The session owns a `Cluster`, which owns this pool. So the pointer is weak to avoid a
+    /// reference cycle, and type-erased to avoid an import cycle. We never acquire another lock
+    /// while holding this one.
     pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
@@ -46,17 +55,20 @@ impl Default for MetadataPool {
 }
 
 impl MetadataPool {
-    /// After a fork, closes this process's copies of the idle connections.
+    /// In a forked child, closes the idle connections inherited from the parent. The parent's own
+    /// descriptors stay open.
     pub(crate) fn close_copies(&self) {
         if let Some(mut idle) = self.idle.try_lock() {
             idle.clear();
         }
     }
 
-    /// Takes an idle connection to `server`, if there is one. Discards a stale one.
+    /// Removes an idle connection to `server` from the pool and returns it. Returns `None` if there
+    /// is none, or if the one we find is no longer usable.
     ///
-    /// Heartbeats use these connections between the calls of the program, so
-    /// [`SessionConnection::begin_call`] does not apply.
+    /// We don't call [`SessionConnection::begin_call`], which checks the file descriptor just once
+    /// per API call. Background heartbeats also use these connections, and the program could close
+    /// the descriptor at any time during one.
     pub(crate) fn take(&self, server: u32) -> Option<SessionConnection> {
         let mut idle = self.idle.lock();
         let at = idle.iter().position(|(of, _)| *of == server)?;
@@ -65,7 +77,7 @@ impl MetadataPool {
         (!connection.is_stale()).then_some(connection)
     }
 
-    /// Returns a connection for later requests.
+    /// Puts a connection back into the pool for later requests, or drops it if the pool is full.
     pub(crate) fn put(&self, server: u32, mut connection: SessionConnection) {
         connection.mark_idle();
         let mut idle = self.idle.lock();
@@ -75,18 +87,19 @@ impl MetadataPool {
     }
 }
 
-/// Joins the requests of threads that wait for log entries on one server: one thread asks for all
-/// of them.
+/// Coalesces the requests of threads that are waiting for one server to apply Raft log entries.
+/// Only one thread sends a request at a time, on behalf of all of them.
 #[derive(Debug)]
 pub(crate) struct SingleFlight {
-    /// Guards the waiting threads. A leaf lock, not held during the request.
+    /// The waiting threads. We never acquire another lock or send a request while holding this
+    /// lock.
     queue: Mutex<WaitQueue>,
     request_ended: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct WaitQueue {
-    /// Whether a request is in progress.
+    /// Whether some thread is currently asking the server on behalf of the waiters.
     is_asking: bool,
     last_ticket: u64,
     waiting: BTreeMap<u64, AppliedWaiter>,
@@ -94,9 +107,9 @@ struct WaitQueue {
 
 #[derive(Debug)]
 struct AppliedWaiter {
-    /// Log entry that the server must have applied.
+    /// The index of the Raft log entry that this thread is waiting for the server to apply.
     index: u64,
-    /// Result of a request that another thread made.
+    /// The result for this waiter, once another thread's request has covered its log entry.
     result: Option<Result<(), Error>>,
 }
 
@@ -108,10 +121,11 @@ impl SingleFlight {
         }
     }
 
-    /// Waits until the server has applied the log entry at `index`.
+    /// Blocks until the server has applied the Raft log entry at `index`.
     ///
-    /// `ask` requests that for the given index, which may be later: a server that has applied an
-    /// entry has applied all earlier ones.
+    /// If no other thread's request covers this entry, we call `ask`, which must wait until the
+    /// server has applied the given index. We pass it the highest index that any thread is waiting
+    /// for, because entries are applied in order.
     pub(crate) fn wait(
         &self,
         index: u64,
@@ -151,9 +165,11 @@ impl SingleFlight {
         let mut queue = self.queue.lock();
         queue.is_asking = false;
         queue.waiting.remove(&ticket);
-        // A cancelled request says nothing about the server, so another waiter repeats it.
+        // If our own call was cancelled, the result says nothing about the server. Don't share it,
+        // so that another waiter sends the request again.
         let is_for_all = !matches!(result, Err(Error::Cancelled(_)));
-        // Waiters that have a result belong to the previous request and have not woken up yet.
+        // Skip waiters that already have a result. The previous request answered them, and they
+        // just haven't woken up yet.
         for waiter in queue.waiting.values_mut() {
             if is_for_all && waiter.result.is_none() && waiter.index <= latest {
                 waiter.result = Some(result.clone());

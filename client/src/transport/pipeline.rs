@@ -1,21 +1,23 @@
-//! The requests of one call to one server, several of them in flight at a time.
+//! Pipelines the requests of one call to one server, and resends them after a failure.
 //!
-//! Reconnects when the connection breaks. Requests in flight are resent under their old ids if that
-//! is safe:
-//! - the request does not modify memory,
-//! - or the server still has the replies of the session,
-//! - or its segment has the progress record of the session, and the request is an accumulation,
-//! - or it reported while stopping that it did not execute the request.
+//! If the connection breaks, we reconnect and resend the unanswered requests under their original
+//! IDs. That is only safe for a request if one of these conditions holds:
+//! - It doesn't modify memory.
+//! - The server still has the session's cached replies, so it can detect a duplicate.
+//! - It is an accumulation, and the server still has the session's *progress record*, which counts
+//!   the finished parts and survives a restart.
+//! - The server told us, while shutting down, that it didn't execute the request.
 //!
-//! MOVED says that a request was not executed, now or earlier. The pipeline then receives the other
-//! replies, and follows the server. Without MOVED, a request that may have been executed stays with
-//! its address, unless it has a progress record.
+//! Otherwise the pipeline fails, with an unknown outcome if a modifying request had been sent. It
+//! also fails if it makes no progress for [`Options::timeout`](crate::Options::timeout).
 //!
-//! Otherwise the pipeline fails, with an unknown outcome if a request that modifies memory was
-//! sent. Each wait for progress ends after [`Options::timeout`](crate::Options::timeout).
+//! A server that is moving to another address replies MOVED, which guarantees that it never
+//! executed the request. We then collect the remaining replies, and resend to the new address.
+//! Without that guarantee, a request that might have been executed is only resent to the original
+//! address, unless a progress record covers it, because that record moves with the memory.
 //!
-//! With replicated blocks the pipeline does not reconnect: other replicas get the requests that it
-//! leaves unfinished.
+//! With replication, the pipeline never reconnects. It hands its unfinished requests back to the
+//! caller, which fails over to other replicas.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -27,29 +29,35 @@ use crate::transport::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT,
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::{Error, Outcome};
 
-/// A write of this size is probably a part of a long one.
+/// A write request of at least this many bytes is probably the first part of a much longer write.
 const PART_OF_LONG_WRITE: usize = 256 << 10;
-/// Bytes that are sent to one server before it is the next server's turn.
+/// The number of bytes that we send to one server before we move on to the next server of the same
+/// call.
 const MAX_TURN: usize = 512 << 10;
-/// Minimum speed at which a replica receives a request and forwards it to others, for timeouts.
+/// The lowest throughput that we expect from a replica when it receives a request and forwards it
+/// to the others. We use it to scale the timeout with the request's size.
 const MIN_BYTES_PER_SECOND: u64 = 512 << 10;
-/// Timeout of a replica that was too slow for the request before. It exceeds that of an operation
-/// in a server. With the short one, the clients of an overloaded block would leave each replica
-/// before its reply, and so keep the block overloaded.
+/// The longer timeout for a replica that was too slow on our previous attempt, and for requests
+/// that are expected to be slow.
 ///
-/// Other replicas get the short one, also after many failures. The first one that is back from a
-/// restart may lose each round against a busy home server.
+/// It exceeds the server's own timeout for an operation. With the short timeout, the clients of an
+/// overloaded block would abandon each replica just before it replies, and their retries would keep
+/// the block overloaded.
+///
+/// Replicas that haven't been slow keep the short timeout, even after many failures. One that has
+/// just restarted might lose every Paxos round against the block's busy home server, so waiting
+/// longer for it wouldn't help.
 pub(crate) const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Requests to one server.
+/// Sends a stream of requests to one server, with several in flight at a time.
 ///
-/// - `in_flight` holds what was sent on the present connection, oldest first. Replies arrive in
-///   this order.
-/// - `to_resend` holds what was in flight when a connection broke, oldest first. It is sent before
-///   `next` and `work`.
-/// - `moved` holds what got MOVED on the present connection, oldest first. No new request follows
-///   these there.
-/// - `window` counts exactly `in_flight`.
+/// - `work` yields the requests that we haven't started yet, and `next` is the first of them.
+/// - `in_flight` holds the unanswered requests on the current connection, oldest first. Replies
+///   arrive in this order, and `window` accounts for exactly these requests.
+/// - `to_resend` holds the requests that were in flight when a connection broke, oldest first. They
+///   are sent before any new request.
+/// - `moved` holds the requests that were rejected because the server is moving, oldest first. Once
+///   there are any, we send no new requests on the current connection.
 #[derive(Debug)]
 pub(crate) struct Pipeline<'p, 'a, W> {
     connection: PooledConnection<'p>,
@@ -59,37 +67,40 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     to_resend: VecDeque<InFlight<'a>>,
     moved: Vec<InFlight<'a>>,
     window: SendWindow,
-    /// Set when the window is full: nothing is sent while more requests than this are in flight. So
-    /// small requests leave in large groups.
+    /// Set when the send window fills up. We then pause until at most this many requests are in
+    /// flight, so that small requests go out in large groups instead of one per reply.
     paused_above: Option<usize>,
-    /// Error that ended sending on the present connection. Replies may still arrive.
+    /// The error that stopped us from sending on the current connection. We still receive any
+    /// replies that arrived before it.
     send_error: Option<CallError>,
     failure: Option<Error>,
-    /// Whether a request that modifies memory succeeded.
+    /// Whether any request that modifies memory has succeeded.
     has_changed_memory: bool,
-    /// Reconnects since the last reply.
+    /// The number of reconnect attempts since the last reply.
     attempts: u32,
-    /// Time of the last request sent or reply received.
+    /// When we last sent a request or received a reply.
     last_progress: Instant,
-    /// Time of the first break since the last reply.
+    /// When the connection first failed since the last reply. The timeout for reconnecting counts
+    /// from here.
     broken_since: Option<Instant>,
-    /// Number of requests taken from `work`.
+    /// The number of requests that we have started to send, not counting resends.
     started: u64,
-    /// With replicas: requests that another replica must get, and whether this one may have
-    /// executed them.
+    /// With replication, the requests that must be retried on another replica. The flag says
+    /// whether this replica might have executed the request.
     unfinished: Vec<(OutgoingRequest<'a>, bool)>,
-    /// With replicas: the connection broke, so nothing more is sent.
+    /// With replication, whether we have given up on this replica because its connection failed.
+    /// Nothing more is sent to it.
     is_abandoned: bool,
 }
 
-/// A request with its id.
+/// A request that has been assigned its ID and is waiting for a reply.
 #[derive(Debug)]
 struct InFlight<'a> {
     id: u64,
     request: OutgoingRequest<'a>,
-    /// Whether the server may have received all of it on the present connection.
+    /// Whether the server might have received the complete request on the current connection.
     is_sent: bool,
-    /// Whether the server may have executed it on an earlier connection.
+    /// Whether the server might have executed the request on an earlier connection.
     may_be_done: bool,
 }
 
@@ -121,8 +132,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Continues with a request that got MOVED, or whose connection broke with `error`. `is_sent`:
-    /// the server may have received it.
+    /// Creates a pipeline that takes over a single request after its first attempt failed with
+    /// `error`, because the connection broke or the server is moving. `is_sent` says whether the
+    /// server might have received the request.
     pub(crate) fn resuming(
         connection: PooledConnection<'p>,
         work: W,
@@ -142,19 +154,21 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         pipeline
     }
 
-    /// Connections to the server of this pipeline.
+    /// Returns the connection pool of this pipeline's server.
     pub(crate) fn pool(&self) -> &'p Pool {
         self.connection.pool()
     }
 
-    /// Error that ended the pipeline early.
+    /// Returns the error that made the pipeline fail, if any.
     pub(crate) fn failure(&self) -> Option<&Error> {
         self.failure.as_ref()
     }
 
-    /// Error for request number `index` of this pipeline, which has no successful reply.
+    /// Returns the error to report for the pipeline's `index`-th request, which didn't get a
+    /// successful reply.
     ///
-    /// A request that was never sent, or does not modify memory, certainly had no effect.
+    /// This refines the pipeline's overall failure: a request that was never sent, or that doesn't
+    /// modify memory, certainly had no effect.
     pub(crate) fn failure_of(&self, index: u64, modifies: bool) -> Error {
         let failure = self
             .failure
@@ -167,7 +181,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             Error::Cancelled(_) if index >= self.started || !modifies => {
                 Error::Cancelled(Outcome::Fail)
             }
-            // The reply arrived and cannot be decoded, so the request may have been executed.
+            // A reply arrived but couldn't be decoded, so the request might have been executed.
             Error::Protocol(_) if index < self.started && modifies => {
                 self.pool().label().partly_done(failure)
             }
@@ -175,7 +189,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Whether the pipeline may have changed memory.
+    /// Whether any of this pipeline's requests has modified memory, or might have.
     pub(crate) fn may_have_changed_memory(&self) -> bool {
         self.has_changed_memory
             || self
@@ -188,7 +202,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 .any(|(request, may_be_done)| request.modifies && *may_be_done)
     }
 
-    /// Stops taking new requests. Replies to those in flight are still received.
+    /// Stops starting new requests. We still receive the replies to the requests in flight.
     pub(crate) fn stop(&mut self) {
         self.next = None;
     }
@@ -224,7 +238,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         })
     }
 
-    /// Sends requests until the window is full or [`MAX_TURN`] is reached.
+    /// Sends requests until the send window is full, or until we have sent [`MAX_TURN`] bytes and
+    /// it is another server's turn.
     pub(crate) fn send_turn(&mut self) {
         let is_paused = self
             .paused_above
@@ -254,11 +269,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Handles an error of sending.
+    /// Handles a failure to send.
     ///
-    /// If the connection was lost, replies that arrived before are still received. The last of them
-    /// may be the error frame of a stopping server, which says that the other requests were not
-    /// executed.
+    /// If the connection was lost, we first drain the replies that have already arrived. The last
+    /// of them might be the error frame of a server that is shutting down, which tells us that the
+    /// remaining requests weren't executed and are safe to resend.
     fn stop_sending(&mut self, error: CallError) {
         match error {
             CallError::Lost(_) => self.send_error = Some(error),
@@ -273,20 +288,21 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.window.add(request_len, reply_len);
         self.in_flight.push_back(entry);
         let entry = self.in_flight.back_mut().expect("pushed above");
-        // Set before sending, because the frame may leave with any of the frames around it.
+        // Set this before sending. Frames are buffered, so this one might reach the server even if
+        // the send fails.
         entry.is_sent = true;
         self.connection.send(entry.id, &entry.request)?;
         self.last_progress = Instant::now();
         Ok(())
     }
 
-    /// Whether the only possible progress is a reply.
+    /// Whether the pipeline can't send anything more until it has received a reply or reconnected.
     pub(crate) fn must_wait(&self) -> bool {
         let has_sent_all = self.paused_above.is_some() || self.next_to_send().is_none();
         self.send_error.is_some() || (self.awaits_reply_or_move() && has_sent_all)
     }
 
-    /// Whether requests have to be sent, or replies have to be received.
+    /// Whether the pipeline still has requests to send or replies to receive.
     pub(crate) fn is_open(&self) -> bool {
         self.send_error.is_some() || self.awaits_reply_or_move() || self.next_to_send().is_some()
     }
@@ -295,7 +311,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         !self.in_flight.is_empty() || !self.moved.is_empty()
     }
 
-    /// Waits for one reply and delivers it. `index` identifies this pipeline to the sink.
+    /// Waits for the next reply and delivers it to `sink`, or handles the failure. `index` tells
+    /// the sink which of the call's pipelines the reply came from.
     pub(crate) fn receive_one(&mut self, index: usize, sink: &mut impl ReplySink) {
         let deadline = self.deadline();
         let Some(first) = self.in_flight.front() else {
@@ -364,8 +381,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Gives up the requests that got MOVED if the server has executed a later one, unless all of
-    /// them only read.
+    /// Handles a server that executed a request after rejecting earlier ones with MOVED, which
+    /// happens if its move is cancelled. Resending the earlier requests would now reorder them, so
+    /// we fail instead, unless all requests involved are reads.
     #[cold]
     fn keep_order(&mut self, executed: &OutgoingRequest<'_>) {
         if executed.modifies || self.moved.iter().any(|entry| entry.request.modifies) {
@@ -378,8 +396,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Handles the rejection of an accumulation, which is alone in flight. A server that has just
-    /// started may accept it soon.
+    /// Handles a rejected accumulation, which is always the only request in flight. If the error is
+    /// temporary, for example because the server has only just restarted, we pause and resend it
+    /// until the timeout.
     fn resend_or_fail(&mut self, mut error: Error) {
         let pool = self.pool();
         let entry = self
@@ -401,7 +420,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 Err(cancelled) => error = cancelled.into(),
             }
         }
-        // An earlier server may have finished some parts.
+        // The server might have applied part of the accumulation before it restarted.
         self.fail(if entry.may_be_done {
             error.into_unknown(pool.label())
         } else {
@@ -409,10 +428,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         });
     }
 
-    /// Deadline of the oldest request in flight.
+    /// Returns the deadline for the reply to the oldest request in flight.
     ///
-    /// Its reply may have arrived while this thread served other pipelines, so there is always some
-    /// time to receive it.
+    /// The deadline is always a little in the future. This thread might have been busy with other
+    /// servers for a long time, and the reply could already be waiting in the socket.
     fn deadline(&self) -> Instant {
         let mut timeout = self.pool().timeout();
         if self.pool().is_replicated()
@@ -423,14 +442,16 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         (self.last_progress + timeout).max(Instant::now() + timeout / 8)
     }
 
-    /// Removes the oldest request in flight, whose reply has arrived.
+    /// Removes the oldest request in flight after its reply has arrived, and resets the reconnect
+    /// timeout.
     fn take_oldest(&mut self) -> OutgoingRequest<'a> {
         self.attempts = 0;
         self.broken_since = None;
         self.pop_oldest().request
     }
 
-    /// Like [`Pipeline::take_oldest`], for a reply that does not end the time for reconnects.
+    /// Like [`Pipeline::take_oldest`], but doesn't reset the reconnect timeout. We use this for
+    /// MOVED replies, so that we don't retry forever during a move that never finishes.
     fn pop_oldest(&mut self) -> InFlight<'a> {
         let entry = self
             .in_flight
@@ -442,9 +463,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         entry
     }
 
-    /// Ends the pipeline after a successful reply that cannot be used.
+    /// Fails the pipeline because the server reported success, but we can't use its reply.
     ///
-    /// If the request modified memory, its unknown outcome replaces an earlier failure.
+    /// If the request modified memory, the outcome is unknown. That takes precedence over any
+    /// earlier failure.
     fn fail_after_reply(&mut self, error: Error, modifies: bool) {
         if !modifies {
             return self.fail(error);
@@ -453,15 +475,19 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.fail(self.pool().label().unknown(error.to_string()));
     }
 
-    /// Keeps the first failure, and stops taking new requests.
+    /// Fails the pipeline, so that it starts no new requests. If it has already failed, we keep the
+    /// first error.
     fn fail(&mut self, error: Error) {
         self.failure.get_or_insert(error);
         self.stop();
     }
 
-    /// Reconnects, or ends the pipeline. Afterwards nothing is in flight.
+    /// Handles a failed connection or a moving server: reconnects and queues the unanswered
+    /// requests for resending, or fails the pipeline if that isn't possible. Afterwards, nothing is
+    /// in flight.
     fn reconnect_and_resend(&mut self, error: CallError) {
-        // A connection that has all replies can still end its session.
+        // After a MOVED reply, the connection itself is intact, so we can still close its session
+        // cleanly.
         if !is_moved(&error) {
             self.connection.mark_broken();
         }
@@ -484,7 +510,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
         if let Err(error) = self.reconnect(error) {
             self.to_resend.clear();
-            // An unknown outcome replaces an earlier failure.
+            // An unknown outcome takes precedence over any earlier failure.
             if error.outcome() == Outcome::Unknown {
                 self.failure = None;
             }
@@ -492,7 +518,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Leaves all requests to other replicas.
+    /// Gives up on this replica after its connection has failed. All unanswered requests are set
+    /// aside, so that the caller can retry them on other replicas.
     fn abandon(&mut self, error: &CallError) {
         self.pool().health().record_failure();
         self.is_abandoned = true;
@@ -502,8 +529,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .extend(entries.map(|entry| (entry.request, entry.is_sent && !is_undone)));
     }
 
-    /// With replicas: requests that another replica must get, each with whether this one may have
-    /// executed it.
+    /// With replication, returns the requests that must be retried on another replica. Each comes
+    /// with a flag that says whether this replica might have executed it.
     pub(crate) fn into_unfinished(mut self) -> impl Iterator<Item = (OutgoingRequest<'a>, bool)> {
         let is_abandoned = self.is_abandoned;
         let has_failed = self.failure.is_some();
@@ -518,6 +545,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .chain(rest.map(|request| (request, false)))
     }
 
+    /// Tries to reconnect until the timeout. Succeeds only if the requests in `to_resend` can be
+    /// sent on the new connection without the risk of executing one twice.
     fn reconnect(&mut self, error: CallError) -> Result<(), Error> {
         let pool = self.pool();
         let timeout = self.pool().timeout();
@@ -542,8 +571,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             Reopen::SameSession
         };
         let mut last = pool.label().no_reply(error, may_be_done, timeout);
-        // Measured from the first break: a server that accepts the request and closes the
-        // connection makes no progress.
+        // Measure the timeout from the first failure since the last reply. Otherwise, a server that
+        // keeps accepting connections and then dropping them would make us retry forever.
         let deadline = *self.broken_since.get_or_insert_with(Instant::now) + timeout;
         loop {
             match self.prepare_attempt(is_moved, deadline) {
@@ -556,8 +585,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             let error = match self.connection.reopen(how) {
                 Ok(_) if !may_be_done => return Ok(()),
                 Ok(_) if needs_record && self.connection.has_progress_record() => return Ok(()),
-                // Stored replies cannot replace a lost record, because they lack the parts of an
-                // earlier server.
+                // The server still has the session's cached replies. For an accumulation whose
+                // progress record was lost, that isn't enough, because the replies don't cover
+                // parts that were applied before a server restart.
                 Ok(true) if !needs_record => return Ok(()),
                 Ok(_) => {
                     return Err(pool.label().unknown(
@@ -567,8 +597,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 }
                 Err(OpenError::Permanent(error)) if !may_be_done => return Err(error),
                 Err(OpenError::NoListener(error)) if needs_record => error,
-                // The process that knew the session has ended, so no later attempt can find out the
-                // outcome.
+                // The server process that knew our session has exited or won't accept us, so no
+                // further attempt could tell us the outcome.
                 Err(OpenError::Permanent(error) | OpenError::NoListener(error)) if may_be_done => {
                     return Err(error.into_unknown(pool.label()));
                 }
@@ -586,8 +616,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Pauses between attempts, and renews the list after MOVED. Returns `false` if the deadline is
-    /// too close.
+    /// Backs off before a reconnect attempt, except the first one. If the server is moving, also
+    /// refreshes the server list. Returns `false` if there is no time left for another attempt.
     fn prepare_attempt(&self, is_moved: bool, deadline: Instant) -> Result<bool, Error> {
         let pool = self.pool();
         let is_in_time = match self.attempts {
@@ -605,14 +635,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 }
 
 impl InFlight<'_> {
-    /// Whether an earlier server may have finished some parts. MOVED does not take them back.
+    /// Whether this is an accumulation that might have been partly applied before the server
+    /// restarted. A later MOVED reply doesn't undo those parts.
     fn has_parts_done(&self) -> bool {
         self.may_be_done && self.request.is_resumable()
     }
 }
 
-/// Whether a server reported that it stops or moves, and that it did not execute the requests of
-/// the connection without a reply.
+/// Whether the server reported that it is shutting down or moving. In both cases, it guarantees
+/// that it didn't execute the connection's unanswered requests.
 fn is_leaving(error: &CallError) -> bool {
     matches!(
         error,
@@ -640,14 +671,14 @@ fn moved_error() -> CallError {
     }
 }
 
-/// Delay after this many attempts have met a move that is not decided. It starts short, because it
-/// adds to the pause of the move.
+/// Returns the backoff after `attempts` tries have found a server's move still undecided. It starts
+/// at a few milliseconds, because any delay here adds to the downtime that the program sees.
 fn moved_delay(attempts: u32) -> Duration {
     Duration::from_millis(fastrand::u64(2..=3) << attempts.min(4))
 }
 
-/// Sleeps 10 to 100 ms, so that many clients do not reconnect at the same instant. Returns `false`
-/// without sleeping if the deadline is too close.
+/// Sleeps for a random 10 to 100 ms before a retry, so that many clients don't all reconnect at the
+/// same instant. Returns `false` without sleeping if the pause would reach `deadline`.
 pub(crate) fn pause(deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
     pause_for(
         Duration::from_millis(fastrand::u64(10..=100)),
@@ -668,7 +699,7 @@ fn pause_for(
     Ok(is_in_time)
 }
 
-/// Returns the body of a reply if its length fits the request.
+/// Checks that a reply's body has the length that the request calls for, and returns the body.
 pub(crate) fn checked_body<'b>(
     pool: &Pool,
     request: &OutgoingRequest<'_>,
@@ -684,11 +715,12 @@ pub(crate) fn checked_body<'b>(
     )))
 }
 
-/// Timeout of one replica, for a request. The length of a scattered request says little about its
-/// work.
+/// Returns how long we wait for one replica to answer `request` before we try another. The timeout
+/// grows with the size of the request and its reply.
 ///
-/// Each accumulation gets the long timeout too, because many clients often add to the same few
-/// blocks.
+/// Two kinds of request start from a longer timeout. One with many ranges can cause far more work
+/// than its size suggests. Accumulations are often contended, because many clients add to the same
+/// few blocks.
 pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     let (request_len, reply_len) = request.frame_lens();
     let is_slow = request.is_scattered || request.kind == Kind::Accumulate;
@@ -702,8 +734,10 @@ pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     )
 }
 
-/// Whether another replica may execute a request that one replica rejected with this status. With
-/// OUT_OF_RANGE, the cluster has another size than the client knows.
+/// Whether a request that one replica rejected with this status might succeed on another replica.
+///
+/// This includes `OutOfRange`. We have already checked the bounds, so that status means that the
+/// cluster was resized and this server no longer replicates the block.
 pub(crate) fn is_for_other_replica(status: Status) -> bool {
     matches!(
         status,
@@ -717,21 +751,23 @@ pub(crate) fn is_for_other_replica(status: Status) -> bool {
     )
 }
 
-/// Bytes that the socket buffers between two machines can always hold.
+/// The number of bytes that we can rely on the socket buffers between two machines to hold.
 const SOCKET_BUFFER: usize = 16 << 10;
-/// Maximum bytes in flight in each direction: enough for a fast connection, and little enough for
-/// many of them.
+/// The maximum number of bytes in flight in each direction. This is enough to saturate a fast
+/// connection, yet small enough to afford on many connections.
 const MAX_IN_FLIGHT: usize = 4 << 20;
 
-/// Number and size of the requests in flight on one connection.
+/// Limits the number and total size of the requests in flight on one connection.
 ///
-/// The limits prevent a deadlock. A server replies in order, and reads no request while it is
-/// blocked in sending a reply. If the client were blocked in sending a request at that time, both
-/// would wait forever. So either all outstanding replies fit into the socket buffers and the server
-/// never blocks, or all unanswered requests fit and the client never blocks.
+/// The limits prevent a deadlock. A server replies in order, and doesn't read requests while it is
+/// blocked sending a reply. If we were blocked sending a request at the same time, both sides would
+/// wait forever. So either all outstanding replies must fit into the socket buffers, and the server
+/// never blocks, or all unanswered requests must fit, and we never block.
 ///
-/// - `count <= limits::MAX_IN_FLIGHT`, because the server stores the replies of no more requests.
-/// - With several frames in flight, `request_bytes <= SOCKET_BUFFER` or
+/// Invariants:
+/// - `count <= limits::MAX_IN_FLIGHT`, because the server only caches that many replies for
+///   detecting resent requests.
+/// - With more than one request in flight, `request_bytes <= SOCKET_BUFFER` or
 ///   `reply_bytes <= SOCKET_BUFFER`.
 #[derive(Debug, Default)]
 pub(crate) struct SendWindow {
@@ -741,8 +777,9 @@ pub(crate) struct SendWindow {
 }
 
 impl SendWindow {
-    /// Whether frames of these lengths fit now. A single request always fits, because a server
-    /// reads all of it before it replies.
+    /// Whether we can send a request with these request and reply sizes now. If nothing is in
+    /// flight, any request is allowed, because the server reads a request completely before it
+    /// replies.
     pub(crate) fn admits(&self, request_len: usize, reply_len: usize) -> bool {
         let requests = self.request_bytes + request_len;
         let replies = self.reply_bytes + reply_len;
@@ -752,7 +789,7 @@ impl SendWindow {
                 && requests.min(replies) <= SOCKET_BUFFER)
     }
 
-    /// Counts a request that is sent.
+    /// Accounts for a request that is being sent.
     pub(crate) fn add(&mut self, request_len: usize, reply_len: usize) {
         debug_assert!(
             self.admits(request_len, reply_len),
@@ -763,7 +800,7 @@ impl SendWindow {
         self.reply_bytes += reply_len;
     }
 
-    /// Counts a request out when its reply has arrived.
+    /// Releases a request's share of the window when its reply has arrived.
     pub(crate) fn remove(&mut self, request_len: usize, reply_len: usize) {
         assert!(self.count > 0, "a reply without a request");
         self.count -= 1;

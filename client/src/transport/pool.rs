@@ -1,8 +1,14 @@
-//! Connections to one server. A call checks one out and returns it.
+//! The connection pool for one server. A call checks out a connection, and returns it when it is
+//! done.
 //!
-//! Idle connections are in the thread cache, which needs no lock, or in the list of [`PoolState`];
-//! see `checkout.rs`. A call that needs several servers checks out their connections in the order
-//! of server ids, so two calls cannot deadlock.
+//! An idle connection is either in the lock-free thread cache or in a list under the pool's lock
+//! (see `checkout.rs`). A call that needs several servers checks out their connections in order of
+//! server ID, so two calls can't deadlock.
+//!
+//! The pool also makes sure that all its connections reach the same memory. It remembers the
+//! memory's identity from the first handshake, and rejects later connections if the memory has
+//! since been restored or lost. Only [`Cluster::reconnect`](crate::Cluster::reconnect) resets this,
+//! by starting a new *reconnect epoch*.
 
 mod checkout;
 mod connect;
@@ -34,60 +40,75 @@ use thread_cache::{IdleConnection, ThreadCache};
 pub(crate) use checkout::{PooledConnection, Reopen};
 pub(crate) use connect::OpenError;
 
-/// Timeout of one replica while others can be tried.
+/// How long we wait for one replica before we fail over to the next.
 pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Connections to one server, and what the client knows about the server.
+/// The client's connections to one server, and what it has learned about that server.
 #[derive(Debug)]
 pub(crate) struct Pool {
     label: ServerLabel,
     list: Arc<ServerList>,
-    /// Copied from the options, because each request reads them.
+    /// This and the next two fields are copied from the options, because every request reads them.
     timeout: Duration,
     is_replicated: bool,
     cancellation: Cancellation,
     retry_ids: RetryIds,
     health: ServerHealth,
-    /// Memory of the first handshake since the last reconnect. Changed under the lock of `state`.
+    /// The identity of the server's memory, from the first handshake since the program last called
+    /// `Cluster::reconnect`. Later connections must match it. Only written under the `state` lock.
     memory: ArcSwapOption<MemoryId>,
-    /// The server's segment, if it is on this machine and attached.
+    /// The server's shared memory segment, if the server runs on this machine and we have mapped
+    /// the segment for direct reads.
     segment: ArcSwapOption<LocalSegment>,
-    /// Whether the server's restore epoch was compared with that of the other servers since the
-    /// last reconnect. Changed under the lock of `state`. Release and Acquire: a thread that sees
-    /// `true` also sees the compared epochs.
+    /// Whether we have checked, since the last `Cluster::reconnect`, that this server's restore
+    /// epoch (which increases with every snapshot restore) is consistent with the other servers'.
+    ///
+    /// Only written under the `state` lock. We use Release and Acquire, so that a thread that sees
+    /// `true` also sees the epochs that were compared.
     is_epoch_checked: AtomicBool,
-    /// Whether `state` holds an offer, so that reads need no lock to learn that it does not.
-    /// Relaxed: a thread that sees `true` takes the lock before it uses the offer.
+    /// Whether `state.offer` names a local segment that we could map. This lets reads skip the lock
+    /// in the common case that it doesn't. Relaxed is enough, because a thread that sees `true`
+    /// acquires the lock before it uses the offer.
     has_offer: AtomicBool,
-    /// Present reconnect epoch. Older connections are closed when they are returned. Changed under
-    /// the lock of `state`, and read without it by threads that return a connection. Relaxed: the
-    /// lock, or a fence in `checkout.rs`, orders it.
+    /// The current reconnect epoch, which `Cluster::reconnect` increments. Connections from earlier
+    /// epochs are closed when they are returned.
+    ///
+    /// Only written under the `state` lock, but threads that return a connection read it without
+    /// the lock. Relaxed is enough, because either the lock or the fence in `put_back` provides the
+    /// ordering.
     reconnect_epoch: AtomicU32,
-    /// Threads that wait for a connection and are served before others. Same accesses and ordering
-    /// as `reconnect_epoch`.
+    /// The number of threads that are waiting for a connection. They have priority over new calls.
+    /// Like `reconnect_epoch`, this is written under the `state` lock, and read without it behind
+    /// the fence in `put_back`.
     waiters: AtomicUsize,
-    /// Idle connections that are found without a lock.
+    /// Idle connections that threads can check out without locking.
     thread_cache: ThreadCache,
-    /// Guards the other idle connections and the number of all. A leaf lock, never held during IO.
+    /// The idle connections that aren't in the thread cache, and the total connection count. We
+    /// never acquire another lock or do IO while holding this lock.
     state: Mutex<PoolState>,
-    /// Signals that a connection was reserved for a waiting thread.
+    /// Notified when a connection has been reserved for a waiting thread.
     reserved: Condvar,
 }
 
-/// Memory that a server had at a handshake. A restore changes the epoch, and the loss of the memory
-/// changes the segment.
+/// Identifies the memory that a server was serving at the time of a handshake. Restoring a snapshot
+/// changes `restore_epoch`, and losing the memory, for example in a reboot, changes `segment_id`.
 #[derive(Debug, PartialEq, Eq)]
 struct MemoryId {
     restore_epoch: u64,
-    /// Nil for replicated memory, whose contents are restored from other replicas.
+    /// The random ID of the server's shared memory segment. We use the nil UUID for replicated
+    /// memory, because a lost segment is rebuilt from the other replicas and still counts as the
+    /// same memory.
     segment_id: Uuid,
 }
 
-/// - `open` counts all connections: those in `idle`, in the thread cache, and checked out. It is at
-///   most `max_connections`.
-/// - `idle` is a stack: the connection used last is the last one.
-/// - `reserved` is at most the number of waiting threads, and at most the number of connections
-///   that are idle or may be opened.
+/// The part of a connection pool that its lock protects.
+///
+/// - `open` counts all connections, whether they are in `idle`, in the thread cache or checked out.
+///   It never exceeds `max_connections`.
+/// - `idle` is a stack, so the most recently used connection is reused first.
+/// - `reserved` counts the connections that are set aside for waiting threads. It exceeds neither
+///   the number of those threads, nor the number of connections that are idle or could still be
+///   opened.
 #[derive(Debug, Default)]
 struct PoolState {
     #[expect(
@@ -97,14 +118,16 @@ struct PoolState {
     idle: Vec<Box<IdleConnection>>,
     open: usize,
     reserved: usize,
-    /// Id of the cluster from the first handshake that had one since the last reconnect.
+    /// The cluster ID from the first handshake that reported one, since the program last called
+    /// `Cluster::reconnect`.
     cluster_id: Option<u64>,
-    /// Segment of the last handshake, until a read tries to attach it.
+    /// The local shared memory segment that the latest handshake named. We keep it here until a
+    /// read tries to map it.
     offer: Option<SegmentOffer>,
 }
 
 impl Pool {
-    /// Creates a pool without connections.
+    /// Creates an empty pool. Connections are opened on demand.
     pub(crate) fn new(server: u32, list: Arc<ServerList>) -> Pool {
         let thread_cache = ThreadCache::new(list.options().max_connections);
         Pool {
@@ -127,7 +150,9 @@ impl Pool {
         }
     }
 
-    /// Lets the new pool of a forked process know the same memory as the pool of its parent.
+    /// Initializes a forked child's new pool from its parent's pool. The child inherits the
+    /// identity of the server's memory, so that it also notices a restore, but none of the
+    /// connections.
     pub(crate) fn inherit(&self, parents: &Pool) {
         parents.close_copies();
         self.memory.store(parents.memory.load_full());
@@ -138,7 +163,8 @@ impl Pool {
         );
     }
 
-    /// After a fork, closes this process's copies of the idle connections and unmaps the segment.
+    /// In a forked child, closes the idle connections inherited from the parent, and unmaps the
+    /// server's segment. The parent is not affected.
     fn close_copies(&self) {
         for idle in self.thread_cache.take_all() {
             drop(idle);
@@ -158,7 +184,8 @@ impl Pool {
         &self.label
     }
 
-    /// Retry ids for the replicated blocks whose home server this is.
+    /// Returns the generator of retry IDs for requests to this server's address range. Replicas use
+    /// these IDs to deduplicate requests.
     pub(crate) fn retry_ids(&self) -> &RetryIds {
         &self.retry_ids
     }
@@ -167,27 +194,30 @@ impl Pool {
         &self.health
     }
 
-    /// Whether the blocks of this server have several replicas.
+    /// Whether this server's memory is replicated on other servers.
     pub(crate) fn is_replicated(&self) -> bool {
         self.is_replicated
     }
 
-    /// Maximum time without progress of a request.
+    /// Returns how long a request can go without progress before it fails.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// Cancellation of all waits.
+    /// Returns the token through which the program cancels blocked calls.
     pub(crate) fn cancellation(&self) -> &Cancellation {
         &self.cancellation
     }
 
-    /// Whether the restore epoch of this server is known to match that of the other servers.
+    /// Whether we have verified that this server's restore epoch is consistent with the other
+    /// servers', so that no snapshot restore has gone unnoticed.
     pub(crate) fn is_epoch_checked(&self) -> bool {
         self.is_epoch_checked.load(Ordering::Acquire)
     }
 
-    /// Notes that the restore epoch of `connection` matches that of the other servers.
+    /// Records that the restore epoch from `connection`'s handshake is consistent with the other
+    /// servers'. Does nothing if the program has called `Cluster::reconnect` since the connection
+    /// was checked out.
     pub(crate) fn set_epoch_checked(&self, connection: &PooledConnection<'_>) {
         let _state = self.state.lock();
         if self.reconnect_epoch.load(Ordering::Relaxed) == connection.reconnect_epoch {
@@ -195,8 +225,9 @@ impl Pool {
         }
     }
 
-    /// Restore epoch of the connections since the last reconnect, if there were any and the server
-    /// is still a member.
+    /// Returns the restore epoch (which increases with every snapshot restore) that this server
+    /// reported to us. Returns `None` if we haven't connected since the last `Cluster::reconnect`,
+    /// or if the server was removed from the cluster.
     pub(crate) fn restore_epoch(&self) -> Option<u64> {
         let records = self.list.records();
         records.listed(self.label.server)?;
@@ -207,7 +238,8 @@ impl Pool {
             .map(|memory| memory.restore_epoch)
     }
 
-    /// Fails if this server names another cluster than `other` did before, as after a purge.
+    /// Fails if this server and `other` have reported different cluster IDs. That happens if the
+    /// cluster was deleted and recreated between the two handshakes.
     pub(crate) fn check_cluster_of(&self, other: &Pool) -> Result<(), Error> {
         let cluster_id = |pool: &Pool| pool.state.lock().cluster_id;
         match (cluster_id(self), cluster_id(other)) {
@@ -216,18 +248,20 @@ impl Pool {
         }
     }
 
-    /// Fails unless the server serves the memory of `restore_epoch`.
+    /// Checks that the server's memory hasn't been restored from a snapshot since we saw
+    /// `restore_epoch`, and isn't being restored now.
     ///
-    /// The handshake alone does not show that: at the end of a restore a server may still report
-    /// its old epoch and reject requests, while other servers are open again. So this reads zero
-    /// bytes.
+    /// A handshake alone can't prove that. Near the end of a restore, this server might still
+    /// report its old epoch and reject requests, while other servers already serve the restored
+    /// memory. So we also send an empty read.
     pub(crate) fn check_restore_epoch(&self, restore_epoch: u64) -> Result<(), Error> {
         let mut connection = self.dedicated()?;
         let result = if connection.welcome().restore_epoch == restore_epoch {
             let addr = u64::from(self.label.server) * self.options().space.k();
             let request = OutgoingRequest::new(0, Request::Read { addr, len: 0 });
             match connection.call(&request, Instant::now() + self.timeout) {
-                // There is no restore. Calls for the memory of this server get the error.
+                // Lost memory isn't a restore, so it shouldn't fail a call to another server. Calls
+                // that access this server will get the error themselves.
                 Err(CallError::Rejected {
                     status: Status::MemoryLost,
                     ..
@@ -241,12 +275,14 @@ impl Pool {
         result
     }
 
-    /// Opens a connection outside the pool. It does not count towards `max_connections`.
+    /// Opens a connection that doesn't belong to the pool, and doesn't count towards
+    /// `max_connections`.
     pub(crate) fn dedicated(&self) -> Result<SessionConnection, Error> {
         self.dedicated_within(self.connect_timeout())
     }
 
-    /// Like [`Pool::dedicated`], with a shorter timeout.
+    /// Like [`Pool::dedicated`], but gives up after `timeout` if that is shorter than the usual
+    /// connect timeout.
     pub(crate) fn dedicated_within(&self, timeout: Duration) -> Result<SessionConnection, Error> {
         let session = Uuid::new_v4();
         let timeout = timeout.min(self.connect_timeout());
@@ -259,8 +295,11 @@ impl Pool {
         ))
     }
 
-    /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. If that worked,
-    /// returns the value of [`LocalRead::Done`].
+    /// Tries to read the bytes at `addr` directly from the server's shared memory segment. Returns
+    /// `None` if the caller must send a request instead.
+    ///
+    /// On success, returns the segment's `ended` word for the caller's ownership check; see
+    /// [`LocalRead::Done`].
     #[inline(always)]
     pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
         let segment = self.segment.load();
@@ -275,7 +314,8 @@ impl Pool {
             LocalRead::Done(ended) => Some(ended),
             LocalRead::AskServer => None,
             LocalRead::Detach => {
-                // Has no effect if another thread has replaced the segment meanwhile.
+                // Compare and swap, so that we don't drop a newer segment that another thread has
+                // attached in the meantime.
                 self.segment.compare_and_swap(segment, None);
                 None
             }
@@ -290,12 +330,14 @@ impl Pool {
         self.read_local(addr, buffer)
     }
 
-    /// Whether reads can use a segment on this machine.
+    /// Whether reads can access the server's shared memory segment directly. This maps the segment
+    /// if necessary.
     pub(crate) fn is_local(&self) -> bool {
         self.segment.load().is_some() || self.attach_segment()
     }
 
-    /// Tries to attach the segment of the last handshake, and returns whether that worked.
+    /// Tries to map the shared memory segment that the latest handshake named, and returns whether
+    /// that succeeded. We try only once per handshake.
     fn attach_segment(&self) -> bool {
         if !self.has_offer.load(Ordering::Relaxed) || !self.is_epoch_checked() {
             return false;
@@ -314,7 +356,8 @@ impl Pool {
         };
         tracing::debug!(server = self.label.server, "attached the segment for reads");
         let _state = self.state.lock();
-        // After a reconnect the segment of the old epoch must not be used.
+        // If the program called `Cluster::reconnect` while we were mapping the segment, it might
+        // belong to the old memory, so we must not use it.
         let is_current = self.reconnect_epoch.load(Ordering::Relaxed) == reconnect_epoch;
         if is_current {
             self.segment.store(Some(Arc::new(segment)));
@@ -331,10 +374,11 @@ impl Pool {
         ))
     }
 
-    /// Moves the pool to `reconnect_epoch`, unless it is there or further already.
+    /// Resets the pool after the program has called `Cluster::reconnect`. Does nothing if the pool
+    /// has already reached or passed `reconnect_epoch`.
     ///
-    /// Closes idle connections, lets the others be closed when they are returned, and forgets the
-    /// restore epoch.
+    /// We close the idle connections, unmap the server's segment, and forget the identity of its
+    /// memory. Connections that are checked out are closed when they are returned.
     pub(crate) fn advance_to(&self, reconnect_epoch: u32) {
         let is_behind = || {
             is_after(
@@ -342,7 +386,7 @@ impl Pool {
                 self.reconnect_epoch.load(Ordering::Relaxed),
             )
         };
-        // The epoch only grows, so a pool that is not behind needs no lock.
+        // The epoch never decreases, so if the pool has already caught up, we don't need the lock.
         if !is_behind() {
             return;
         }
@@ -363,22 +407,23 @@ impl Pool {
                 self.segment.swap(None),
             )
         };
-        // Closed and unmapped without the lock.
+        // Close the socket and unmap the segment only after releasing the lock.
         drop((offer, segment));
         self.reserved.notify_all();
         for idle in idle {
             idle.connection.close();
         }
-        // A thread that caches an old connection after this fence sees the new epoch; see
-        // `Pool::put_back`.
+        // This pairs with the fence in `Pool::put_back`. A thread that is returning an old
+        // connection either sees the new epoch, or has already put the connection into the cache
+        // that we drain below.
         fence(Ordering::SeqCst);
         for idle in self.thread_cache.take_all() {
             self.put_in_list(idle);
         }
     }
 
-    /// Whether a connection outside the pool reaches the memory of the connections since the last
-    /// reconnect.
+    /// Whether `connection`, which was opened outside the pool, reaches the same memory as the
+    /// pool's own connections. It doesn't if the memory was restored or lost in between.
     pub(crate) fn has_memory_of(&self, connection: &SessionConnection) -> bool {
         let welcome = connection.welcome();
         let memory = self.memory_of(welcome);
@@ -402,12 +447,13 @@ impl Pool {
         }
     }
 
-    /// Checks the handshake of a new connection, and keeps the segment that it names.
+    /// Checks the handshake of a new connection before the pool uses it. If the server is local, we
+    /// also remember its segment for direct reads.
     ///
-    /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other
-    /// memory has another restore epoch after a restore, or another segment after the server lost
-    /// its memory. Replicated memory may be in a new segment, because other replicas restore its
-    /// contents, but not in a new cluster.
+    /// Fails if the program has called `Cluster::reconnect` since this call began, or if the server
+    /// no longer serves the memory that we saw before. We recognize a snapshot restore by a new
+    /// restore epoch, and lost memory by a new segment ID. A new segment is fine for replicated
+    /// memory, which is rebuilt from the other replicas, but a new cluster ID never is.
     fn admit(
         &self,
         socket: &Connection,
@@ -416,7 +462,8 @@ impl Pool {
     ) -> Result<(), Error> {
         let welcome = &socket.handshake().welcome;
         let restore_epoch = welcome.restore_epoch;
-        // Kept even while a segment is attached: its server may have died unnoticed.
+        // Remember the segment even if we already have one mapped. The server might have restarted
+        // without us noticing yet, and then we will have to map it again.
         let wants_segment =
             self.options().segment && !self.is_replicated() && address.peer.is_local();
         let handle = wants_segment.then(|| socket.stream().handle());
@@ -429,8 +476,9 @@ impl Pool {
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
         match (state.cluster_id, welcome.cluster_id()) {
-            // A new cluster begins with the same restore epoch as the one before it. It may also
-            // have the same memory after the loss of all logs, but it allocates that memory anew.
+            // Comparing restore epochs isn't enough, because a recreated cluster starts at the same
+            // epoch as its predecessor. If all Raft logs were lost, it can even have the same
+            // segments, but it allocates that memory afresh.
             (Some(known), Some(id)) if known != id => return Err(self.label.stale_epoch()),
             (Some(_), None) if self.is_replicated() => {
                 let message = "its memory is new, and it does not know its cluster yet";
@@ -443,7 +491,8 @@ impl Pool {
         }
         let memory = self.memory_of(welcome);
         match &*self.memory.load() {
-            // The server was removed and added again.
+            // The memory differs because the server was removed from the cluster and later added
+            // again. That is not a restore, so accept the new memory.
             Some(known)
                 if **known != memory && self.list.records().has_removed(known.segment_id) =>
             {
@@ -478,7 +527,8 @@ impl Drop for Pool {
             .into_iter()
             .chain(self.thread_cache.take_all())
             .collect();
-        // A panic may have interrupted the counting.
+        // A panic might have left the connection count inconsistent, so don't check it while
+        // unwinding.
         if !std::thread::panicking() {
             debug_assert_eq!(
                 idle.len(),
@@ -492,7 +542,7 @@ impl Drop for Pool {
     }
 }
 
-/// Whether epoch `a` is later than `b`. The numbers wrap around.
+/// Whether epoch `a` is later than epoch `b`, allowing for wraparound.
 fn is_after(a: u32, b: u32) -> bool {
     a.wrapping_sub(b).cast_signed() > 0
 }

@@ -1,19 +1,22 @@
-//! Reconnect epoch: the number of reconnects of a cluster, and whether the present epoch is still
-//! valid.
+//! The *reconnect epoch*: a counter of the program's calls to
+//! [`Cluster::reconnect`](crate::Cluster::reconnect).
 //!
-//! A restore replaces the memory of the servers. A call that began before the restore must not
-//! continue after it, because it would write results of the old memory into the new. So each call
-//! and each connection belongs to one epoch.
+//! Restoring a snapshot replaces the servers' memory. A call that began before the restore must not
+//! continue after it, because it could write results computed from the old memory into the new one.
+//! So every call and every connection belongs to one epoch. The epoch becomes invalid when a server
+//! reports a restore, and the program starts the next one by reconnecting.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// In place of a server id: no server has reported a restore.
+/// Stored in place of a server ID as long as no server has reported a snapshot restore.
 const VALID: u32 = u32::MAX;
 
-/// The present epoch, and the server that reported its end, if one did.
+/// The number of times that the program has called `Cluster::reconnect`. Once a server has reported
+/// a snapshot restore, this also holds that server's ID, which marks the epoch as invalid.
 ///
-/// All accesses are relaxed: it is one word and orders nothing. A call that reads it too late is
-/// stopped by the epoch of its connection or of the pool, or rejected by a server.
+/// All accesses are relaxed, because both values share one word and guard no other data. A call
+/// that reads an outdated value is still stopped by the epoch check in the connection pool, or
+/// rejected by a server.
 #[derive(Debug)]
 pub(crate) struct ReconnectEpoch(AtomicU64);
 
@@ -22,12 +25,13 @@ impl ReconnectEpoch {
         ReconnectEpoch(AtomicU64::new(pack(0, VALID)))
     }
 
-    /// The same epoch for a forked process.
+    /// Returns a copy of the current state for a forked child.
     pub(crate) fn after_fork(&self) -> ReconnectEpoch {
         ReconnectEpoch(AtomicU64::new(self.0.load(Ordering::Relaxed)))
     }
 
-    /// The present epoch; the id of the server that reported its end, if it is no longer valid.
+    /// Returns the current epoch. If a server has invalidated it by reporting a snapshot restore,
+    /// returns that server's ID as the error.
     #[inline]
     pub(crate) fn current(&self) -> Result<u32, u32> {
         let (epoch, server) = unpack(self.0.load(Ordering::Relaxed));
@@ -38,13 +42,13 @@ impl ReconnectEpoch {
         }
     }
 
-    /// Whether no later epoch has begun. `epoch` may have ended.
+    /// Whether `epoch` is still the newest epoch, whether or not it has been invalidated.
     #[inline]
     pub(crate) fn is_latest(&self, epoch: u32) -> bool {
         unpack(self.0.load(Ordering::Relaxed)).0 == epoch
     }
 
-    /// Begins the next epoch and returns it.
+    /// Starts a new, valid epoch and returns its number.
     pub(crate) fn begin_next(&self) -> u32 {
         let next = |word| Some(pack(unpack(word).0.wrapping_add(1), VALID));
         let before = self
@@ -55,11 +59,13 @@ impl ReconnectEpoch {
             .wrapping_add(1)
     }
 
-    /// Ends `epoch`, as reported by `server`. Reports about earlier epochs are ignored.
+    /// Invalidates `epoch`, because `server` has reported a snapshot restore. Does nothing if a
+    /// later epoch has already started.
     pub(crate) fn end(&self, epoch: u32, server: u32) {
         let valid = pack(epoch, VALID);
         let ended = pack(epoch, server);
-        // On failure another thread has ended the epoch, or begun the next.
+        // If this fails, another thread has already invalidated the epoch or started the next one,
+        // so there is nothing left to do.
         let _ = self
             .0
             .compare_exchange(valid, ended, Ordering::Relaxed, Ordering::Relaxed);

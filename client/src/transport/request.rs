@@ -1,4 +1,5 @@
-//! Requests before they get an id, and the destinations of their replies.
+//! Requests that are ready to be sent but have no request ID yet, and the sinks that receive their
+//! replies.
 
 use std::borrow::Cow;
 
@@ -10,35 +11,39 @@ use crate::Error;
 use crate::transport::scattered::is_scattered;
 use crate::transport::staging;
 
-/// Larger bodies are sent from where they are. Copying a smaller one costs less than a second
-/// buffer in the system call.
+/// Request data up to this many bytes is copied into the send buffer, which is cheaper than an
+/// extra entry in a vectored write. Larger data is sent directly from the caller's memory.
 pub(crate) const MAX_COPIED: usize = 4 << 10;
-/// Larger replies are received in two parts, the body straight into its buffer. Smaller ones are
-/// copied there.
+/// Replies up to this many bytes are copied from the connection's receive buffer to their
+/// destination. For a larger reply, we read the header first, and then receive the body directly
+/// into the destination.
 const MAX_COPIED_REPLY: usize = 8 << 10;
 
-/// Whether bytes are copied before they are sent.
+/// Whether we copy these bytes before sending them, instead of passing them directly to the kernel.
 ///
-/// Mapped bytes always are. A system call may fail for their pages, and they may change after their
-/// checksum.
+/// Besides short data, we always copy bytes that lie in an mcomp mapping. A system call can fail on
+/// such pages, and other processes could change them after we have computed the checksum.
 pub(crate) fn is_copied(bytes: &[u8]) -> bool {
     bytes.len() <= MAX_COPIED || mapped_address(bytes.as_ptr()).is_some()
 }
 
-/// A request that can be sent repeatedly.
+/// A request in a form that can be sent more than once, in case we have to retry.
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest<'a> {
-    /// Number by which the caller recognises the reply.
+    /// A number chosen by the caller and passed back with the reply, so that the caller can match
+    /// the two. It isn't sent to the server.
     pub(crate) tag: u64,
-    /// Kind on the wire.
+    /// The request's message type on the wire.
     pub(crate) kind: Kind,
-    /// Whether the request may change memory.
+    /// Whether the request can modify memory.
     pub(crate) modifies: bool,
-    /// Id for replicas, set before the first attempt.
+    /// With replication, the ID by which any replica recognizes a retry of this request. It is
+    /// assigned just before the first attempt.
     pub(crate) retry_id: Option<RetryId>,
-    /// Whether a replica may have executed the request under `retry_id`.
+    /// Whether some replica might already have executed this request under its `retry_id`.
     pub(crate) is_repeated: bool,
-    /// Whether a replica may let the request wait: see [`crate::transport::scattered`].
+    /// Whether the request has so many ranges that a replica might queue it, in which case we allow
+    /// more time. See [`crate::transport::scattered`].
     pub(crate) is_scattered: bool,
     reply_len: usize,
     body: RequestBody<'a>,
@@ -51,17 +56,18 @@ enum RequestBody<'a> {
     Parts(BodyParts<'a>),
 }
 
-/// A body of copied bytes, with borrowed slices between them.
+/// A request body that consists of copied bytes interleaved with borrowed slices, so that large
+/// data needn't be copied.
 #[derive(Debug)]
 pub(crate) struct BodyParts<'a> {
-    /// Copied bytes.
+    /// All bytes of the body except the borrowed slices.
     pub(crate) copied: Vec<u8>,
-    /// Borrowed slices, each with the number of copied bytes before it.
+    /// The borrowed slices, each with the offset in `copied` at which it is inserted.
     pub(crate) borrowed: Vec<(usize, &'a [u8])>,
 }
 
 impl BodyParts<'_> {
-    /// All parts in the order of the body.
+    /// Iterates over the copied and borrowed slices in the order in which they are sent.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let ends = self
             .borrowed
@@ -84,7 +90,8 @@ impl BodyParts<'_> {
 }
 
 impl<'a> OutgoingRequest<'a> {
-    /// A request of a fixed shape.
+    /// Wraps a typed [`Request`], from which we can derive the reply length and whether it modifies
+    /// memory.
     pub(crate) fn new(tag: u64, request: Request<'a>) -> OutgoingRequest<'a> {
         let reply_len = request.reply_len() as usize;
         let kind = request.kind();
@@ -93,8 +100,8 @@ impl<'a> OutgoingRequest<'a> {
         OutgoingRequest::with_body(tag, kind, body, reply_len, modifies)
     }
 
-    /// A request with an encoded body. The reply to a batch may exceed `reply_len` if items are
-    /// rejected.
+    /// Creates a request from an already encoded body. `reply_len` is the expected length of the
+    /// reply's body. A batch's reply can be longer, because rejected items carry error messages.
     pub(crate) fn from_bytes(
         tag: u64,
         kind: Kind,
@@ -111,7 +118,7 @@ impl<'a> OutgoingRequest<'a> {
         OutgoingRequest::with_body(tag, kind, RequestBody::Bytes(body), reply_len, modifies)
     }
 
-    /// Like [`OutgoingRequest::from_bytes`], with a body of which some parts are borrowed.
+    /// Like [`OutgoingRequest::from_bytes`], but for a body that borrows some of its data.
     pub(crate) fn from_parts(
         tag: u64,
         kind: Kind,
@@ -144,7 +151,8 @@ impl<'a> OutgoingRequest<'a> {
         }
     }
 
-    /// Notes the number of ranges or items in the body.
+    /// Records how many ranges or batch items the request contains. With replication, a request
+    /// with many of them gets a longer timeout.
     pub(crate) fn with_ranges(self, ranges: usize) -> OutgoingRequest<'a> {
         OutgoingRequest {
             is_scattered: is_scattered(ranges),
@@ -152,7 +160,8 @@ impl<'a> OutgoingRequest<'a> {
         }
     }
 
-    /// Bytes of the request frame and of the reply frame.
+    /// Returns the sizes in bytes of the request frame and of the expected reply frame, including
+    /// their headers.
     pub(crate) fn frame_lens(&self) -> (usize, usize) {
         let body = match &self.body {
             RequestBody::Bytes(bytes) => bytes.len(),
@@ -162,22 +171,25 @@ impl<'a> OutgoingRequest<'a> {
         (HEADER_LEN + body, HEADER_LEN + self.reply_len)
     }
 
-    /// Whether the session's progress record lets a later server continue the request.
+    /// Whether a restarted server can continue this request where its predecessor stopped. Only
+    /// accumulations can be resumed, because the server records their progress in shared memory.
     pub(crate) fn is_resumable(&self) -> bool {
         self.kind == Kind::Accumulate
     }
 
-    /// Bytes of the reply's body; of a batch, if no item is rejected.
+    /// Returns the expected length of the reply's body in bytes. For a batch, this assumes that no
+    /// item is rejected.
     pub(crate) fn reply_len(&self) -> usize {
         self.reply_len
     }
 
-    /// Whether the reply's body may have this length.
+    /// Whether `len` is a valid length for the body of this request's reply.
     pub(crate) fn accepts_reply_len(&self, len: usize) -> bool {
         self.kind == Kind::Batch || len == self.reply_len
     }
 
-    /// The body as a prefix and a large slice that need not be copied; `None` for other bodies.
+    /// If the body contains one large slice that can be sent without copying, returns the bytes
+    /// that precede the slice, and the slice itself.
     pub(crate) fn large_body(&self) -> Option<(AddressPrefix, &[u8])> {
         let (prefix, bytes) = match &self.body {
             RequestBody::Request(
@@ -189,7 +201,8 @@ impl<'a> OutgoingRequest<'a> {
         (!is_copied(bytes)).then_some((prefix, bytes))
     }
 
-    /// Address and data of a write that is large enough for the staging buffer.
+    /// If this is a write that is large enough to pass through a local server's shared memory
+    /// staging buffer, returns its address and data.
     pub(crate) fn large_write(&self) -> Option<(u64, &'a [u8])> {
         match self.body {
             RequestBody::Request(Request::Write { addr, data })
@@ -201,7 +214,7 @@ impl<'a> OutgoingRequest<'a> {
         }
     }
 
-    /// The parts of a body that has borrowed ones.
+    /// Returns the pieces of the body, if it consists of both copied and borrowed bytes.
     pub(crate) fn body_parts(&self) -> Option<&BodyParts<'a>> {
         if let RequestBody::Parts(parts) = &self.body {
             Some(parts)
@@ -210,7 +223,7 @@ impl<'a> OutgoingRequest<'a> {
         }
     }
 
-    /// Appends the body to `out`.
+    /// Appends the encoded body to `out`.
     pub(crate) fn emit(&self, out: &mut Vec<u8>) {
         match &self.body {
             RequestBody::Request(request) => request.emit(out),
@@ -224,7 +237,8 @@ impl<'a> OutgoingRequest<'a> {
     }
 }
 
-/// Encoded address before a large body, for kinds that have one there.
+/// The encoded address that precedes the data of a large write or compare request. It is empty for
+/// other kinds of request.
 pub(crate) struct AddressPrefix(Option<[u8; 8]>);
 
 impl AddressPrefix {
@@ -233,17 +247,19 @@ impl AddressPrefix {
     }
 }
 
-/// Destination of the bodies of replies.
+/// Receives the bodies of successful replies.
 ///
-/// Implemented for closures that take the index of the pipeline, the request's tag, and the body.
+/// This is implemented for closures whose arguments are the index of the pipeline (a call has one
+/// per server), the request's tag, and the reply's body.
 pub(crate) trait ReplySink {
-    /// Buffer for the body of the reply to request `tag`, if it can be received in place. Such a
-    /// body is not delivered.
+    /// Optionally returns a buffer into which the reply to the request with this tag can be
+    /// received directly, saving a copy. If the buffer is used, `deliver` isn't called for that
+    /// reply.
     fn buffer_for(&mut self, _tag: u64, _len: usize) -> Option<&mut [u8]> {
         None
     }
 
-    /// Takes a body. An error ends the pipeline.
+    /// Handles the body of one reply. Returning an error fails the pipeline.
     fn deliver(&mut self, pipeline: usize, tag: u64, body: &[u8]) -> Result<(), Error>;
 }
 
@@ -253,7 +269,8 @@ impl<F: FnMut(usize, u64, &[u8]) -> Result<(), Error>> ReplySink for F {
     }
 }
 
-/// Buffer of a read. A request's tag is the position of its bytes in the buffer.
+/// A reply sink that stores the replies to read requests in the caller's buffer. Each request's tag
+/// is the offset of its bytes in that buffer.
 pub(crate) struct ReadTarget<'b>(pub(crate) &'b mut [u8]);
 
 impl ReplySink for ReadTarget<'_> {
@@ -265,7 +282,8 @@ impl ReplySink for ReadTarget<'_> {
     }
 
     fn deliver(&mut self, _: usize, tag: u64, body: &[u8]) -> Result<(), Error> {
-        // The length was checked against the request.
+        // The caller has checked that the body has the requested length, so it fits into the
+        // buffer.
         let at = tag as usize;
         self.0[at..at + body.len()].copy_from_slice(body);
         Ok(())

@@ -1,7 +1,7 @@
-//! Retry ids for operations on replicated blocks.
+//! Generates retry IDs for requests to replicated memory.
 //!
-//! An operation keeps its id whichever replica it is sent to, so the replicas execute it at most
-//! once.
+//! A request keeps its retry ID when we fail over from one replica to another. That lets the
+//! replicas deduplicate it, so that it is executed at most once.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
@@ -9,17 +9,22 @@ use std::time::SystemTime;
 use mcomp_wire::limits;
 use mcomp_wire::replica::RetryId;
 
-/// Distance between two ids: each item of a batch needs a number of its own.
+/// The minimum gap between the numbers of consecutive IDs. Item `i` of a batch uses the batch's
+/// number plus `i`, so we leave room for the largest batch.
 const STEP: u64 = limits::MAX_BATCH as u64;
 
-/// Source of retry ids: a number, and random bits of the operating system.
+/// Generates the IDs by which replicas detect a retried request. An ID consists of a number and 64
+/// bits from a random UUID.
 ///
-/// The numbers are a Lamport clock that starts with the time of day. Each is greater than every
-/// number that a block has reported to this client. The random bits are new for each id. So ids
-/// differ even if a virtual machine was copied with this process in it.
+/// The numbers form a Lamport clock that never falls behind the wall clock. Replicas reject numbers
+/// that are too old, so each new number also exceeds every clock that a block has reported to us.
+///
+/// We draw fresh random bits from the operating system for every ID, so that IDs stay unique even
+/// if this process's virtual machine is cloned.
 #[derive(Debug)]
 pub(crate) struct RetryIds {
-    /// The last number. Relaxed, because it only grows.
+    /// The highest number that we have issued or seen. Relaxed is enough, because it only grows and
+    /// guards no other data.
     last: AtomicU64,
 }
 
@@ -30,14 +35,13 @@ impl RetryIds {
         }
     }
 
-    /// A new id for a request and all of its items.
+    /// Returns a new ID for a request. If the request is a batch, the ID covers all its items.
     pub(crate) fn next(&self) -> RetryId {
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let now = (since.as_micros() as u64).saturating_mul(STEP);
         let next = |last: u64| last.saturating_add(STEP).max(now);
-        // Relaxed: see the field.
         let last = self
             .last
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
@@ -49,9 +53,9 @@ impl RetryIds {
         }
     }
 
-    /// Makes all later numbers greater than `clock`, which a block has reported.
+    /// Ensures that all future IDs have numbers above `clock`, the logical clock that a replicated
+    /// block has reported.
     pub(crate) fn advance_past(&self, clock: u64) {
-        // Relaxed: see the field.
         self.last.fetch_max(clock, Ordering::Relaxed);
     }
 }

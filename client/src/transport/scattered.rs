@@ -1,31 +1,35 @@
-//! The rule for scattered requests to replicated memory: vectored reads and writes, accumulations,
-//! and batches.
+//! Backpressure for *scattered* requests to replicated memory: vectored reads and writes,
+//! accumulations and batches that contain many ranges.
 //!
-//! Replicas work on a whole block for each range, so a short request may cause much work. A server
-//! lets such a request wait for others. The client therefore gives the server more time, and all
-//! calls of a process share one number of blocks in flight.
+//! The replicas process a whole block for each range, so even a small request can cause a lot of
+//! work, and a server might queue it behind others. We therefore give such requests a longer
+//! timeout, and make all concurrent calls in a process share one budget of blocks in flight.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Maximum number of ranges or items in a request that a server begins at once, as docs/protocol.md
-/// says.
+/// A server starts a request with at most this many ranges or batch items immediately, and might
+/// queue larger ones. The limit is specified in docs/protocol.md.
 const FEW_RANGES: usize = 8;
-/// Blocks that all calls of a process have in flight for one home server. The calls share them
-/// equally, so that many threads do not delay the replies beyond the timeout of a replica.
+/// The total number of blocks that this process's calls can have in flight for one server's address
+/// range. Concurrent calls split this budget equally, so that many threads can't push a replica's
+/// response time past its timeout.
 const SHARED_BLOCKS: usize = 1024;
-/// Blocks that each call may have in any case.
+/// The minimum number of blocks that a call can have in flight, no matter how many calls share the
+/// budget.
 const MIN_BLOCKS: usize = 16;
 
-/// Whether a request with so many ranges or items may have to wait in a replica.
+/// Whether a request with this many ranges or batch items is *scattered*, which means that a
+/// replica might queue it behind other such requests.
 pub(crate) fn is_scattered(ranges: usize) -> bool {
     ranges > FEW_RANGES
 }
 
-/// Number of scattered calls in progress in a process. Relaxed: it only sizes requests.
+/// Counts this process's ongoing calls that access many ranges of replicated memory. Relaxed is
+/// enough, because the count only affects how large we make requests.
 #[derive(Debug, Default)]
 pub(crate) struct ScatteredCalls(AtomicUsize);
 
-/// A call that counts as in progress until the drop.
+/// A guard that counts one call as ongoing until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ScatteredCall<'a>(&'a AtomicUsize);
 
@@ -37,7 +41,8 @@ impl ScatteredCalls {
 }
 
 impl ScatteredCall<'_> {
-    /// Maximum number of blocks in the next request to a home server.
+    /// Returns this call's share of the process-wide budget: the maximum number of blocks for its
+    /// next request to each server.
     pub(crate) fn max_blocks(&self) -> usize {
         MIN_BLOCKS.max(SHARED_BLOCKS / self.0.load(Relaxed))
     }

@@ -1,7 +1,8 @@
-//! Asking a seed for the list of servers. Any server is a seed, and needs no leader for that.
+//! Fetches the server list from a *seed*, which is any address at which we expect a server. Every
+//! server can answer from its own state, so this works without a Raft leader.
 //!
-//! The client knows only the address of a seed. So the seed tells its id, and the name and sizes of
-//! its cluster.
+//! We might know nothing but the address. In its handshake, a seed therefore tells us its server
+//! ID, and its cluster's name and dimensions.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,32 +20,33 @@ use crate::Error;
 use crate::error::ServerLabel;
 use crate::transport::connector::Connector;
 
-/// An address to ask.
+/// An address at which we can ask for the cluster's server list.
 #[derive(Clone, Debug)]
 pub(crate) struct Seed {
-    /// Id of the server that is expected there. It only serves to find the Unix socket, and for
-    /// errors.
+    /// The ID of the server that we expect at this address. The guess can be wrong, because we only
+    /// use it to find a local Unix socket and in error messages.
     pub(crate) server: u32,
     pub(crate) address: String,
 }
 
-/// The checked reply of a seed.
+/// A server's validated answer to our request for the server list.
 #[derive(Debug)]
 pub(crate) struct SeedReply {
     pub(crate) seed: Seed,
     pub(crate) introduction: Introduction,
     pub(crate) cluster_id: Option<u64>,
-    /// `None` if the seed has no log.
+    /// The server list, or `None` if the server that answered has no metadata log yet.
     pub(crate) report: Option<Arc<MembersReport>>,
 }
 
 impl Seed {
-    /// A HELLO that each server of the client's cluster accepts.
+    /// Builds a handshake message that any server of our cluster accepts, whatever its server ID.
     pub(crate) fn hello(&self, connector: &Connector) -> Hello {
         connector.hello(self.server, features::SEED)
     }
 
-    /// Asks for the list. `timeout` limits the handshake, and then the query.
+    /// Connects to this address and asks for the server list. `timeout` applies separately to the
+    /// handshake and to the query.
     pub(crate) fn ask(
         &self,
         connector: &Connector,
@@ -89,7 +91,8 @@ impl Seed {
     }
 }
 
-/// Whether a report has the servers of a cluster with these sizes.
+/// Whether `report` is a valid server list for a cluster with `k` bytes per server and this number
+/// of replicas.
 pub(crate) fn is_possible(report: &MembersReport, k: u64, replicas: u32) -> bool {
     ReplicaPlacement::new(report.shape, replicas).is_some()
         && Space::new(k, report.shape.servers()).is_some()
@@ -100,7 +103,7 @@ pub(crate) fn is_possible(report: &MembersReport, k: u64, replicas: u32) -> bool
             .all(|record| record.location.address.parse::<HostPort>().is_ok())
 }
 
-/// The reply with the newest list.
+/// Returns the reply that contains the most recent server list, together with that list.
 pub(crate) fn newest(replies: &[SeedReply]) -> Option<(&SeedReply, &Arc<MembersReport>)> {
     let lists = replies
         .iter()
@@ -108,7 +111,8 @@ pub(crate) fn newest(replies: &[SeedReply]) -> Option<(&SeedReply, &Arc<MembersR
     lists.max_by_key(|(_, report)| report.position)
 }
 
-/// Fails if the replies come from two clusters.
+/// Fails if the replies don't all come from the same cluster. Servers that don't know their cluster
+/// ID yet are ignored.
 pub(crate) fn check_one_cluster(replies: &[SeedReply]) -> Result<(), Error> {
     let mut identified = replies.iter().filter(|reply| reply.cluster_id.is_some());
     let Some(first) = identified.next() else {
@@ -120,7 +124,8 @@ pub(crate) fn check_one_cluster(replies: &[SeedReply]) -> Result<(), Error> {
     }
 }
 
-/// Calls `ask` for all targets at once, so that several dead servers cost no more time than one.
+/// Calls `ask` for all targets in parallel, and returns the results in the same order. This way,
+/// several dead servers cost only one timeout.
 pub(crate) fn ask_all<S: Sync, T: Send>(
     targets: &[S],
     cancellation: &Cancellation,
@@ -137,7 +142,8 @@ pub(crate) fn ask_all<S: Sync, T: Send>(
             let helpers = helpers.clone();
             let end = end.clone();
             let ask = &ask;
-            // If the system has no thread left, the caller's thread asks below.
+            // If we can't spawn a thread, the reply stays `None`, and we ask this target ourselves
+            // below.
             let _ = scope.spawn(c"mcomp-ask", move || {
                 helpers.join();
                 *reply = Some(ask(target));

@@ -1,13 +1,14 @@
-//! Reads from the segment of a server on this machine, without a request to the server.
+//! Reads directly from the shared memory segment of a server on this machine, without sending a
+//! request.
 //!
-//! The handshake names the segment. Reads use it if this process can open it: same machine, same
-//! user. The server gets the reads that the segment cannot answer, such as those of a block that
-//! keeps changing, or during a cut or a restore. A segment that was purged, replaced or restored is
-//! detached until the next handshake.
+//! The server's handshake identifies its segment, and we map it if we can open it, which requires
+//! the same machine and the same user. We fall back to a request whenever a direct read isn't
+//! possible, for example if a block keeps changing, or during a snapshot cut or a restore. If the
+//! segment was deleted, replaced or restored, we unmap (*detach*) it until the next handshake.
 //!
-//! The memory of a dead server would still be readable here, while no other machine can read it. So
-//! the segment is detached soon after its server ends: a second handle of a connection to the
-//! server shows that.
+//! A segment outlives its server. We could still read a dead server's memory here, although no
+//! other machine can. To behave the same everywhere, we watch the socket of a connection to the
+//! server, and detach soon after it closes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,55 +20,59 @@ use uuid::Uuid;
 use crate::health::now_ms;
 use crate::records::ServerAddress;
 
-/// Interval in which reads check that the server still runs, in milliseconds.
+/// How often direct reads check that the server is still running, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 10;
 
-/// A segment on this machine, as a handshake named it.
+/// What a handshake told us about a local server's shared memory segment. We use it to map the
+/// segment when a read first needs it.
 #[derive(Debug)]
 pub(crate) struct SegmentOffer {
-    /// Random id of the segment.
+    /// The random ID that the segment was given at its creation.
     pub(crate) segment_id: Uuid,
-    /// Incarnation of the server. A segment that it has left by a move has the same id, and a lower
-    /// incarnation.
+    /// The server's incarnation number, which increases with every start. If the server has moved,
+    /// the segment that it left behind has the same ID, but a lower incarnation.
     pub(crate) incarnation: u64,
     pub(crate) address: Arc<ServerAddress>,
-    /// Restore epoch of the connection.
+    /// The restore epoch from the handshake. It increases with every snapshot restore.
     pub(crate) restore_epoch: u64,
-    /// Second handle of the connection.
+    /// A second reference to the connection's socket, through which we notice that the server has
+    /// exited.
     pub(crate) connection: Stream,
 }
 
-/// An attached segment of a server on this machine.
+/// The shared memory segment of a server on this machine, mapped for direct reads.
 #[derive(Debug)]
 pub(crate) struct LocalSegment {
     reader: SegmentReader,
-    /// First address of the server's memory.
+    /// The cluster-wide address of the first byte of this server's memory.
     base: u64,
-    /// It changes before the target of a move replaces the contents.
+    /// The segment's incarnation number when we mapped it. If a server is later moved into this
+    /// segment, the number changes before the contents are replaced.
     incarnation: u64,
     restore_epoch: u64,
     connection: Stream,
     address: Arc<ServerAddress>,
-    /// Time of the last check of the connection. Relaxed: it orders nothing, and an additional
-    /// check is harmless.
+    /// When we last checked that the server is still connected. Relaxed is enough, because a race
+    /// costs at most an extra check.
     checked_at_ms: AtomicU64,
 }
 
-/// Result of a read.
+/// The result of trying to read directly from a local server's shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalRead {
-    /// The buffer holds the bytes. The word `ended` had this value afterwards: see
-    /// [`crate::handle`].
+    /// The read succeeded. The value is the segment's `ended` word, loaded after the copy. It
+    /// changes whenever memory is reassigned, which tells an allocation handle to recheck that it
+    /// still owns the bytes (see [`crate::handle`]).
     Done(u64),
-    /// The server must answer this read.
+    /// This read must be sent to the server, but later reads can try the segment again.
     AskServer,
-    /// The segment must not be used any more.
+    /// The segment is outdated and must be unmapped. This read must be sent to the server.
     Detach,
 }
 
 impl LocalSegment {
-    /// Attaches the offered segment, if this process may read it and it is the one that the server
-    /// uses.
+    /// Maps the segment that a server's handshake named. Returns `None` if this process can't open
+    /// it, or if the segment on this machine isn't the one that the server is using.
     pub(crate) fn attach(
         offer: SegmentOffer,
         cluster: &str,
@@ -80,7 +85,8 @@ impl LocalSegment {
         if !is_served || incarnation < offer.incarnation || reader.k_bytes() != k {
             return None;
         }
-        // The handshake may be long ago, and the first check of a read is an interval away.
+        // The handshake might have been a long time ago, and reads won't check the server until a
+        // full interval has passed. So check now that it is still there.
         if offer.address.is_stale() || offer.connection.has_ended() {
             return None;
         }
@@ -103,8 +109,8 @@ impl LocalSegment {
         })
     }
 
-    /// Fills `buffer` with the bytes from `addr` on. Without [`LocalRead::Done`] it may have
-    /// changed.
+    /// Copies the bytes starting at `addr` into `buffer`. Even if the result isn't
+    /// [`LocalRead::Done`], `buffer` might have been overwritten.
     #[inline]
     pub(crate) fn read(&self, addr: u64, buffer: &mut [u8]) -> LocalRead {
         if self.has_server_ended() {
@@ -119,7 +125,8 @@ impl LocalSegment {
         match self.reader.read_as_client(span, buffer, self.restore_epoch) {
             Ok(_) if self.reader.incarnation() != self.incarnation => LocalRead::Detach,
             Ok(ended) => LocalRead::Done(ended),
-            // The move may be cancelled.
+            // The segment is closed because its server is being moved, not because of a restore.
+            // The move might still be cancelled, so keep the segment mapped.
             Err(ReadError::Restored) if self.reader.move_stage() == MoveStage::Closed => {
                 LocalRead::AskServer
             }
@@ -128,8 +135,8 @@ impl LocalSegment {
         }
     }
 
-    /// Whether the connection to the server has ended, or the server has moved. Checked once per
-    /// interval.
+    /// Whether the server has closed our connection or moved to another address. To keep reads
+    /// fast, we only check once per [`CHECK_INTERVAL_MS`], and return `false` in between.
     #[inline]
     fn has_server_ended(&self) -> bool {
         let now = now_ms();

@@ -1,15 +1,18 @@
-//! The one list of servers of a client, and its renewal.
+//! Maintains the client's list of server addresses, and refreshes (*renews*) it when it is
+//! outdated.
 //!
-//! The list begins with the addresses of the options. Each WELCOME has a checksum of the server's
-//! list, so a client with the right list never asks for it. It asks after another checksum, MOVED,
-//! a failed connection, a restart, or an unknown address or server.
+//! The initial list holds the addresses from the options. Every handshake reply includes a checksum
+//! of the server's own list, so a client whose list is correct never has to fetch it. We refresh
+//! the list if that checksum differs, if a server reports a move, can't be reached or has
+//! restarted, and if the program uses an unknown memory address or server ID.
 //!
-//! Two clusters can have the same name, and an mcomp.cfg can list servers of both. So the first
-//! renewal asks all addresses, and fails if they name two clusters. Later ones ignore other
-//! clusters, which may have taken over an old address.
+//! Two clusters can have the same name, and an mcomp.cfg might list servers of both by mistake. So
+//! the first refresh asks all servers, and fails if they belong to different clusters. After that,
+//! we are *bound* to one cluster ID, and ignore the lists of other clusters, which might have taken
+//! over an old address.
 //!
-//! One thread asks at a time, and the others use its result. Calls for memory read only
-//! [`ServerList::size`].
+//! Only one thread refreshes at a time, and the others use its result. On their fast path, reads
+//! and writes only access [`ServerList::size`], which needs no lock.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -27,54 +30,57 @@ use crate::transport::connector::Connector;
 use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, is_possible, newest};
 use crate::{Error, Options};
 
-/// Age up to which the list counts as present. So a program that repeats a wrong call asks at most
-/// 50 times a second.
+/// A server list that was fetched at most this long ago counts as current. So a program that keeps
+/// passing an invalid address or server ID triggers at most 50 refreshes per second.
 pub(crate) const PRESENT: Duration = Duration::from_millis(20);
-/// Time between two renewals while a server stays down.
+/// The minimum interval between refreshes of the server list while a server stays down.
 const WHILE_DOWN: Duration = Duration::from_millis(500);
-/// Maximum time for the reply of a seed.
+/// The timeout for asking one server for its server list.
 const SEED_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of lists that end a renewal. One is too few, because a server that is cut off has an old
-/// list.
+/// A refresh is complete once this many servers have sent their lists. One isn't enough, because a
+/// server that is partitioned from the others can have an outdated list.
 const ENOUGH_LISTS: usize = 2;
-/// Interval at which a thread looks whether the renewal of another one has ended.
+/// How often a thread checks whether another thread has finished refreshing the server list.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The present servers, as far as this process knows them.
+/// The cluster's servers and their addresses, as last known to this process.
 #[derive(Debug)]
 pub(crate) struct ServerList {
     connector: Arc<Connector>,
-    /// Shared with the labels of servers.
+    /// The current version of the list. Each `ServerLabel` shares it, so that error messages show
+    /// up-to-date addresses.
     records: Arc<ArcSwap<Records>>,
-    /// Bytes of the address space. Release and Acquire: a thread that sees a size also sees the
-    /// addresses of its servers.
+    /// The size of the address space in bytes. We use Release and Acquire, so that a thread that
+    /// sees a size also sees the addresses of all servers within it.
     size: AtomicU64,
-    /// Whether the program belongs to the cluster of `records`. Relaxed: an old value costs another
-    /// renewal.
+    /// Whether this client is committed to the cluster ID in `records`, and so ignores other
+    /// clusters. Relaxed is enough, because a stale value costs only an extra refresh.
     is_bound: AtomicBool,
-    /// Whether a thread asks. Release and Acquire: the next thread sees its result.
+    /// Whether some thread is currently refreshing the list. This acts as a lock: Release and
+    /// Acquire ensure that the next thread sees the result.
     is_asking: AtomicBool,
-    /// Time at which the last renewal began, or at which it ended without a list. Relaxed:
-    /// `is_asking` orders it.
+    /// When the last refresh started or, if no server sent a list, when it finished. Relaxed is
+    /// enough, because this is only accessed while holding `is_asking`.
     asked_at_us: AtomicU64,
 }
 
-/// Order in which a renewal asks the servers.
+/// Which servers to prefer or avoid when we ask for a new server list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SeedOrder {
     Any,
-    /// This server has just shown that it knows more.
+    /// Ask this server first, because it has just shown that it knows more than we do.
     First(u32),
-    /// This server has just had its time.
+    /// Skip this server, because it has just failed to respond or might have an outdated list.
     Without(u32),
 }
 
-/// Reason why a renewal has no list.
+/// Why we couldn't fetch a new server list.
 #[derive(Debug)]
 pub(crate) enum NoList {
-    /// No seed has sent one. The old list stays in use.
+    /// No server sent us a list. We can carry on with the old one.
     NoReply(Error),
-    /// The seeds belong to two clusters, or the program has cancelled the call.
+    /// The call must fail, because the servers belong to different clusters or the program has
+    /// cancelled it.
     Fatal(Error),
 }
 
@@ -84,7 +90,7 @@ impl ServerList {
         ServerList::with_records(Arc::new(connector), records, false)
     }
 
-    /// The same list for a forked process.
+    /// Returns a copy of the list for a forked child.
     pub(crate) fn after_fork(&self) -> ServerList {
         ServerList::with_records(
             Arc::clone(&self.connector),
@@ -113,23 +119,25 @@ impl ServerList {
         &self.connector.options
     }
 
-    /// The present list. The result is not for keeping.
+    /// Returns the current version of the list. The guard is meant for brief use, so don't store
+    /// it.
     pub(crate) fn records(&self) -> Guard<Arc<Records>> {
         self.records.load()
     }
 
-    /// Bytes of the address space.
+    /// Returns the size of the cluster's address space in bytes.
     #[inline(always)]
     pub(crate) fn size(&self) -> u64 {
         self.size.load(Acquire)
     }
 
-    /// A label that has the present address of a server.
+    /// Returns a label for error messages about `server`. It always shows the server's current
+    /// address.
     pub(crate) fn label(&self, server: u32) -> ServerLabel {
         ServerLabel::new(server, Arc::clone(&self.records))
     }
 
-    /// Address of a server. Fails if the server was removed.
+    /// Returns a server's current address. Fails if the server was removed from the cluster.
     pub(crate) fn address(&self, server: u32) -> Result<Arc<ServerAddress>, Error> {
         self.records()
             .listed(server)
@@ -137,15 +145,18 @@ impl ServerList {
             .ok_or_else(|| self.label(server).removed())
     }
 
-    /// Lets the client accept another cluster.
+    /// Releases our commitment to the current cluster ID, so that the client can accept a cluster
+    /// that has been recreated.
     pub(crate) fn unbind(&self) {
         self.is_bound.store(false, Relaxed);
     }
 
-    /// Compares the WELCOME from `address` with the list, and renews the list if they differ.
+    /// Compares our server list with the checksum in a server's handshake reply, and refreshes the
+    /// list if they differ.
     ///
-    /// Fails if the server belongs to another cluster than the others. The caller must look whether
-    /// `address` is stale.
+    /// Fails if the server belongs to a different cluster than the others. The refresh might show
+    /// that the server has left `address`, so the caller must check afterwards whether `address` is
+    /// stale.
     pub(crate) fn check(
         &self,
         server: u32,
@@ -159,12 +170,14 @@ impl ServerList {
             return Ok(());
         };
         if self.options().replicas == 1 && address.has_restarted(welcome.incarnation) {
-            // It may have been removed or replaced while it was down, and not know that.
+            // The server might have been removed or replaced while it was down, without knowing it.
+            // So ask the other servers.
             self.renew_since(now_us(), SeedOrder::Without(server), |_| address.is_stale())?;
         }
         address.set_incarnation(welcome.incarnation);
         let cluster_id = welcome.cluster_id();
-        // A server with the same list is one that the client means.
+        // A server whose list matches ours must belong to the cluster that the program wants, so
+        // adopt its cluster ID.
         if checksum == self.records().checksum {
             self.bind(cluster_id);
             return Ok(());
@@ -185,8 +198,8 @@ impl ServerList {
         Ok(())
     }
 
-    /// Renews the list after a server did not serve at `address`. Further failures there renew it
-    /// less often.
+    /// Refreshes the server list after we failed to reach a server at `address`. The first failure
+    /// triggers a refresh immediately, and further ones at most once per [`WHILE_DOWN`].
     pub(crate) fn renew_after_failure(
         &self,
         address: &ServerAddress,
@@ -196,13 +209,14 @@ impl ServerList {
         self.renew_since(since_us, order, |_| address.is_stale())
     }
 
-    /// Renews the list after all attempts of a round have failed.
+    /// Refreshes the server list while a server or all replicas of a block are failing, at most
+    /// once per [`WHILE_DOWN`].
     pub(crate) fn renew_while_down(&self) -> Result<(), Error> {
         self.renew(WHILE_DOWN, SeedOrder::Any, |_| false)
     }
 
-    /// Renews a list that is older than `max_age`, unless it is enough. Without a reply, the list
-    /// stays.
+    /// Refreshes the server list, unless it is newer than `max_age` or already satisfies
+    /// `is_enough`. If no server replies, we keep the old list and still return `Ok`.
     pub(crate) fn renew(
         &self,
         max_age: Duration,
@@ -212,6 +226,9 @@ impl ServerList {
         self.renew_since(ago_us(max_age), order, is_enough)
     }
 
+    /// Refreshes the server list, unless that has been done since the time `since_us` or the list
+    /// satisfies `is_enough`. If another thread is already refreshing, we wait for it for up to
+    /// half of the timeout.
     fn renew_since(
         &self,
         since_us: u64,
@@ -259,7 +276,8 @@ impl ServerList {
         Ok(())
     }
 
-    /// Asks servers until the list is enough, or until enough of them have sent theirs.
+    /// Asks servers for their lists and adopts the newest. We stop once [`ENOUGH_LISTS`] servers
+    /// have sent one, or as soon as a received list satisfies `is_enough`.
     pub(crate) fn ask(
         &self,
         order: SeedOrder,
@@ -290,8 +308,9 @@ impl ServerList {
         }
     }
 
-    /// Groups of one responsive server each, so that a renewal usually costs two connections in a
-    /// cluster of any size.
+    /// Chooses the servers to ask for a new list, once we know which cluster we belong to. We ask
+    /// two responsive servers one after the other, and the rest only as a last resort. So a refresh
+    /// usually costs two connections, however large the cluster is.
     fn later_groups(&self, order: SeedOrder) -> SeedGroups {
         let records = self.records();
         let is_first = |seed: &Seed| order == SeedOrder::First(seed.server);
@@ -319,8 +338,8 @@ impl ServerList {
         }
     }
 
-    /// Groups of a client that belongs to no cluster yet. The first one has all servers, so that a
-    /// mixture is noticed.
+    /// Chooses the servers to ask for a new list, while we don't yet know which cluster we belong
+    /// to. We ask all of them at once, so that we notice if they belong to different clusters.
     fn first_groups(&self, order: SeedOrder) -> SeedGroups {
         SeedGroups {
             usual: vec![self.listed_seeds(order)],
@@ -339,7 +358,7 @@ impl ServerList {
             .collect()
     }
 
-    /// Addresses of the options that the list does not have.
+    /// Returns the addresses from the options that aren't on the current server list.
     fn unlisted_seeds(&self) -> Vec<Seed> {
         let options = self.options();
         let listed = self.listed_seeds(SeedOrder::Any);
@@ -354,7 +373,8 @@ impl ServerList {
             .collect()
     }
 
-    /// Asks seeds at once, and returns their replies. `failure` gets the first error.
+    /// Asks all `seeds` for their server lists in parallel, and returns the successful replies. The
+    /// first error is stored in `failure`, unless that already holds one.
     fn ask_group(
         &self,
         seeds: &[Seed],
@@ -382,8 +402,8 @@ impl ServerList {
         Ok(replies)
     }
 
-    /// Takes over the newest list of the client's cluster. Returns the number of lists of this
-    /// cluster.
+    /// Adopts the newest server list among `replies`, ignoring those from other clusters. Returns
+    /// how many of our cluster's servers sent a list.
     fn adopt(&self, mut replies: Vec<SeedReply>) -> Result<usize, NoList> {
         if self.is_bound.load(Relaxed) {
             let own = self.records().cluster_id;
@@ -394,7 +414,8 @@ impl ServerList {
             return Ok(0);
         };
         self.bind(reply.cluster_id);
-        // The address of an earlier record may still work, but only for a while.
+        // We keep using an address that reaches a server by another route only if it comes from the
+        // options. An address from an earlier server list might still work now, but not for long.
         let leads_to = |from: &str, to: &str| {
             self.options().servers.iter().any(|address| address == from)
                 && replies
@@ -408,7 +429,8 @@ impl ServerList {
             .count())
     }
 
-    /// Takes over the list in the reply to another request, unless it is older or invalid.
+    /// Adopts a server list that arrived in the reply to some other request, unless it is invalid
+    /// or older than ours.
     pub(crate) fn take(&self, report: &MembersReport) {
         let Options {
             space,
@@ -422,8 +444,9 @@ impl ServerList {
         }
     }
 
-    /// Handles a server of another cluster than before. All servers of the options must confirm
-    /// that it has replaced the old one.
+    /// Handles a server that reports a different cluster ID than the one we know. We only switch to
+    /// the new cluster if every server named in the options confirms that it has replaced the old
+    /// one.
     fn change_cluster(&self, server: u32, cluster_id: Option<u64>) -> Result<(), Error> {
         let seeds = [self.listed_seeds(SeedOrder::Any), self.unlisted_seeds()].concat();
         let replies = self
@@ -447,8 +470,8 @@ impl ServerList {
         self.adopt(replies).map(drop).map_err(NoList::into_error)
     }
 
-    /// Whether a server with this id may belong to the program's cluster. A server has no id before
-    /// it has a log.
+    /// Whether a server that reports `cluster_id` could belong to our cluster. A server without a
+    /// metadata log has no cluster ID yet, and gets the benefit of the doubt.
     fn is_own(&self, records: &Records, cluster_id: Option<u64>) -> bool {
         cluster_id.is_none() || (self.is_bound.load(Relaxed) && records.cluster_id == cluster_id)
     }
@@ -463,7 +486,8 @@ impl ServerList {
     fn update(&self, change: impl Fn(&Records) -> Records) {
         let before = self.records.rcu(|records| change(records));
         before.mark_stale(&self.records());
-        // Another thread may store the size of an earlier list in between.
+        // A concurrent update could overwrite our size with that of an older list. So each updater
+        // checks afterwards that its size matches the current list, and retries otherwise.
         loop {
             let n = self.records().n();
             self.size
@@ -482,16 +506,18 @@ impl NoList {
     }
 }
 
-/// The seeds of a renewal. Those of one group are asked at once.
+/// The addresses to ask for a new server list. We ask one group after another, and all addresses
+/// within a group in parallel.
 struct SeedGroups {
-    /// The last group comes first.
+    /// The groups to ask normally, as a stack: the last group is asked first.
     usual: Vec<Vec<Seed>>,
-    /// They are only asked if no other seed has a list, because each may cost a timeout.
+    /// Addresses that we only ask if none of the others has sent a list, because each might cost a
+    /// timeout.
     last_resort: Vec<Seed>,
 }
 
 impl SeedGroups {
-    /// The next group after this many lists have arrived.
+    /// Returns the next group to ask, given that we have received `lists` server lists so far.
     fn next_after(&mut self, lists: usize) -> Option<Vec<Seed>> {
         match self.usual.pop() {
             None if lists == 0 && !self.last_resort.is_empty() => {

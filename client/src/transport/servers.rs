@@ -1,4 +1,5 @@
-//! Connections of one process to all servers. A forked process gets its own.
+//! One process's connections to all servers of a cluster. A forked child replaces them with its
+//! own.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,12 +13,12 @@ use crate::transport::scattered::ScatteredCalls;
 use crate::transport::server_list::ServerList;
 use crate::{Error, Options};
 
-/// Connections to all servers, and what this process knows of them.
+/// This process's connections to all servers, and what it knows about those servers.
 #[derive(Debug)]
 pub(crate) struct Servers {
     pub(crate) list: Arc<ServerList>,
-    /// A place for each possible server. Its first use makes the pool, which outlasts moves and
-    /// removals.
+    /// One connection pool per possible server ID, created on first use. A pool stays in place even
+    /// if its server moves or is removed.
     pools: Box<[OnceLock<Box<Pool>>]>,
     pub(crate) reconnect_epoch: ReconnectEpoch,
     pub(crate) metadata_pool: MetadataPool,
@@ -42,10 +43,11 @@ impl Servers {
         }
     }
 
-    /// Servers for a forked process, which has no connections yet.
+    /// Creates the state for a forked child, which starts without any connections.
     ///
-    /// It keeps the list, and the memory to which the program belongs: the program has copied what
-    /// it computed from it.
+    /// The child keeps the server list and the identity of the servers' memory. It has inherited
+    /// whatever the parent computed from that memory, so it too must notice if the memory is
+    /// restored or lost.
     pub(crate) fn after_fork(&self) -> Servers {
         self.metadata_pool.close_copies();
         let servers = Servers::of(self.list.after_fork(), self.reconnect_epoch.after_fork());
@@ -55,14 +57,14 @@ impl Servers {
         servers
     }
 
-    /// Connections to a server that is on the list, or was on it.
+    /// Returns the connection pool for a server that is, or once was, on the server list.
     #[inline]
     pub(crate) fn pool(&self, server: u32) -> &Pool {
         self.pools[server as usize]
             .get_or_init(|| Box::new(Pool::new(server, Arc::clone(&self.list))))
     }
 
-    /// The pools that calls have used.
+    /// Iterates over the connection pools that have been created so far.
     pub(crate) fn used_pools(&self) -> impl Iterator<Item = &Pool> {
         self.pools.iter().filter_map(|pool| Some(&**pool.get()?))
     }

@@ -1,8 +1,9 @@
-//! Use of a staging buffer: which of its bytes belong to requests without a reply.
+//! Manages the space in a *staging buffer*: shared memory through which a client passes large
+//! writes to a server on the same machine.
 //!
-//! A client on the server's machine copies large writes into this buffer, and the server takes them
-//! from there. That is faster than a socket, through which the kernel copies them twice. See
-//! [`mcomp_shm::Staging`].
+//! We copy the data into the buffer, and send only its position through the socket. That is faster
+//! than sending the data, which the kernel would copy twice. The space can be reused once the
+//! server has replied. See [`mcomp_shm::Staging`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,16 +11,18 @@ use std::ops::Range;
 use mcomp_shm::Staging;
 use mcomp_wire::BLOCK_SIZE;
 
-/// Smallest write that uses the buffer, in bytes. Smaller ones are as fast through the socket.
+/// The smallest write, in bytes, that goes through the staging buffer. Smaller writes are just as
+/// fast through the socket.
 pub(crate) const MIN_WRITE: usize = 4 << 10;
-/// Bytes of large writes after which a connection gets a buffer. Creating one takes as long as a
-/// few large writes.
+/// A connection asks for a staging buffer once its large writes add up to this many bytes. Creating
+/// a buffer takes as long as a few large writes, so it isn't worth it any earlier.
 pub(crate) const OPEN_AFTER: usize = 2 << 20;
 
-/// Staging buffer of one connection.
+/// A ring buffer in shared memory, through which one connection passes the data of large writes to
+/// a local server.
 ///
-/// `used` holds the ranges that the server may still read, with their request ids, in the order of
-/// the requests.
+/// `used` holds the byte ranges that the server might still read, each with its request ID, oldest
+/// first.
 #[derive(Debug)]
 pub(crate) struct StagingBuffer {
     buffer: Staging,
@@ -34,10 +37,11 @@ impl StagingBuffer {
         }
     }
 
-    /// Free position for `len` bytes that will be written to `addr`, if there is one.
+    /// Finds free space for `len` bytes that will be written to `addr`, and returns its offset in
+    /// the buffer.
     ///
-    /// Position and address have the same offset in a block, because the processor copies such
-    /// bytes fastest.
+    /// We choose an offset with the same alignment within a 4 KiB block as `addr`, because the CPU
+    /// copies fastest between equally aligned buffers.
     pub(crate) fn find_space(&self, addr: u64, len: usize) -> Option<usize> {
         let fits = |free: Range<usize>| {
             let at = free.start + (addr as usize).wrapping_sub(free.start) % BLOCK_SIZE as usize;
@@ -48,7 +52,8 @@ impl StagingBuffer {
             return fits(0..end);
         };
         let (_, last) = self.used.back().expect("the queue is not empty");
-        // The buffer is a ring: used ranges wrap around.
+        // If the used region hasn't wrapped around the end of the ring, there is free space after
+        // it and before it. Otherwise, the only free space is in the middle.
         if first.start < last.end {
             fits(last.end..end).or_else(|| fits(0..first.start))
         } else {
@@ -56,13 +61,14 @@ impl StagingBuffer {
         }
     }
 
-    /// Copies the data of request `id` to `at`.
+    /// Copies the data of request `id` to the offset `at`, and marks that space as used.
     pub(crate) fn put(&mut self, id: u64, at: usize, data: &[u8]) {
         self.buffer.put(at, data);
         self.used.push_back((id, at..at + data.len()));
     }
 
-    /// Frees the bytes of request `id`, whose reply has arrived.
+    /// Frees the space of request `id`, if it used any, after its reply has arrived. Replies arrive
+    /// in order, so we only need to look at the oldest entry.
     pub(crate) fn free(&mut self, id: u64) {
         if self.used.front().is_some_and(|(of, _)| *of == id) {
             self.used.pop_front();

@@ -1,7 +1,8 @@
-//! Calls to one or several servers at once, driven by the calling thread.
+//! Executes a call's requests on one or several servers concurrently, using only the calling
+//! thread.
 //!
-//! Memory is bounded by the send windows, however long a call is. Leaves out broken connections:
-//! each [`Pipeline`] handles its own.
+//! Each server gets its own [`Pipeline`], which handles broken connections. A pipeline also limits
+//! the requests in flight, so memory use is bounded however much data the call transfers.
 
 use std::time::Instant;
 
@@ -13,18 +14,19 @@ use crate::transport::pipeline::{Pipeline, checked_body};
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 
-/// Effect of the failure of one pipeline on the others.
+/// What happens to a call's other pipelines when the pipeline to one server fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnFailure {
-    /// They send nothing new, because the call has failed.
+    /// The other pipelines start no new requests, because the whole call has failed.
     StopAll,
-    /// They continue, because their requests are independent.
+    /// The other pipelines keep going, because their requests are independent.
     Continue,
 }
 
-/// Runs all pipelines to their end.
+/// Drives all pipelines until each has finished or failed.
 ///
-/// Sends to all servers before it waits for any, and then receives one reply from each in turn.
+/// We send to all servers before we wait for any of them, so that they work in parallel. We then
+/// receive one reply from each server in turn, and send more as space becomes free.
 pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     pipelines: &mut [Pipeline<'_, 'a, W>],
     on_failure: OnFailure,
@@ -51,15 +53,16 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     }
 }
 
-/// Result of a whole call: a failure of its pipelines, with an unknown outcome if any of them may
-/// have changed memory.
+/// Combines the results of a call's pipelines. The call fails if any pipeline failed, and its
+/// outcome is then unknown if any pipeline might have modified memory.
 pub(crate) fn combined_result<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     pipelines: &[Pipeline<'_, 'a, W>],
 ) -> Result<(), Error> {
     let failed = pipelines
         .iter()
         .filter(|pipeline| pipeline.failure().is_some());
-    // The error of a pipeline with an unknown outcome is the most useful one.
+    // Prefer the error of a pipeline that might have modified memory, because it explains why the
+    // outcome is unknown.
     let Some(pipeline) = failed.max_by_key(|pipeline| pipeline.may_have_changed_memory()) else {
         return Ok(());
     };
@@ -75,7 +78,7 @@ pub(crate) fn combined_result<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     })
 }
 
-/// Delivers the body of a reply if its length fits the request.
+/// Checks that a reply's body has the expected length, and passes it to `sink`.
 pub(crate) fn deliver(
     pool: &Pool,
     request: &OutgoingRequest<'_>,
@@ -85,10 +88,11 @@ pub(crate) fn deliver(
     checked_body(pool, request, body).and_then(|body| sink.deliver(0, request.tag, body))
 }
 
-/// Sends one request and delivers its reply, without a pipeline. This is the fast path of small
-/// calls.
+/// Sends a single request and passes its reply to `sink`. This is the fast path for small calls,
+/// which avoids setting up a pipeline.
 ///
-/// If the connection breaks or the server moves, a pipeline continues.
+/// If the connection breaks or the server moves, we fall back to a pipeline, which reconnects and
+/// resends.
 pub(crate) fn run_single(
     mut connection: PooledConnection<'_>,
     request: OutgoingRequest<'_>,

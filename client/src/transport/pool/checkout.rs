@@ -1,12 +1,12 @@
-//! Checkout and return of connections.
+//! Checks connections out of a pool, and returns them.
 //!
-//! A thread usually finds the connection of its last call in the thread cache, and needs no lock.
-//! Opening a connection, waiting for one, and handing one to a waiting thread use the lock of the
-//! pool.
+//! On the fast path, a thread finds the connection from its previous call in the thread cache,
+//! without locking. We only need the pool's lock to open a connection, to wait for one, or to hand
+//! one over to a waiting thread.
 //!
-//! Waiting threads are served before new calls. A connection that is returned while threads wait is
-//! reserved for one of them. Otherwise a busy thread could take it again and again before the
-//! waiting thread wakes up.
+//! Waiting threads have priority over new calls: a connection that is returned while threads are
+//! waiting is reserved for one of them. Otherwise, a busy thread could keep grabbing it again
+//! before the waiter wakes up.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -22,40 +22,43 @@ use crate::Error;
 use crate::lock::MutexGuard;
 use crate::transport::connection::SessionConnection;
 
-/// A connection that one call uses. Dropping it returns it to the pool, or closes it if later calls
-/// cannot use it.
+/// A connection that is checked out for one call. Dropping it returns the connection to the pool,
+/// or closes it if it can't be reused.
 #[derive(Debug)]
 pub(crate) struct PooledConnection<'p> {
     pub(super) pool: &'p Pool,
-    /// Reconnect epoch of the call.
+    /// The reconnect epoch (the number of `Cluster::reconnect` calls) in which the call began.
     pub(super) reconnect_epoch: u32,
-    /// `None` until the connection is opened, and after `drop` has taken it.
+    /// The connection. This is only `None` while it is being opened, and during `drop`.
     pub(super) inner: Option<Box<IdleConnection>>,
 }
 
-/// The way in which a call continues on another connection.
+/// How a call reconnects after its connection has broken or its server has moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reopen {
-    /// With the same session at the same address, because only the process there can know the
-    /// outcome of a request.
+    /// Resume the session at the original address, even if the server has moved. Only the process
+    /// there can know whether it executed our requests.
     SameProcess,
-    /// With the same session at the present address of the server.
+    /// Resume the session at the server's current address.
     SameSession,
-    /// With a new session at the present address of the server.
+    /// Start a new session at the server's current address.
     NewSession,
 }
 
 impl Pool {
-    /// Returns a connection for a call of `reconnect_epoch`: an idle one, a new one, or the next
-    /// one that is returned.
+    /// Checks out a connection for a call that began in `reconnect_epoch`. We reuse an idle
+    /// connection or open a new one. If the pool is at its limit, we wait until a connection is
+    /// returned.
     pub(crate) fn checkout(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
-        // A cached connection of this epoch shows that the pool has reached the epoch.
+        // Fast path. If our cached connection belongs to the call's epoch, the pool must already
+        // have reached that epoch, so we can skip `advance_to`.
         if let Some(idle) = self.thread_cache.take()
             && let Some(connection) = self.use_idle(idle, reconnect_epoch)
         {
             return Ok(connection);
         }
-        // The thread that reconnected may not have reached this pool yet.
+        // Another thread might be in the middle of `Cluster::reconnect`, and not have reset this
+        // pool yet.
         self.advance_to(reconnect_epoch);
         loop {
             match self.idle_or_permit(reconnect_epoch)? {
@@ -69,8 +72,8 @@ impl Pool {
         }
     }
 
-    /// Checks out an idle connection if the call can use it. Discards a stale one, and returns one
-    /// of another epoch.
+    /// Checks out an idle connection if the call can use it. A dead connection is discarded, and
+    /// one from a different reconnect epoch is handed back to the pool.
     fn use_idle(
         &self,
         idle: Box<IdleConnection>,
@@ -92,9 +95,10 @@ impl Pool {
         Some(connection)
     }
 
-    /// Opens a connection that `open` already counts.
+    /// Opens a new connection. The caller must already have counted it in `PoolState::open`.
     fn open(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
-        // Counts it out again when an error drops it.
+        // Create the guard first. If connecting fails, dropping it decrements the pool's connection
+        // count again.
         let mut pooled = PooledConnection {
             pool: self,
             reconnect_epoch,
@@ -122,12 +126,13 @@ impl Pool {
         ))
     }
 
-    /// Returns a clean connection, to the thread cache if possible.
+    /// Returns a reusable connection to the pool, preferably to the lock-free thread cache.
     ///
-    /// A thread that waits or reconnects first announces that, and then looks into the cache. This
-    /// thread first caches the connection, and then looks for announcements. With a fence between
-    /// the two steps on both sides, at least one of the threads sees the other. So no cached
-    /// connection is overlooked by a waiting thread, or survives a reconnect.
+    /// This races with threads that start waiting for a connection or reset the pool. They first
+    /// announce that, and then look in the cache. We first fill the cache, and then look for an
+    /// announcement. With a fence between the two steps on both sides, at least one side sees the
+    /// other. So a waiter never overlooks a cached connection, and no cached connection survives a
+    /// reset.
     fn put_back(&self, idle: Box<IdleConnection>) {
         let reconnect_epoch = idle.reconnect_epoch;
         if self.must_not_cache(reconnect_epoch) {
@@ -148,15 +153,16 @@ impl Pool {
         }
     }
 
-    /// Whether a thread waits for a connection, or the epoch of the connection has ended. Relaxed:
-    /// the fence in `put_back` orders it.
+    /// Whether a returned connection must bypass the thread cache, because a thread is waiting for
+    /// one or the pool has been reset since it was opened. Relaxed is enough, because the fence in
+    /// `put_back` provides the ordering.
     fn must_not_cache(&self, reconnect_epoch: u32) -> bool {
         self.waiters.load(Ordering::Relaxed) > 0
             || self.reconnect_epoch.load(Ordering::Relaxed) != reconnect_epoch
     }
 
-    /// Puts a connection into the list, for a waiting thread or a later call. Closes it if its
-    /// epoch has ended.
+    /// Puts a connection into the pool's shared idle list, and wakes a waiting thread if there is
+    /// one. A connection from before the last `Cluster::reconnect` is closed instead.
     pub(super) fn put_in_list(&self, idle: Box<IdleConnection>) {
         let mut state = self.state.lock();
         let stale = if self.reconnect_epoch.load(Ordering::Relaxed) == idle.reconnect_epoch {
@@ -167,21 +173,21 @@ impl Pool {
             Some(idle)
         };
         self.reserve_for_waiter(state);
-        // Without the lock, because closing sends a frame.
+        // Closing sends a frame, so we only do it after releasing the lock.
         if let Some(stale) = stale {
             stale.connection.close();
         }
     }
 
-    /// Notes that one connection less is open.
+    /// Removes a connection from the pool's count, which lets a waiting thread open a new one.
     fn discard(&self) {
         let mut state = self.state.lock();
         state.open -= 1;
         self.reserve_for_waiter(state);
     }
 
-    /// Reserves the connection or permit that became available for a waiting thread, if there is
-    /// one.
+    /// Called when a connection has become idle, or a new one can be opened. If some waiting thread
+    /// has no reservation yet, reserves this connection and wakes a waiter. Releases the lock.
     fn reserve_for_waiter(&self, mut state: MutexGuard<'_, PoolState>) {
         if state.reserved < self.waiters.load(Ordering::Relaxed) {
             state.reserved += 1;
@@ -190,15 +196,17 @@ impl Pool {
         }
     }
 
-    /// Returns an idle connection, or `None` as the permit to open one.
+    /// Returns an idle connection, waiting for one if the pool is at its limit. `None` means that
+    /// the caller should open a new connection, which we have already counted.
     fn idle_or_permit(&self, reconnect_epoch: u32) -> Result<Option<Box<IdleConnection>>, Error> {
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
         if state.idle.len() > state.reserved {
             return Ok(state.idle.pop());
         }
-        // From here on returned connections go to the list. Those cached before are found below;
-        // see `put_back`.
+        // Announce that we are waiting, so that other threads stop returning connections to the
+        // thread cache. Then search the cache for any that were put there earlier. See `put_back`
+        // for the race.
         self.waiters.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         let found = match self.thread_cache.take_any() {
@@ -207,14 +215,17 @@ impl Pool {
         };
         let others = self.waiters.fetch_sub(1, Ordering::Relaxed) - 1;
         if found.is_err() {
-            // Passes on a notification that this thread may have received.
+            // We are giving up, but might have consumed a wakeup. Pass it on to another waiter, and
+            // drop any reservation that no waiter is left to claim.
             state.reserved = state.reserved.min(others);
             self.reserved.notify_one();
         }
         found
     }
 
-    /// Returns the permit to open a connection, or waits for a reservation.
+    /// Claims an unreserved connection if there is one, and otherwise waits until a connection is
+    /// reserved for us or the timeout expires. `None` means that the caller should open a new
+    /// connection.
     fn permit_or_wait(
         &self,
         state: &mut MutexGuard<'_, PoolState>,
@@ -243,8 +254,8 @@ impl Pool {
         })
     }
 
-    /// Rejects a call of another epoch than the pool's. Valid as long as the caller holds the lock
-    /// of `state`.
+    /// Fails if the program has called `Cluster::reconnect` since the call began in
+    /// `reconnect_epoch`. The result only stays valid while the caller holds the `state` lock.
     pub(super) fn check_reconnect_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
         if self.reconnect_epoch.load(Ordering::Relaxed) == reconnect_epoch {
             Ok(())
@@ -255,12 +266,14 @@ impl Pool {
 }
 
 impl PoolState {
-    /// Number of calls that could get a connection now: an idle one or a new one.
+    /// Returns how many calls could get a connection right now, by reusing an idle one or opening a
+    /// new one.
     fn available(&self, max: usize) -> usize {
         self.idle.len() + max - self.open
     }
 
-    /// Takes an idle connection, or returns `None` as the permit to open one.
+    /// Pops an idle connection. If there is none, counts a new connection and returns `None`, which
+    /// tells the caller to open it.
     fn take_available(&mut self, max: usize) -> Option<Box<IdleConnection>> {
         assert!(
             self.available(max) > self.reserved,
@@ -280,7 +293,8 @@ impl<'p> PooledConnection<'p> {
         self.pool
     }
 
-    /// Reconnects once, and returns whether the server still has the session's replies.
+    /// Makes one attempt to reconnect. Returns whether the server still has the session's cached
+    /// replies, which it needs to detect resent requests.
     pub(crate) fn reopen(&mut self, how: Reopen) -> Result<bool, OpenError> {
         let pool = self.pool;
         let session = self.session();
@@ -327,7 +341,8 @@ impl Drop for PooledConnection<'_> {
             }
             unusable => {
                 self.pool.discard();
-                // Closed after the lock is released, so that no thread waits for it.
+                // Close the connection only after `discard` has released the lock, so that no other
+                // thread waits for the IO.
                 if let Some(idle) = unusable {
                     idle.connection.close();
                 }

@@ -1,4 +1,5 @@
-//! Opening a connection to the process that is the server now, or to the one that was it before.
+//! Opens a pool's connections. We normally connect to the server's current address, and follow the
+//! server if it has moved. To resume a session, we can also connect to its previous address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +14,18 @@ use crate::Error;
 use crate::records::ServerAddress;
 use crate::transport::server_list::SeedOrder;
 
-/// Maximum number of addresses that one attempt follows.
+/// The maximum number of addresses that one connection attempt tries, if the server's address keeps
+/// changing.
 const MAX_ADDRESSES: u32 = 3;
 
-/// Reason for which a connection was not opened.
+/// Why we couldn't open a connection, classified by whether retrying can help.
 #[derive(Debug)]
 pub(crate) enum OpenError {
-    /// No process listens there: the process that knew the session has ended.
+    /// Nothing is listening at the address, so the server process that knew our session has exited.
     NoListener(Error),
-    /// A later attempt may succeed.
+    /// The failure might be temporary, so it is worth trying again.
     TryLater(Error),
-    /// No later attempt can succeed.
+    /// Retrying can't help.
     Permanent(Error),
 }
 
@@ -37,7 +39,7 @@ impl From<OpenError> for Error {
 }
 
 impl Pool {
-    /// Whether an earlier connection has found the server's address on this machine.
+    /// Whether an earlier connection has shown that the server's address belongs to this machine.
     pub(crate) fn has_local_address(&self) -> bool {
         self.list
             .records()
@@ -45,16 +47,17 @@ impl Pool {
             .is_some_and(|address| address.peer.is_local())
     }
 
-    /// Opens a connection for a caller that sends no data requests, and handles failures itself.
+    /// Opens a plain connection without a session, for a caller that sends no memory requests and
+    /// handles failures itself.
     pub(crate) fn connect_without_session(&self, timeout: Duration) -> Result<Connection, Error> {
         Ok(self.connect(Uuid::nil(), 0, timeout)?.0)
     }
 
-    /// Connects to the present address of the server. A failure or the WELCOME may show that this
-    /// is another one.
+    /// Connects to the server's current address. A failure, or the server's handshake reply, might
+    /// reveal that our server list is outdated. We then refresh the list and try the new address.
     ///
-    /// `progress` has the features for the session's progress record. `timeout` applies to each
-    /// address.
+    /// `progress` holds the feature bits that create or resume the session's progress record, which
+    /// makes accumulations safe to resend. `timeout` applies to each address separately.
     pub(super) fn connect(
         &self,
         session: Uuid,
@@ -85,7 +88,7 @@ impl Pool {
         ))
     }
 
-    /// Connects to the process at `address`, also if the server has left it.
+    /// Connects to `address`, even if the server has since moved elsewhere.
     pub(super) fn connect_at(
         &self,
         address: &ServerAddress,
@@ -127,7 +130,8 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Renews the list if the server may have left `address`.
+    /// Refreshes the server list after a failure to connect, if the error suggests that the server
+    /// might have moved away from `address`.
     fn renew_after(&self, error: &ConnectError, address: &ServerAddress) -> Result<(), Error> {
         let order = match error {
             ConnectError::Cancelled(_)
@@ -135,7 +139,8 @@ impl Pool {
                 status: Status::Busy,
                 ..
             } => return Ok(()),
-            // The process there may be another server of the cluster.
+            // A process did answer at this address. It might be another server of our cluster and
+            // know the current list, so ask it first.
             ConnectError::Rejected {
                 status: Status::Moved | Status::WrongCluster,
                 ..
@@ -158,9 +163,11 @@ impl Pool {
         classify(self.label.not_connected(error, timeout))
     }
 
-    /// Renews the list after MOVED from `address`. It stays the same until the move is decided.
+    /// Refreshes the server list after the server at `address` has replied that it is moving. The
+    /// list will keep showing the old address until the cluster has committed the move.
     pub(crate) fn renew_after_moved(&self, address: &ServerAddress) -> Result<(), Error> {
-        /// Threads that get MOVED within this time share a renewal.
+        /// Threads that learn of the move within this interval share a single refresh of the server
+        /// list.
         const MAX_AGE: Duration = Duration::from_millis(2);
         self.list
             .renew(MAX_AGE, SeedOrder::First(self.label.server), |_| {
@@ -168,7 +175,8 @@ impl Pool {
             })
     }
 
-    /// Maximum time for a connection and its handshake. Shorter if other replicas can be tried.
+    /// Returns the timeout for connecting, including the handshake. It is shorter with replication,
+    /// because we can fail over to another replica.
     pub(super) fn connect_timeout(&self) -> Duration {
         let timeout = self.options().connect_timeout.min(self.timeout());
         if self.is_replicated() {

@@ -1,9 +1,9 @@
-//! Idle connections that a thread finds again without the pool's lock.
+//! A lock-free cache of idle connections, which lets a thread reuse the connection from its
+//! previous call.
 //!
-//! Each slot holds at most one connection. Taking and putting are one pointer swap each. Each
-//! thread has a preferred slot, so threads that share a cluster rarely access the same cache line.
-//!
-//! Leaves out whether a connection may be cached: the pool decides that.
+//! Each slot holds at most one connection, and is accessed with a single atomic pointer swap. Each
+//! thread has a preferred slot, so threads rarely contend for a cache line. The pool decides
+//! whether a connection is allowed to be cached.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,12 +13,15 @@ use crossbeam_utils::atomic::AtomicCell;
 
 use crate::transport::connection::SessionConnection;
 
-/// Maximum number of slots of one pool: 8 KiB of padded pointers.
+/// The maximum number of slots in one pool's cache. With each slot padded to avoid false sharing,
+/// this is 8 KiB.
 const MAX_SLOTS: usize = 64;
 
-/// A connection and the reconnect epoch in which it was opened.
+/// A pooled connection, and the reconnect epoch (the number of `Cluster::reconnect` calls) in which
+/// it was opened.
 ///
-/// The connection keeps its box for life, so that checkout and return do not allocate.
+/// It stays in the same `Box` for its whole life, so checking it out and returning it doesn't
+/// allocate.
 #[derive(Debug)]
 pub(super) struct IdleConnection {
     pub(super) reconnect_epoch: u32,
@@ -27,41 +30,42 @@ pub(super) struct IdleConnection {
 
 type ConnectionSlot = AtomicCell<Option<Box<IdleConnection>>>;
 
-/// The slots of one pool. Their number is a power of two.
+/// One pool's lock-free slots for idle connections. The number of slots is a power of two.
 pub(super) struct ThreadCache(Box<[CachePadded<ConnectionSlot>]>);
 
 impl ThreadCache {
-    /// Creates about one slot for each connection, up to a maximum.
+    /// Creates a cache with about one slot per connection, up to [`MAX_SLOTS`].
     pub(super) fn new(connections: usize) -> ThreadCache {
         let count = connections.min(MAX_SLOTS).next_power_of_two();
         ThreadCache((0..count).map(|_| CachePadded::default()).collect())
     }
 
-    /// Takes the connection in this thread's slot.
+    /// Removes and returns the connection in this thread's slot.
     pub(super) fn take(&self) -> Option<Box<IdleConnection>> {
         self.0[self.own_slot()].take()
     }
 
-    /// Puts a connection into this thread's slot, and returns the one that was there.
+    /// Puts a connection into this thread's slot. Threads can share a slot, so this returns the
+    /// connection that it displaced, if any.
     pub(super) fn put(&self, idle: Box<IdleConnection>) -> Option<Box<IdleConnection>> {
         self.0[self.own_slot()].swap(Some(idle))
     }
 
-    /// Takes a connection from any slot, starting with this thread's.
+    /// Removes and returns a connection from any slot, trying this thread's slot first.
     pub(super) fn take_any(&self) -> Option<Box<IdleConnection>> {
         let (before, after) = self.0.split_at(self.own_slot());
         after.iter().chain(before).find_map(|slot| slot.take())
     }
 
-    /// Takes the connections from all slots.
+    /// Removes the connections from all slots, as the iterator is consumed.
     pub(super) fn take_all(&self) -> impl Iterator<Item = Box<IdleConnection>> {
         self.0.iter().filter_map(|slot| slot.take())
     }
 
-    /// Index of this thread's slot. Threads are spread over the slots in the order of their first
-    /// access.
+    /// Returns the index of this thread's slot. Slots are assigned round-robin, when a thread first
+    /// uses any cache.
     fn own_slot(&self) -> usize {
-        // Relaxed: the number only spreads the threads.
+        // Relaxed is enough, because this counter only spreads threads over the slots.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static OWN: usize = NEXT.fetch_add(1, Ordering::Relaxed));
         OWN.with(|own| own & (self.0.len() - 1))
@@ -70,7 +74,8 @@ impl ThreadCache {
 
 impl fmt::Debug for ThreadCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The contents cannot be read without taking them out.
+        // We can't inspect a slot without taking its connection out, so just show the number of
+        // slots.
         f.debug_tuple("ThreadCache").field(&self.0.len()).finish()
     }
 }

@@ -115,7 +115,7 @@ enum StagingState {
     /// ask once it reaches [`OPEN_AFTER`].
     After(usize),
     Open(Box<StagingBuffer>),
-    /// No staging buffer is available for this connection, so all writes use the socket.
+    /// This connection shares no staging buffer with the server, so all writes use the socket.
     Never,
 }
 
@@ -197,8 +197,8 @@ impl SessionConnection {
     }
 
     /// Whether the server has kept a progress record for this session since its first connection.
-    /// That record counts the finished parts of an accumulation and survives a server restart, so
-    /// the accumulation can be resent safely.
+    /// That record counts the finished parts of an accumulation (such as an in-place sum) and
+    /// survives a server restart, so the accumulation can be resent safely.
     pub(crate) fn has_progress_record(&self) -> bool {
         self.welcome().features & features::PROGRESS != 0
     }

@@ -381,9 +381,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Handles a server that executed a request after rejecting earlier ones with MOVED, which
-    /// happens if its move is cancelled. Resending the earlier requests would now reorder them, so
-    /// we fail instead, unless all requests involved are reads.
+    /// Handles a server that executed a request after rejecting earlier ones with MOVED. That
+    /// happens if the server was being moved to another machine, and the move is cancelled.
+    /// Resending the earlier requests would now reorder them, so we fail instead, unless all
+    /// requests involved are reads.
     #[cold]
     fn keep_order(&mut self, executed: &OutgoingRequest<'_>) {
         if executed.modifies || self.moved.iter().any(|entry| entry.request.modifies) {
@@ -396,9 +397,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Handles a rejected accumulation, which is always the only request in flight. If the error is
-    /// temporary, for example because the server has only just restarted, we pause and resend it
-    /// until the timeout.
+    /// Handles a rejected accumulation (such as an in-place sum), which is always the only request
+    /// in flight. If the error is temporary, for example because the server has only just
+    /// restarted, we pause and resend it until the timeout.
     fn resend_or_fail(&mut self, mut error: Error) {
         let pool = self.pool();
         let entry = self

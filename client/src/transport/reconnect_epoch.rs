@@ -4,7 +4,7 @@
 //! Restoring a snapshot replaces the servers' memory. A call that began before the restore must not
 //! continue after it, because it could write results computed from the old memory into the new one.
 //! So every call and every connection belongs to one epoch. The epoch becomes invalid when a server
-//! reports a restore, and the program starts the next one by reconnecting.
+//! reports a restore or has lost its memory, and the program starts the next one by reconnecting.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,7 +48,7 @@ impl ReconnectEpoch {
         unpack(self.0.load(Ordering::Relaxed)).0 == epoch
     }
 
-    /// Starts a new, valid epoch and returns its number.
+    /// Starts the next reconnect epoch, in which calls are allowed again, and returns its number.
     pub(crate) fn begin_next(&self) -> u32 {
         let next = |word| Some(pack(unpack(word).0.wrapping_add(1), VALID));
         let before = self

@@ -1,5 +1,5 @@
 //! The code that runs inside the user's program: the mapped memory, typed views of it, and the
-//! thread that talks to the pagers.
+//! background thread that talks to the pagers.
 
 pub(crate) mod agent;
 pub(crate) mod backing;

@@ -1,5 +1,5 @@
-//! The pager of a machine, which runs as `mcomp pager`. It caches pages from the servers under a
-//! lease, writes dirty pages back, and evicts pages when the cache is full.
+//! The `mcomp pager` process, which serves programs that map memory of remote servers. It caches
+//! their pages under a lease, writes dirty pages back, and evicts pages when the cache is full.
 
 pub(crate) mod cache_file;
 pub(crate) mod eviction;

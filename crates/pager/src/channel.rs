@@ -1,8 +1,9 @@
-//! The Unix socket between a program and a pager. No call waits, because the other side may be
-//! stopped for any time.
+//! The Unix socket connection between a program and its pager. No operation blocks, because the
+//! peer could be stopped indefinitely.
 //!
-//! Each message has a length of two bytes and a postcard body. It is short, so the kernel does not
-//! split it.
+//! Each message consists of a two-byte length and a postcard-encoded body. Messages are short
+//! enough that the kernel never splits them, so we treat a partial read or write as a broken
+//! connection.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -23,17 +24,18 @@ use rustix::net::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Maximum number of descriptors in a message.
+/// Maximum number of file descriptors that one message can carry.
 const FILES_MAX: usize = 2;
 
-/// The bytes of a message, and copies of its descriptors.
+/// A queued message: its encoded bytes, and duplicates of the file descriptors to send with it.
 type Unsent = (Vec<u8>, Vec<OwnedFd>);
 
 #[derive(Debug)]
 pub(crate) struct Channel {
     stream: Descriptor<UnixStream>,
-    /// Messages for which the socket had no room. A leaf lock. It is not of `parking_lot`, whose
-    /// table of waiting threads may stay locked in the child of a fork.
+    /// Messages that didn't fit into the socket buffer yet. This is a leaf lock. We avoid
+    /// `parking_lot` here, because its global table of parked threads could remain locked in a
+    /// forked child.
     unsent: Mutex<VecDeque<Unsent>>,
 }
 
@@ -45,13 +47,13 @@ impl Channel {
         }
     }
 
-    /// Sends a message, or keeps it for [`Channel::flush`]. An error ends the connection, which the
-    /// receiving thread notices.
+    /// Sends a message, or queues it for [`Channel::flush`] if the socket buffer is full. On an
+    /// error we shut the connection down, so that the thread that reads from it notices.
     pub(crate) fn send(&self, message: &impl Serialize) {
         self.send_with(message, &[]);
     }
 
-    /// Like [`Channel::send`], with descriptors.
+    /// Like [`Channel::send`], but also passes file descriptors to the peer.
     pub(crate) fn send_with(&self, message: &impl Serialize, files: &[BorrowedFd<'_>]) {
         let body = control::encode(message);
         let len = u16::try_from(body.len()).expect("the text in a message is truncated to fit");
@@ -65,8 +67,8 @@ impl Channel {
         }
     }
 
-    /// Sends the messages that were kept, as far as the socket has room. Returns whether none is
-    /// left.
+    /// Sends as many queued messages as fit into the socket buffer. Returns whether the queue is
+    /// now empty.
     pub(crate) fn flush(&self) -> bool {
         let mut unsent = self.unsent();
         let is_sent = |(bytes, files): &mut Unsent| {
@@ -76,8 +78,9 @@ impl Channel {
         unsent.is_empty()
     }
 
-    /// The event of room for kept messages if there are some, together with `also`. Otherwise that
-    /// of a new message.
+    /// Returns the poll event to wait for. Normally that is an incoming message. While outgoing
+    /// messages are queued, we instead wait for the socket to become writable, or for the events in
+    /// `also`.
     pub(crate) fn event(&self, also: PollFlags) -> PollFd<'_> {
         PollFd::new(
             &self.stream,
@@ -89,8 +92,9 @@ impl Channel {
         )
     }
 
-    /// Takes the next message with its descriptors, if there is one. The kernel drops those for
-    /// which the process has no room.
+    /// Receives the next message and its file descriptors, or returns `None` if no message is
+    /// waiting. If this process is at its descriptor limit, the kernel silently drops the
+    /// descriptors that don't fit.
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut len = [0; 2];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -125,21 +129,23 @@ impl Channel {
         )))
     }
 
-    /// Ends the connection, also if the child of a fork has a copy of the socket. Messages that
-    /// have arrived can still be read.
+    /// Shuts the connection down. Unlike closing the descriptor, this works even if a forked child
+    /// holds a copy of the socket. Messages that have already arrived can still be read.
     pub(crate) fn close(&self) {
         if self.is_own() {
-            // An error means that the connection has ended.
+            // An error means that the connection is already closed.
             let _ = self.stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// Whether the program has left the descriptor open.
+    /// Whether the file descriptor still refers to our socket. The user's program could have closed
+    /// it behind our back.
     pub(crate) fn is_own(&self) -> bool {
         self.stream.is_own()
     }
 
-    /// Returns `false` if the socket has no room.
+    /// Tries to send one message. Returns `false` if the socket buffer is full and the caller
+    /// should retry later. Any other failure shuts the connection down.
     fn try_send(&self, bytes: &[u8], files: &[BorrowedFd<'_>]) -> bool {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
         let mut with = SendAncillaryBuffer::new(&mut space);
@@ -160,7 +166,8 @@ impl Channel {
         true
     }
 
-    /// Ignores poison, because the queue is valid after each step.
+    /// Locks the queue of unsent messages. We ignore lock poisoning, because a panic can't leave
+    /// the queue inconsistent.
     fn unsent(&self) -> MutexGuard<'_, VecDeque<Unsent>> {
         self.unsent.lock().unwrap_or_else(PoisonError::into_inner)
     }

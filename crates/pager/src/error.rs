@@ -1,4 +1,4 @@
-//! Errors of mappings.
+//! The errors that programs, pagers and servers report about mapped memory.
 
 use std::io;
 use std::ops::Range;
@@ -11,75 +11,77 @@ use mcomp_wire::limits::MAX_MAPPING_SPECS;
 /// An error returned by a callback. The pager only displays it.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Failure to map memory, or a mapping that has ended.
+/// An error from creating or using a mapping.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MapError {
-    /// This process may not use userfaultfd(2).
+    /// This process isn't permitted to use userfaultfd(2).
     #[error(
         "this user may not use userfaultfd: run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`; in \
          a container, also allow the system call userfaultfd; release mode and `mapping.users` \
          need neither ({0})"
     )]
     NotPermitted(io::Error),
-    /// The kernel has no userfaultfd(2) for shared memory.
+    /// The kernel doesn't support userfaultfd(2) write protection for shared memory.
     #[error(
         "this kernel cannot report stores to shared memory: mapping needs Linux 5.19 or newer \
          ({0})"
     )]
     Kernel(io::Error),
-    /// The segment could not be opened.
+    /// The local server's shared memory segment could not be opened.
     #[error(transparent)]
     Segment(#[from] ShmError),
-    /// The pager of this machine, or a server on it, does not reply.
+    /// The process that should serve our page faults (`mcomp pager` or a local server) is
+    /// unreachable or unresponsive.
     #[error(
         "the pager does not reply: {0}; check that neither the server nor `mcomp pager` is stopped"
     )]
     NoPager(io::Error),
-    /// The command `mcomp pager` could not be started.
+    /// The `mcomp pager` process could not be started.
     #[error(
         "cannot start the pager of this machine ({0}): install `mcomp` on the PATH, or name it in \
          MCOMP_PROGRAM"
     )]
     PagerStart(String),
-    /// The server or the pager has rejected the mapping.
+    /// The server or the pager rejected the mapping, for the given reason.
     #[error("the mapping was rejected: {0}")]
     Rejected(String),
-    /// The mapping has ended, and its memory is not accessible any more.
+    /// The mapping was revoked or inherited through a fork, so its memory is no longer accessible.
     #[error("the mapping has ended: {0}")]
     Ended(String),
-    /// The program was stopped or cut off, and does not know yet whether its allocation still has
-    /// this memory.
+    /// The program was stopped or disconnected for a while, and the servers haven't yet confirmed
+    /// that its allocation still owns the mapped memory.
     #[error(
         "the servers have not confirmed that the mapped allocation still exists: see `mcomp \
          health`, and try again"
     )]
     Unconfirmed,
-    /// The program has cancelled a wait.
+    /// The program cancelled the operation while it was waiting.
     #[error(transparent)]
     Cancelled(#[from] Cancelled),
-    /// Pages were not pinned all the time.
+    /// The pages could not be pinned, or the pin ended before the program released it.
     #[error(
         "the pages could not be kept pinned: {0}; try again with fewer bytes, and unpin them \
          sooner"
     )]
     NotPinned(&'static str),
-    /// The place is outside of the mapping, or not aligned.
+    /// The requested bytes are outside the mapping, misaligned or read-only, or the requested
+    /// mapping address is unavailable.
     #[error("{0}")]
     Place(String),
     /// A system call failed.
     #[error("cannot {action}: {source}")]
     Io {
-        /// The action that failed, as a verb.
+        /// What we were trying to do, as a verb phrase such as "map memory".
         action: &'static str,
-        /// Error of the system call.
+        /// The error that the system call returned.
         source: io::Error,
     },
 }
 
 impl MapError {
-    /// Whether the system has no userfaultfd(2) for this process. Only
-    /// [`UserfaultLevel::Plain`](mcomp_wire::mapping::UserfaultLevel::Plain) is possible then.
+    /// Whether the error means that this process can't use userfaultfd(2) at all, so that only
+    /// [`UserfaultLevel::Plain`](mcomp_wire::mapping::UserfaultLevel::Plain) mappings are possible.
     pub fn is_no_userfault(&self) -> bool {
         matches!(self, MapError::NotPermitted(_) | MapError::Kernel(_))
     }
@@ -143,7 +145,7 @@ pub(crate) enum Rejection {
     MappedPlain,
     #[error("the block at {addr} is lost, and `mcomp health` names the remedy")]
     LostBlock { addr: u64 },
-    /// The mapping was revoked earlier. The server's caller supplied this reason at that time.
+    /// The server has already revoked this mapping, for the given reason.
     #[error("{reason}")]
     Revoked { reason: String },
     /// The callback of [`Pager::set_check`](crate::Pager::set_check) vetoed the mapping.

@@ -1,4 +1,5 @@
-//! Waits for several descriptors, and a descriptor by which one thread ends the wait of another.
+//! Helpers for event loops: polling several file descriptors, waking another thread from its poll,
+//! and accepting connections from programs.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,11 +14,12 @@ use rustix::io::retry_on_intr;
 use crate::channel::Channel;
 use crate::message::PagerMessage;
 
-/// Delay after a connection could not be accepted, for example because there are too many open
-/// files.
+/// How long we back off after failing to accept a connection, for example because there are too
+/// many open files.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-/// An eventfd(2): readable from [`Waker::wake`] until [`Waker::reset`].
+/// Wakes a thread that is blocked in poll(2). It wraps an eventfd(2), which is readable from
+/// [`Waker::wake`] until [`Waker::reset`].
 #[derive(Debug)]
 pub(crate) struct Waker(Descriptor<OwnedFd>);
 
@@ -28,18 +30,20 @@ impl Waker {
         ))
     }
 
-    /// Whether the program has left the descriptor open.
+    /// Whether the file descriptor still refers to our eventfd. The user's program could have
+    /// closed it behind our back.
     pub(crate) fn is_own(&self) -> bool {
         self.0.is_own()
     }
 
     pub(crate) fn wake(&self) {
-        // It fails only if the counter is full, and is readable then.
+        // The write can fail only if the eventfd's counter is saturated, in which case it is
+        // readable anyway.
         let _ = rustix::io::write(&self.0, &1u64.to_le_bytes());
     }
 
     pub(crate) fn reset(&self) {
-        // It fails only if there was no wake.
+        // The read can fail only if nobody has woken us, in which case there is nothing to reset.
         let _ = rustix::io::read(&self.0, &mut [0; 8]);
     }
 }
@@ -50,18 +54,19 @@ impl AsFd for Waker {
     }
 }
 
-/// The event that a descriptor is readable or has ended.
+/// Returns a poll event that fires when the descriptor is readable or its peer has hung up.
 pub(crate) fn readable(file: &impl AsFd) -> PollFd<'_> {
     PollFd::new(file, PollFlags::IN)
 }
 
-/// Whether a descriptor is readable or has ended now. One that cannot be asked counts as not
-/// readable.
+/// Checks without blocking whether a descriptor is readable or its peer has hung up. Returns false
+/// if poll(2) fails.
 pub(crate) fn is_readable(file: &impl AsFd) -> bool {
     wait([readable(file)], Some(Duration::ZERO)).is_ok_and(|ready| ready[0])
 }
 
-/// Waits for one of the events, and returns for each whether it has happened.
+/// Waits until at least one of the events fires or the timeout passes. Returns a flag for each
+/// event that says whether it fired.
 pub(crate) fn wait<'a>(
     events: impl IntoIterator<Item = PollFd<'a>>,
     timeout: Option<Duration>,
@@ -75,8 +80,9 @@ pub(crate) fn wait<'a>(
         .collect())
 }
 
-/// Passes each program of this user or of `others` to `serve`, until the listener is closed. Other
-/// users cost no thread.
+/// Accepts connections until the listener is closed, and passes each to `serve`. Only our own user
+/// and the user IDs in `others` are allowed. We reject everyone else right here, so that they can't
+/// make us spawn threads.
 pub(crate) fn accept_programs(
     listener: &Listener,
     others: &[u32],

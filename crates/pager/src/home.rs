@@ -1,5 +1,5 @@
 //! The pager inside a server. It serves the server's memory to programs on the same machine, and
-//! tracks which pages the pagers of other machines hold.
+//! tracks which blocks are cached by pagers on other machines.
 
 pub(crate) mod busy;
 pub(crate) mod directory;

@@ -1,11 +1,12 @@
-//! The *agent*: one thread in each program, which speaks to the pagers for all mappings.
+//! The *agent* is a background thread in the user's program. It does all communication with pagers,
+//! for all of the process's mappings.
 //!
-//! Callers leave it an [`AgentTask`], and wait at their [`Part`]. It starts with the first order,
-//! and ends with its last connection. It never waits for one pager, so a server that is stopped
-//! delays no mapping of another one.
+//! Other threads submit an [`AgentTask`] and then wait on the affected [`Part`] for the result. The
+//! thread starts with the first task and exits when its last connection closes. It never blocks on
+//! any single pager, so an unresponsive server doesn't delay mappings of other servers.
 //!
-//! All its descriptors are in a [`DescriptorTable`], so the mappings continue when the child of a
-//! fork closes its own.
+//! The agent keeps its file descriptors in a [`DescriptorTable`], so that mappings keep working in
+//! a forked child that closes all its descriptors, as daemons do.
 
 use std::io;
 use std::ptr;
@@ -28,41 +29,46 @@ mod waits;
 use link::Link;
 pub use waits::say;
 
-/// Longest sleep of the thread.
+/// The agent thread wakes up at least this often, even without events.
 const TICK: Duration = Duration::from_secs(1);
-/// Time for which the faults of other threads wait at an exit, before they get a SIGBUS.
+/// How long other threads can stay blocked in page faults while the process exits, before they get
+/// SIGBUS. This also bounds the wait for the mailbox lock in the exit and fork handlers.
 const EXIT_TIME: Duration = Duration::from_secs(1);
 
-/// The agent of this process, or of one from which it was forked. Agents are never freed.
+/// The current process's agent. After a fork, this points to the parent's agent until the child
+/// creates its own. Agents are never freed.
 static AGENT: AtomicPtr<Agent> = AtomicPtr::new(ptr::null_mut());
 
-/// See [`hide_from_program`]. Relaxed: it is set before the first mapping.
+/// Set by [`hide_from_program`]. Relaxed ordering is enough, because it is set before the first
+/// mapping is created.
 static IS_HIDDEN: AtomicBool = AtomicBool::new(false);
 
-/// The C library calls this in exit(3), after the handlers of the program.
+/// Registers [`leave`] as a destructor, which exit(3) runs after the program's own exit handlers.
 #[used]
-// SAFETY: the section is a list of pointers to functions of this type.
+// SAFETY: `.fini_array` is an array of function pointers of exactly this type.
 #[unsafe(link_section = ".fini_array")]
 static AT_EXIT: extern "C" fn() = leave;
 
-/// A task for the thread.
+/// Work that another thread submits to the agent thread.
 pub(crate) enum AgentTask {
-    /// Maps and registers the part, and sets its `started`.
+    /// Maps the part, registers it with its pager, and stores the outcome in the part's `started`
+    /// field.
     Map(Arc<Part>),
-    /// Sends a message to the pager of the part, unless the mapping has ended.
+    /// Sends a message to the part's pager. Does nothing if the mapping is already gone.
     Send(Arc<Part>, ProgramMessage),
-    /// Tells the pager that the pages are gone, and sets `is_released`.
+    /// Tells the pager that the part's pages have been unmapped. Sets the part's `is_released` flag
+    /// once the pager confirms, or when we stop waiting for it.
     Unmap(Arc<Part>),
-    /// Ends all mappings of caches, and drops the sender when their stores are at the servers.
-    /// Until then it gets signs of life.
+    /// The process is exiting. Closes all cached mappings, and drops the sender once their dirty
+    /// pages have reached the servers. Until then, the agent sends heartbeats through the sender.
     Leave(Sender<()>),
-    /// Tells all pagers of a fork, and drops the sender.
+    /// Tells all pagers that the process has forked, then drops the sender to signal completion.
     NoteFork(Sender<()>),
 }
 
 struct Agent {
     process: u32,
-    /// `None` while there is no thread. A leaf lock.
+    /// `None` while the agent thread isn't running. This is a leaf lock.
     mailbox: Mutex<Option<Mailbox>>,
 }
 
@@ -72,29 +78,34 @@ struct Mailbox {
     table: DescriptorTable,
 }
 
-/// State of the thread.
+/// State that only the agent thread accesses.
 struct AgentThread {
     agent: &'static Agent,
     waker: Arc<Waker>,
     links: Vec<Link>,
     last_link_id: u64,
-    /// The thread that exits waits for this.
+    /// Set while the process is exiting. The thread that called exit(3) blocks until we drop this
+    /// sender.
     leaving: Option<Sender<()>>,
-    /// Time at which the exit has taken too long.
+    /// If the process is still alive at this time, we assume that its exit is stuck in a page
+    /// fault.
     exit_due: Option<Instant>,
 }
 
-/// Prepares for a program that knows nothing of its mappings. It may close any descriptor, and use
-/// the memory until its last instruction. So the agent gets a table of its own, and takes no part
-/// in forks and in the exit.
+/// Configures this crate for an unmodified program that doesn't know about its mappings, as under
+/// `mcomp run`.
 ///
-/// Another process must keep the allocations, and wait for the last stores. Call this before the
-/// first mapping.
+/// Such a program might close any file descriptor, and might use the memory until its very last
+/// instruction. The background thread therefore gets a private descriptor table, and does nothing
+/// on fork or exit. Another process must keep the allocations alive and wait for the last stores to
+/// reach the servers.
+///
+/// Call this before creating the first mapping.
 pub fn hide_from_program() {
     IS_HIDDEN.store(true, Relaxed);
 }
 
-/// Leaves an order for the thread, and starts that if necessary.
+/// Queues a task for the agent thread, starting the thread if it isn't running.
 pub(crate) fn submit(task: AgentTask) -> io::Result<()> {
     let agent = Agent::of_process().unwrap_or_else(Agent::create);
     let mut mailbox = agent.lock();
@@ -106,19 +117,21 @@ pub(crate) fn submit(task: AgentTask) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the servers have the stores of this process. Its pager may be killed as soon as it
-/// has ended, as in a container.
+/// Exit handler that waits until this process's stores have reached the servers. We can't leave
+/// that to the pager, because it might be killed as soon as we exit, for example in a container.
 extern "C" fn leave() {
     submit_from_handler(AgentTask::Leave);
 }
 
-/// The parent may end right after the fork. Its session must then stay until the child has
-/// references of its own.
+/// Fork handler that runs in the parent. A pager normally closes a process's session when the
+/// process exits. We tell it about the fork so that, if the parent exits right away, the session
+/// keeps the allocations alive until the child has taken its own references to them.
 extern "C" fn note_fork() {
     submit_from_handler(AgentTask::NoteFork);
 }
 
-/// Leaves an order for the thread if that runs, and waits for the end of the sender.
+/// Submits a task from an exit or fork handler, and waits until the agent drops the task's sender.
+/// Does nothing if the agent thread isn't running.
 fn submit_from_handler(task: fn(Sender<()>) -> AgentTask) {
     let Some(agent) = Agent::of_process() else {
         return;
@@ -128,7 +141,8 @@ fn submit_from_handler(task: fn(Sender<()>) -> AgentTask) {
     }
     let deadline = Instant::now() + EXIT_TIME;
     let (sender, left) = channel();
-    // This thread has the lock itself if a signal handler has called exit or fork.
+    // Don't block on the lock: if exit or fork was called from a signal handler, this very thread
+    // might be holding it.
     let mut mailbox = loop {
         match agent.mailbox.try_lock() {
             Ok(mailbox) => break mailbox,
@@ -141,13 +155,14 @@ fn submit_from_handler(task: fn(Sender<()>) -> AgentTask) {
     };
     posted.post(task(sender));
     drop(mailbox);
-    // The agent is expired if it waits for another lock of this thread.
+    // Stop waiting if the agent's heartbeats cease. It could be blocked on another lock that this
+    // thread holds.
     while left.recv_timeout(5 * TICK).is_ok() {}
 }
 
 impl Agent {
     fn of_process() -> Option<&'static Agent> {
-        // SAFETY: the pointer is null, or leads to an agent that is never freed.
+        // SAFETY: the pointer is either null or points to an agent, and agents are never freed.
         unsafe { AGENT.load(Acquire).as_ref() }.filter(|agent| agent.process == process_number())
     }
 
@@ -156,22 +171,25 @@ impl Agent {
             process: process_number(),
             mailbox: Mutex::new(None),
         }));
-        // An error means that another thread was first. Its agent is used, and this one stays
-        // empty.
+        // The update fails if another thread of this process installed an agent first. We then use
+        // that agent, and leak ours.
         let earlier = AGENT.fetch_update(AcqRel, Acquire, |_| {
             Agent::of_process().is_none().then_some(new)
         });
         if earlier.is_ok_and(|earlier| earlier.is_null()) {
-            // SAFETY: the handler runs in the parent, which may use all of the library. A child
-            // inherits it.
+            // SAFETY: the handler runs in the parent after a fork, so it isn't restricted to
+            // async-signal-safe calls. Children inherit the registration, so only the first agent
+            // makes it.
             unsafe { libc::pthread_atfork(None, Some(note_fork), None) };
         }
-        // A linker may leave out the destructor of a static library if no code refers to it.
+        // When we are linked statically, the linker could drop the exit handler unless some code
+        // refers to it.
         std::hint::black_box(&AT_EXIT);
         Agent::of_process().expect("this process has an agent")
     }
 
-    /// Ignores poison, because the mailbox is valid after each step.
+    /// Locks the mailbox. We ignore lock poisoning, because a panic can't leave the mailbox
+    /// inconsistent.
     fn lock(&self) -> MutexGuard<'_, Option<Mailbox>> {
         self.mailbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -206,7 +224,8 @@ impl Mailbox {
     fn post(&mut self, task: AgentTask) {
         self.tasks.push(task);
         let waker = Arc::clone(&self.waker);
-        // If the program has closed it, the thread finds the order at its next tick.
+        // If the program has closed our eventfd, we can't wake the agent thread. It then finds the
+        // task when its poll times out.
         self.table.run(move || {
             if waker.is_own() {
                 waker.wake();
@@ -240,7 +259,8 @@ impl AgentThread {
         }
     }
 
-    /// `None`: the thread ends.
+    /// Takes the queued tasks from the mailbox. Returns `None` if there are neither tasks nor links
+    /// left, in which case the thread must exit.
     fn take_tasks(&mut self) -> Option<Vec<AgentTask>> {
         let mut mailbox = self.agent.lock();
         let open = mailbox.as_mut()?;
@@ -290,7 +310,8 @@ impl AgentThread {
         self.links.iter_mut().find(|link| link.has(part))
     }
 
-    /// The link for a new part, with a connection.
+    /// Finds or creates the link to the pager that will serve a new part, and makes sure that it is
+    /// connected.
     fn link_for(&mut self, part: &Part) -> Result<&mut Link, MapError> {
         let backing = &part.source.backing;
         if !self.links.iter().any(|link| link.serves(backing)) {
@@ -306,11 +327,13 @@ impl AgentThread {
         Ok(link)
     }
 
-    /// Lets the exit continue. If the process is still there a second later, one of its last steps
-    /// waits for a page.
+    /// Unblocks the exiting thread once no pager is still flushing our stores. If the process is
+    /// still alive a second later, its exit must be stuck in a page fault, so we revoke the cached
+    /// mappings to make that access fail.
     fn follow_exit(&mut self) {
         if let Some(sender) = &self.leaving {
-            // After an error the exit has gone on.
+            // Send a heartbeat to the exiting thread. This fails only if it has already stopped
+            // waiting.
             let _ = sender.send(());
             if !self.links.iter().any(Link::delays_exit) {
                 self.leaving = None;
@@ -325,7 +348,8 @@ impl AgentThread {
         }
     }
 
-    /// Gives the timers of all caches to all servers of this machine.
+    /// Passes the lease timers of our cached mappings to every local server whose memory we map in
+    /// place. This lets those servers stop our stores if a lease is overrun (see `home::timers`).
     fn share_timers(&mut self) {
         self.links.sort_by_key(Link::is_cached);
         let count = self.links.partition_point(|link| !link.is_cached());
@@ -335,7 +359,8 @@ impl AgentThread {
         }
     }
 
-    /// Waits for an order, a message or a time. Then it takes the messages of each pager.
+    /// Sleeps until a task or a message arrives or a deadline passes, then handles the messages
+    /// from each pager.
     fn wait(&mut self) {
         let due = self
             .links
@@ -349,7 +374,8 @@ impl AgentThread {
         let waker = self.waker.is_own().then(|| event::readable(&*self.waker));
         let events = self.links.iter().flat_map(Link::events).chain(waker);
         if event::wait(events, Some(timeout)).is_err() {
-            // The kernel has no memory, or the program has lowered its limit of descriptors.
+            // poll(2) fails if the kernel is out of memory or the program has lowered its file
+            // descriptor limit. Sleep briefly so that we don't spin.
             std::thread::sleep(timeout.min(Duration::from_millis(10)));
         }
         for link in &mut self.links {

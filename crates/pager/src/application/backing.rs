@@ -1,4 +1,4 @@
-//! The file behind a part of a mapping, and how a program finds its pager.
+//! Describes which file backs a part of a mapping, and how to reach the pager for that file.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -13,32 +13,34 @@ use crate::channel::Channel;
 use crate::error::MapError;
 use crate::message::{self, CacheId};
 
-/// Bytes of one server that a mapping contains.
+/// Describes the portion of a mapping that is stored on one server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Source {
     /// The file that the program maps.
     pub backing: Backing,
-    /// The bytes, and the right to them.
+    /// The byte range within the server's memory, and the program's right to access it.
     pub spec: MappingSpec,
 }
 
-/// File behind mapped memory.
+/// The file behind mapped memory: either a local server's segment, or a pager's cache of a remote
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backing {
-    /// The segment of a server on this machine.
+    /// The shared memory segment of a server on this machine, which the program maps directly.
     Segment {
-        /// Its server and its id.
+        /// The server's ID and the segment's ID.
         id: CacheId,
-        /// The file at `path` when the mapping began.
+        /// Device and inode of the file that was at `path` when the mapping was created.
         #[serde(with = "FileIdFields")]
         file: FileId,
-        /// Id of the server's user.
+        /// The user ID under which the server runs.
         owner: u32,
-        /// Its file, which tells whether the segment was replaced.
+        /// Path of the segment file. We check it to find out whether the segment was removed or
+        /// replaced.
         path: PathBuf,
     },
-    /// A cache of the first [`MachinePager`](crate::MachinePager) with one of these names that
-    /// runs.
+    /// A cache file that belongs to a [`MachinePager`](crate::MachinePager). We try the listed
+    /// pager names in order, and use the first pager that is running.
     Cache(Vec<String>, CacheId),
 }
 
@@ -63,7 +65,7 @@ impl Backing {
         *id
     }
 
-    /// Connects without a wait.
+    /// Connects to the pager that serves this file, without blocking.
     pub(crate) fn connect(&self) -> Result<Channel, MapError> {
         match self {
             Backing::Segment { file, owner, .. } => {
@@ -83,7 +85,8 @@ impl Backing {
         }
     }
 
-    /// Whether no server can open the segment with this inode again.
+    /// Whether the segment file with this inode was deleted or replaced, so that no restarted
+    /// server can ever serve it again.
     pub(crate) fn is_replaced(&self, inode: u64) -> bool {
         let Backing::Segment { path, .. } = self else {
             return false;

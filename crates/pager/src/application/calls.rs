@@ -1,4 +1,4 @@
-//! Calls of a program that concern the cache of its pager, and no server.
+//! Operations on a mapping that the local pager answers by itself, without contacting a server.
 
 use std::io;
 use std::ops::Range;
@@ -13,23 +13,28 @@ use crate::application::part::Part;
 use crate::error::MapError;
 use crate::message::{ProgramMessage, Traffic};
 
-/// Time in which a pager reports the traffic.
+/// How long we wait for a pager to report its traffic counters.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MappedMemory {
-    /// Takes the whole blocks inside `bytes` from all programs of this pager, frees them, and drops
-    /// their unsent stores. The blocks then have unspecified older contents. A fill of them moves
-    /// no pages afterwards, except blocks that were on their way. In place, it does nothing. The
-    /// mapping may be read-only.
+    /// Drops the blocks that lie entirely within `bytes` from the pager's cache, without writing
+    /// back their dirty data. This affects all programs that use the same pager, and works on
+    /// read-only mappings too. It does nothing for memory that is mapped directly from a local
+    /// server.
     ///
-    /// It needs no reply of a server. But a pager that waits for one replies late, by up to a
-    /// lease.
+    /// Afterwards, the blocks have unspecified older contents. Overwriting them with a fill request
+    /// then transfers no pages, except for any that were already in flight.
+    ///
+    /// The call doesn't need a reply from a server. However, a pager that is already blocked on a
+    /// server can take up to one lease period to answer.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping.
-    /// - [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
+    /// - [`MapError::Ended`] if any of the memory has been revoked.
+    /// - [`MapError::Cancelled`] if the wait was cancelled.
     pub fn discard(&self, bytes: Range<usize>) -> Result<(), MapError> {
-        // The length of a reversed range is too large.
+        // If the range is reversed, the subtraction wraps to a huge length, which fails the bounds
+        // check.
         let first = self
             .array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?
             .addr() as u64;
@@ -49,12 +54,14 @@ impl MappedMemory {
         Ok(())
     }
 
-    /// Traffic of the pager for the blocks of this mapping since its start, for all programs.
-    /// Blocks in place have none.
+    /// Returns how many bytes of this mapping's blocks the pager has fetched and sent since the
+    /// mapping was created, on behalf of any program. Memory that is mapped directly from a local
+    /// server causes no traffic.
     ///
     /// # Errors
-    /// - [`MapError::NoPager`] after 3 s, if the pager is stopped or waits for a server.
-    /// - [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
+    /// - [`MapError::NoPager`] after 3 s, if the pager is frozen or blocked on a server.
+    /// - [`MapError::Ended`] if any of the memory has been revoked.
+    /// - [`MapError::Cancelled`] if the wait was cancelled.
     pub fn traffic(&self) -> Result<Traffic, MapError> {
         self.check()?;
         let deadline = Instant::now() + TRAFFIC_TIMEOUT;
@@ -69,8 +76,8 @@ impl MappedMemory {
         Ok(sum)
     }
 
-    /// Sends a message to the pager of a part, and waits for the reply. `message` gets the base and
-    /// the number of the call.
+    /// Sends a request to a part's pager and waits for the reply. `message` builds the request from
+    /// the part's start address and a new call ID.
     fn call(
         &self,
         part: &Arc<Part>,

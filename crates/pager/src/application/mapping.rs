@@ -1,4 +1,4 @@
-//! A mapping of the cluster's memory in this program.
+//! Creates, synchronizes and unmaps a mapping of cluster memory in this program.
 
 use std::io;
 use std::ops::Range;
@@ -20,48 +20,50 @@ use crate::application::reservation::Reservation;
 use crate::error::MapError;
 use crate::message::ProgramMessage;
 
-/// Time in which a pager registers a mapping.
+/// How long we wait for the pagers to register a new mapping.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time in which the agent forgets a mapping that has not started, unless its pager is stopped.
+/// How long we wait for the agent thread to release a mapping's addresses. That is normally quick,
+/// but never happens if the pager is frozen.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pages of servers or of caches, at consecutive addresses of this program.
+/// A range of cluster memory, mapped at consecutive addresses in this process.
 ///
-/// Others change the bytes at any time. So there are no references to them, but raw pointers,
-/// atomics and copies. After the memory was revoked, an access is a SIGBUS. The child of a fork
-/// does not have the memory: an access is a SIGSEGV.
+/// Other processes can change the bytes at any time, so we never hand out Rust references to them.
+/// Use raw pointers, atomics or copies instead. Accessing the memory after it was revoked raises
+/// SIGBUS. A forked child doesn't inherit the memory, and gets SIGSEGV if it accesses it.
 ///
-/// The drop waits until the servers have all stores, for at most four fifths of a lease without
-/// progress. The pager keeps them after that. The exit of the process does the same for all
-/// mappings.
+/// Dropping the mapping waits until all stores have reached the servers. It stops waiting after
+/// four fifths of a lease period without progress, and leaves it to the pager to deliver the rest.
+/// Exiting the process does the same for all mappings.
 #[derive(Debug)]
 pub struct MappedMemory {
     pub(crate) parts: Vec<Arc<Part>>,
     pages: Arc<Reservation>,
-    /// The first page, without the load through `pages`.
+    /// Address of the first page. This duplicates `pages.start` to save a pointer dereference on
+    /// every access.
     start: *mut u8,
-    /// First mapped byte, counted from the first page.
+    /// Offset of the first requested byte within the first page.
     skip: usize,
     len: usize,
     userfault_level: UserfaultLevel,
     pub(crate) options: MapOptions,
 }
 
-// SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by
-// copies that may race.
+// SAFETY: the memory belongs to the process rather than to a thread, and we access it only with
+// atomics and with copies that tolerate races.
 unsafe impl Send for MappedMemory {}
-// SAFETY: as for Send.
+// SAFETY: the argument for `Send` above also covers concurrent access from several threads.
 unsafe impl Sync for MappedMemory {}
 
 impl MappedMemory {
-    /// Maps the bytes of `sources` one after the other. Between two sources, one must end and the
-    /// other begin at the border of a block.
+    /// Maps the byte ranges of `sources` back to back. Wherever two sources meet, the first must
+    /// end and the second must start on a block boundary.
     ///
     /// # Errors
-    /// [`MapError`]; nothing is mapped then.
+    /// Returns a [`MapError`] if any source can't be mapped, in which case nothing is mapped.
     ///
     /// # Panics
-    /// If there are no bytes.
+    /// If the total length is zero.
     pub fn new(sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
         let start = options.start;
         MappedMemory::place(sources, options, |len| {
@@ -77,34 +79,35 @@ impl MappedMemory {
         })
     }
 
-    /// Like [`MappedMemory::new`], over pages of the caller. The drop leaves them inaccessible, and
-    /// does not unmap them.
+    /// Like [`MappedMemory::new`], but maps over an address range that the caller has reserved.
+    /// Dropping the mapping leaves that range reserved and inaccessible.
     ///
     /// # Safety
-    /// The caller has reserved the pages from `start` on, one for each block of the sources. It
-    /// uses them for nothing else before the drop.
+    /// The caller must have reserved one page for each block of the sources, beginning at `start`,
+    /// and must not use those pages for anything else until the mapping is dropped.
     ///
     /// # Errors
-    /// As for [`MappedMemory::new`].
+    /// The same as for [`MappedMemory::new`].
     pub unsafe fn over(
         start: NonNull<u8>,
         sources: &[Source],
         options: MapOptions,
     ) -> Result<MappedMemory, MapError> {
         MappedMemory::place(sources, options, |len| {
-            // SAFETY: the caller's promise.
+            // SAFETY: our caller guarantees that it has reserved these pages for the mapping.
             Ok(Arc::new(unsafe { Reservation::lent(start, len) }))
         })
     }
 
-    /// Maps the memory again in the child of a fork, at the same address. So pointers from before
-    /// the fork are valid.
+    /// Recreates the mapping in a forked child, at the same address, so that pointers from before
+    /// the fork are valid again.
     ///
     /// # Errors
-    /// As for [`MappedMemory::new`].
+    /// The same as for [`MappedMemory::new`].
     ///
     /// # Panics
-    /// In the process that has made the mapping, and if the sources need other pages.
+    /// If called in the process that created the mapping, or if the sources need a different number
+    /// of pages.
     pub fn renew_after_fork(
         &self,
         sources: &[Source],
@@ -120,7 +123,8 @@ impl MappedMemory {
             .inspect_err(|_| await_release(&pages))
     }
 
-    /// Maps into the pages that `reserve` returns for a number of bytes.
+    /// Maps the sources into an address range. `reserve` is called with the required number of
+    /// bytes and provides that range.
     fn place(
         sources: &[Source],
         options: MapOptions,
@@ -139,7 +143,8 @@ impl MappedMemory {
         pages.set_read_only(options.is_read_only);
         let start = pages.start.as_ptr();
         let mut at = 0;
-        // From here on, a drop unmaps everything.
+        // Construct the mapping first, so that its destructor unmaps everything if a later step
+        // fails.
         let mut mapping = MappedMemory {
             parts: Vec::new(),
             pages,
@@ -167,8 +172,8 @@ impl MappedMemory {
                 Ok(mapping)
             }
             Err(error) => {
-                // A mapping that has not started has no stores, so its drop need not wait for the
-                // pager.
+                // The program never had access to the memory, so there are no stores to flush. Tell
+                // the destructor not to wait for the pager.
                 for part in &mapping.parts {
                     part.lock().is_released = true;
                 }
@@ -177,7 +182,8 @@ impl MappedMemory {
         }
     }
 
-    /// Waits until all parts are registered, and returns the lowest userfault level.
+    /// Waits until the pagers have registered all parts. Returns the most restricted userfault
+    /// level that any part got.
     fn await_start(&self) -> Result<UserfaultLevel, MapError> {
         let deadline = Instant::now() + START_TIMEOUT;
         let mut lowest = UserfaultLevel::Full;
@@ -196,16 +202,17 @@ impl MappedMemory {
         Ok(lowest)
     }
 
-    /// Notes the address of the first byte in the cluster, for
-    /// [`mapped_address`](crate::mapped_address). `is_split` says that the addresses of the further
-    /// bytes may not follow it.
+    /// Records the cluster address of the first byte, for use by
+    /// [`mapped_address`](crate::mapped_address). Set `is_split` if the allocation consists of
+    /// several extents, so that its cluster addresses aren't contiguous.
     #[must_use]
     pub fn with_address(self, addr: u64, is_split: bool) -> MappedMemory {
         self.pages.set_address(addr - self.skip as u64, is_split);
         self
     }
 
-    /// Sources with which another process of this job can map these bytes of the mapping.
+    /// Returns the sources that another process of the same job can use to map the given byte range
+    /// of this mapping.
     pub fn sources(&self, bytes: Range<u64>) -> Vec<Source> {
         let mut sources = Vec::new();
         let mut at = 0;
@@ -221,44 +228,45 @@ impl MappedMemory {
         sources
     }
 
-    /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists,
-    /// and others change it at any time.
+    /// Returns a pointer to the first byte. It is valid for [`MappedMemory::len`] bytes as long as
+    /// the mapping exists. Other processes can change the bytes at any time.
     #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
-        // SAFETY: the first byte is inside the first page.
+        // SAFETY: `skip` is smaller than a page, so the result lies within the first mapped page.
         unsafe { self.start.add(self.skip) }
     }
 
-    /// Number of bytes.
+    /// Returns the length of the mapping in bytes.
     #[inline]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are no bytes.
+    /// Whether the mapping has length zero.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Userfault level of access that the system allows.
+    /// Returns how much of userfaultfd(2) the system allowed this mapping to use.
     pub fn userfault_level(&self) -> UserfaultLevel {
         self.userfault_level
     }
 
-    /// Whether this process is the child of a fork, and the mapping is that of its parent.
+    /// Whether the mapping was created by an ancestor of this process, before a fork. If so, its
+    /// memory isn't accessible through this object.
     pub fn is_inherited(&self) -> bool {
         !self.pages.is_own()
     }
 
-    /// Whether each store is a SIGSEGV.
+    /// Whether the mapping is read-only, so that a store raises SIGSEGV.
     pub fn is_read_only(&self) -> bool {
         self.pages.is_read_only()
     }
 
-    /// Makes a read-only mapping writable, at the same address.
+    /// Makes a read-only mapping writable, without changing its address.
     ///
     /// # Errors
-    /// [`MapError::Ended`] if some of the memory is gone.
+    /// [`MapError::Ended`] if any of the memory has been revoked.
     pub fn allow_stores(&self) -> Result<(), MapError> {
         self.check()?;
         if self.is_read_only() {
@@ -272,8 +280,8 @@ impl MappedMemory {
         Ok(())
     }
 
-    /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping
-    /// that other machines have.
+    /// If the remote portion of this mapping doesn't fit into the pager's cache, returns the cache
+    /// capacity in bytes, as of when the mapping was created.
     pub fn exceeded_cache(&self) -> Option<u64> {
         if !self.pages.is_own() {
             return None;
@@ -286,12 +294,13 @@ impl MappedMemory {
             .filter(|bytes| *bytes < needed)
     }
 
-    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own
-    /// machine, that takes no time. It waits for a server that does not reply, until that returns
-    /// or gives the pager up.
+    /// Waits until all of this thread's earlier stores have reached the servers' memory. For
+    /// servers on this machine, that is already the case. If a remote server is unresponsive, we
+    /// keep waiting until it comes back or expels our pager.
     ///
     /// # Errors
-    /// [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
+    /// - [`MapError::Ended`] if any of the memory has been revoked.
+    /// - [`MapError::Cancelled`] if the wait was cancelled.
     pub fn sync(&self) -> Result<(), MapError> {
         fence(Ordering::SeqCst);
         self.check()?;
@@ -317,10 +326,12 @@ impl MappedMemory {
         self.check()
     }
 
-    /// Checks that the memory is still mapped, without any message.
+    /// Checks that the memory is still mapped. This only looks at local state, and doesn't contact
+    /// the pager.
     ///
     /// # Errors
-    /// [`MapError::Ended`] if some of the memory is gone.
+    /// [`MapError::Ended`] if any of the memory has been revoked, or if the mapping was inherited
+    /// through a fork.
     pub fn check(&self) -> Result<(), MapError> {
         if !self.pages.is_own() {
             return Err(MapError::Ended(
@@ -340,7 +351,8 @@ impl MappedMemory {
     }
 }
 
-/// Waits until the agent has let go of the addresses, because the next mapping needs the same ones.
+/// Waits until the agent thread has dropped its references to an address reservation, so that the
+/// next mapping can use the same addresses.
 fn await_release(pages: &Arc<Reservation>) {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while Arc::strong_count(pages) > 1 && Instant::now() < deadline {
@@ -348,7 +360,7 @@ fn await_release(pages: &Arc<Reservation>) {
     }
 }
 
-/// Sends a message to the pager of a part.
+/// Asks the agent thread to send a message to a part's pager.
 pub(crate) fn send(part: &Arc<Part>, message: ProgramMessage) -> Result<(), MapError> {
     agent::submit(AgentTask::Send(Arc::clone(part), message))
         .map_err(MapError::io("start a thread"))
@@ -356,19 +368,21 @@ pub(crate) fn send(part: &Arc<Part>, message: ProgramMessage) -> Result<(), MapE
 
 impl Drop for MappedMemory {
     fn drop(&mut self) {
-        // The child of a fork has neither the pages nor the agent, and another thread may have held
-        // the lock of a part.
+        // Do nothing in a forked child. It has neither the pages nor the agent thread, and a part's
+        // lock might have been held by another thread at the time of the fork.
         if !self.pages.is_own() {
             return;
         }
         self.parts.retain(|part| {
             part.lock().is_dropped = true;
-            // After an error the pager must keep the mapping, because its pages are still there.
+            // If we fail to unmap the pages, don't tell the pager. It must keep managing them as
+            // long as they exist.
             part.pages.remove().is_ok() && agent::submit(AgentTask::Unmap(Arc::clone(part))).is_ok()
         });
         for part in &self.parts {
-            // The pager may end together with this program, as in a container. Without a
-            // cancellation, there is no error.
+            // Wait for the pager to flush our stores, because it might be killed as soon as this
+            // program exits, for example in a container. The wait can't fail, since nothing can
+            // cancel it.
             let _ = part.wait_while(&Cancellation::default(), |state| !state.is_released);
         }
         if self.options.start.is_some() {

@@ -1,4 +1,5 @@
-//! The pages of one part of a mapping, and each change that the program itself makes to them.
+//! The address range of one mapping part, and all the `mmap`, `mprotect` and `madvise` calls that
+//! the program itself makes on it.
 
 use std::io;
 use std::ops::Range;
@@ -11,20 +12,24 @@ use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
 use crate::application::reservation::Reservation;
 
-/// Pages inside a reservation. Their addresses stay reserved while this exists.
+/// A range of pages within a [`Reservation`]. The addresses stay reserved as long as this value
+/// exists.
 ///
-/// No Rust reference covers them except atomics, and an access to a page that is gone is a signal,
-/// as the documentation of `MappedMemory` says. That is the reason for each `unsafe` block here.
+/// Changing these pages is sound because the only Rust references into them are to atomics, and
+/// because `MappedMemory` documents that accessing a revoked page raises a signal. Every `unsafe`
+/// block in this file relies on that.
 #[derive(Debug)]
 pub(crate) struct PartPages {
     reservation: Arc<Reservation>,
-    /// Counted from the start of the reservation.
+    /// Byte offsets from the start of the reservation.
     bytes: Range<usize>,
 }
 
 impl PartPages {
+    /// Selects a byte range of the reservation.
+    ///
     /// # Panics
-    /// If the bytes are not inside the reservation.
+    /// If the range is empty or extends beyond the reservation.
     pub(crate) fn new(reservation: &Arc<Reservation>, bytes: Range<usize>) -> PartPages {
         assert!(
             bytes.start < bytes.end && bytes.end <= reservation.len,
@@ -36,12 +41,13 @@ impl PartPages {
         }
     }
 
-    /// Address of the first page.
+    /// Returns the address of the first page. This *base* address identifies the mapping part in
+    /// messages to the pager.
     pub(crate) fn base(&self) -> u64 {
         (self.reservation.start.as_ptr().expose_provenance() + self.bytes.start) as u64
     }
 
-    /// Number of bytes.
+    /// Returns the length in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.bytes.len() as u64
     }
@@ -50,53 +56,59 @@ impl PartPages {
         self.reservation.is_read_only()
     }
 
-    /// Maps a file without access. The child of a fork does not get it, because the kernel would
-    /// not report its faults.
+    /// Maps a file over the pages, with all access forbidden. We exclude the mapping from forks,
+    /// because the kernel wouldn't report a child's page faults to the pager.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let none = ProtFlags::empty();
         let flags = MapFlags::SHARED | MapFlags::FIXED;
-        // SAFETY: see the type.
+        // SAFETY: we own these reserved addresses, and no Rust reference other than to atomics
+        // points into them.
         unsafe { mm::mmap(self.start(), self.bytes.len(), none, flags, file, offset) }?;
         self.advise(Advice::LinuxDontFork)
     }
 
-    /// Allows loads, and stores unless the mapping is read-only.
+    /// Makes the pages readable, and also writable unless `is_read_only` is set.
     pub(crate) fn allow(&self, is_read_only: bool) -> io::Result<()> {
         let flags = if is_read_only {
             MprotectFlags::READ
         } else {
             MprotectFlags::READ | MprotectFlags::WRITE
         };
-        // SAFETY: see the type.
+        // SAFETY: we own these reserved addresses, and no Rust reference other than to atomics
+        // points into them.
         Ok(unsafe { mm::mprotect(self.start(), self.bytes.len(), flags) }?)
     }
 
-    /// Takes all pages out of the page table, so that each access is a fault. The file keeps their
-    /// bytes.
+    /// Drops all page table entries for the range, so that the next access to each page faults. The
+    /// contents remain in the backing file.
     pub(crate) fn hide(&self) -> io::Result<()> {
         self.advise(Advice::LinuxDontneedLocked)
     }
 
-    /// Replaces the pages by those of an empty file, so that each access is a SIGBUS.
+    /// Maps an empty file over the pages, so that any access raises SIGBUS.
     pub(crate) fn revoke(&self) -> io::Result<()> {
         let empty = memfd_create("mcomp-revoked", MemfdFlags::CLOEXEC)?;
         let all = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::FIXED;
-        // SAFETY: see the type.
+        // SAFETY: we own these reserved addresses, and `MappedMemory` documents that accessing
+        // revoked memory raises SIGBUS.
         unsafe { mm::mmap(self.start(), self.bytes.len(), all, flags, empty, 0) }?;
         self.advise(Advice::LinuxDontFork)
     }
 
-    /// Unmaps the file, and keeps the addresses reserved.
+    /// Unmaps the file, but keeps the addresses reserved by mapping inaccessible pages in its
+    /// place.
     pub(crate) fn remove(&self) -> io::Result<()> {
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
-        // SAFETY: see the type.
+        // SAFETY: we own these reserved addresses, and any later access raises a signal rather than
+        // reaching other memory.
         unsafe { mm::mmap_anonymous(self.start(), self.bytes.len(), ProtFlags::empty(), flags) }?;
         Ok(())
     }
 
     fn advise(&self, advice: Advice) -> io::Result<()> {
-        // SAFETY: see the type. No advice that is given here changes the bytes of a shared file.
+        // SAFETY: we own these reserved addresses, and none of the advice values that we pass
+        // changes the contents of a shared file.
         Ok(unsafe { mm::madvise(self.start(), self.bytes.len(), advice) }?)
     }
 

@@ -1,5 +1,5 @@
-//! The part of a mapping that belongs to one server: the state that its callers share with the
-//! agent.
+//! A mapping consists of one *part* for each server that it spans. This module holds a part's
+//! state, which the program's threads share with the agent thread.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -16,25 +16,27 @@ use crate::application::pages::PartPages;
 use crate::error::MapError;
 use crate::message::{PinReply, Traffic};
 
-/// Longest sleep of a thread that waits for the agent.
+/// A thread that is waiting for the agent rechecks its condition at least this often.
 const WAIT_STEP: Duration = Duration::from_millis(250);
 
-/// Settings of a mapping.
+/// Options for creating a mapping.
 #[derive(Clone, Debug, Default)]
 pub struct MapOptions {
-    /// Whether each store is a SIGSEGV.
+    /// Whether to map the memory read-only, so that a store raises SIGSEGV.
     pub is_read_only: bool,
-    /// Address of the first page in this program. Default: any.
+    /// The address at which to map the first page. By default, the kernel chooses.
     pub start: Option<NonZeroUsize>,
-    /// Time after which a fault that still waits ends the mapping. Default: none.
+    /// If a page fault blocks for longer than this, the mapping is revoked and the access raises
+    /// SIGBUS. By default, faults wait indefinitely.
     pub wait_max: Option<Duration>,
-    /// Session that the pager closes when this process ends.
+    /// The ID of a metadata session that the pager should close when this process exits.
     pub session: Option<u128>,
-    /// Cancels the start of the mapping, and the waits of `sync`, `pin` and `discard`.
+    /// Lets the program cancel the creation of the mapping, and blocking calls such as `sync`,
+    /// `pin` and `discard`.
     pub cancellation: Cancellation,
 }
 
-/// Mapped blocks of one server.
+/// The portion of a mapping whose blocks are stored on one server.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) source: Source,
@@ -42,31 +44,37 @@ pub(crate) struct Part {
     pub(crate) is_read_only: bool,
     pub(crate) wait_max: Option<Duration>,
     pub(crate) session: Option<u128>,
-    /// A leaf lock, held while the agent changes the pages. It is not of `parking_lot`, whose table
-    /// of waiting threads may stay locked in the child of a fork.
+    /// A leaf lock, which the agent thread holds while it remaps the part's pages. We avoid
+    /// `parking_lot` here, because its global table of parked threads could remain locked in a
+    /// forked child.
     state: Mutex<PartState>,
-    /// Signalled after each change of `state`.
+    /// Notified whenever `state` changes.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct PartState {
-    /// Result of the start, until the caller takes it.
+    /// The outcome of setting up the part. The agent thread stores it, and the thread that is
+    /// creating the mapping takes it.
     pub(crate) started: Option<Result<UserfaultLevel, MapError>>,
-    /// Size of the cache at the start.
+    /// The pager's cache capacity when the part was mapped. `None` if the part is mapped directly
+    /// from a local server.
     pub(crate) cache_bytes: Option<u64>,
-    /// Reason why the memory is inaccessible.
+    /// If the memory has been revoked, the reason to show to the user.
     pub(crate) revoked: Option<String>,
-    /// Whether the owner removes the pages. The agent leaves them alone from then on.
+    /// Set when the mapping is dropped, just before its pages are unmapped. The agent thread must
+    /// not remap them afterwards.
     pub(crate) is_dropped: bool,
-    /// Whether the drop need not wait any more.
+    /// Set when the mapping's destructor can stop waiting for the pager to confirm the unmap.
     pub(crate) is_released: bool,
     pub(crate) syncs_begun: u64,
     pub(crate) syncs_done: u64,
     pub(crate) last_call: u64,
-    /// Calls for which a thread waits. Each has its reply when that has come.
+    /// Requests to the pager that a thread is waiting for, by call ID. The value is `None` until
+    /// the reply arrives.
     pub(crate) calls: BTreeMap<u64, Option<Traffic>>,
-    /// Pins that the pager knows. Each has its reply when that has come.
+    /// Page pins that we have requested from the pager, by pin ID. The value is `None` until the
+    /// reply arrives. We remove an entry if the pager can no longer honor the pin.
     pub(crate) pins: BTreeMap<u64, Option<PinReply>>,
 }
 
@@ -93,12 +101,12 @@ impl Part {
         self.source.backing.cache().is_some()
     }
 
-    /// Addresses of the pages.
+    /// Returns the part's address range in this process.
     pub(crate) fn addresses(&self) -> Range<u64> {
         self.pages.base()..self.pages.base() + self.pages.len()
     }
 
-    /// Blocks that have these addresses of the part.
+    /// Converts an address range within this part to the server's block numbers, rounding outward.
     pub(crate) fn blocks_at(&self, addresses: &Range<u64>) -> Range<u64> {
         let first = self.source.spec.blocks().start;
         let base = self.pages.base();
@@ -106,7 +114,7 @@ impl Part {
             ..first + (addresses.end - base).div_ceil(BLOCK_SIZE)
     }
 
-    /// Fails if the mapping has ended.
+    /// Returns an error if the part has been revoked.
     pub(crate) fn check(&self) -> Result<(), MapError> {
         match &self.lock().revoked {
             Some(reason) => Err(MapError::Ended(reason.clone())),
@@ -114,12 +122,12 @@ impl Part {
         }
     }
 
-    /// Ignores poison, because each field is valid by itself.
+    /// Locks the part's state. We ignore lock poisoning, because no invariant spans several fields.
     pub(crate) fn lock(&self) -> MutexGuard<'_, PartState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state, and wakes the threads that wait for that.
+    /// Modifies the state under its lock, then wakes all threads that are waiting on this part.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut PartState) -> T) -> T {
         let result = change(&mut self.lock());
         self.changed.notify_all();
@@ -145,7 +153,8 @@ impl Part {
         });
     }
 
-    /// Checks `is_waiting` after each change, and at least every [`WAIT_STEP`].
+    /// Blocks until `is_waiting` returns false or the wait is cancelled. The condition is evaluated
+    /// after every state change and at least every [`WAIT_STEP`], so it can include a deadline.
     pub(crate) fn wait_while(
         &self,
         cancellation: &Cancellation,

@@ -1,4 +1,5 @@
-//! Pinned pages in the program: buffers for io_uring(7) and O_DIRECT.
+//! Lets a program pin mapped pages for a short time, so that it can use them as buffers for
+//! io_uring(7) or `O_DIRECT`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,48 +15,55 @@ use crate::application::part::{Part, PartState};
 use crate::error::MapError;
 use crate::message::{PinReply, ProgramMessage};
 
-/// Time in which all pages must be writable at once.
+/// How long we keep trying to make all pages of a pin writable at the same time.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after the first attempt. It doubles each time, so that many threads that retry leave the
-/// processor to the pager.
+/// Initial delay between attempts to pin. It doubles after each attempt, so that many retrying
+/// threads don't starve the pager of CPU time.
 const RETRY_DELAY: Duration = Duration::from_micros(200);
-/// Longest delay between two attempts.
+/// Upper limit for the delay between attempts to pin.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(25);
-/// Delay between two attempts during the cut of a snapshot.
+/// Delay between attempts to pin while the server is taking a snapshot cut.
 const CUT_DELAY: Duration = Duration::from_millis(5);
 
-/// Number of the last pin of this process. Relaxed: it orders nothing.
+/// The last pin ID that this process has used. It is only a counter, so relaxed ordering is enough.
 static LAST_PIN: AtomicU64 = AtomicU64::new(0);
 
-/// Pages that stay with this program, at most as long as their mapping. Dropping it unpins them.
+/// A guard that keeps mapped pages writable in this program, until the pin expires or the mapping
+/// is dropped. Dropping the guard unpins the pages.
 #[derive(Debug)]
 #[must_use]
 pub struct PinnedPages {
-    /// Number of the pin at each part.
+    /// Each mapping part that contains pinned pages, with the ID of the pin at its pager.
     pins: Vec<(Arc<Part>, u64)>,
-    /// `None` if no pager takes these pages.
+    /// When the earliest of the pins expires. `None` if nothing had to be pinned, as in a mapping
+    /// without userfaultfd.
     end: Option<Instant>,
-    /// The process that has the pins.
+    /// Identifies the process that created the pins, so that a forked child doesn't release them.
     process: u32,
 }
 
 impl MappedMemory {
-    /// Keeps the pages of these bytes writable in this program, for 1.5 s; with a short
-    /// `mapping.lease`, for two fifths of it.
+    /// Pins the pages that contain `bytes`, so that they stay writable in this program for 1.5 s,
+    /// or for two fifths of `mapping.lease` if that is shorter.
     ///
-    /// The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table. Without a
-    /// pin, snapshots and other machines can miss what it writes there. Requests, snapshots and
-    /// other machines that need pinned pages wait meanwhile. On another machine than the server's,
-    /// later recalls and [`MappedMemory::sync`] wait too. The call waits for the cut of a snapshot.
-    /// With [`UserfaultLevel::UserCode`](mcomp_wire::mapping::UserfaultLevel::UserCode), a pin also
-    /// lets all system calls use the pages.
+    /// With io_uring(7) and `O_DIRECT`, the kernel accesses buffers without going through the page
+    /// table, so the pager can't intercept its writes. Unless the pages are pinned, snapshots and
+    /// other machines can miss those writes. With
+    /// [`UserfaultLevel::UserCode`](mcomp_wire::mapping::UserfaultLevel::UserCode), pinning also
+    /// makes the pages usable in ordinary system calls.
+    ///
+    /// Client requests, snapshots and other machines that need a pinned page wait until it is
+    /// unpinned. If the server is remote, so do [`MappedMemory::sync`] and any block recalls that
+    /// are queued behind the waiting one. If the server is taking a snapshot cut, this call waits
+    /// for that to finish.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping, or if it is read-only.
-    /// - [`MapError::NotPinned`] if others take the pages away all the time.
+    /// - [`MapError::NotPinned`] if the pages keep being taken away before we can pin them all.
     pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages, MapError> {
         self.check_writable()?;
-        // The length of a reversed range is too large.
+        // If the range is reversed, the subtraction wraps to a huge length, which fails the bounds
+        // check.
         let first = self
             .array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?
             .addr();
@@ -65,12 +73,14 @@ impl MappedMemory {
         loop {
             self.check()?;
             for byte in self.byte_of_each_page(bytes.clone())? {
-                // A store that changes nothing. The compiler would turn `fetch_or(0)` into a load.
+                // Trigger a write fault by storing the byte's own value. We can't use
+                // `fetch_or(0)`, because the compiler would optimize it into a load.
                 let _ = byte.fetch_update(Relaxed, Relaxed, Some);
             }
             match self.try_pin(&addresses) {
                 Ok(pinned) => return Ok(pinned),
-                // The server limits the time of a cut.
+                // The server is taking a snapshot cut. It bounds that time itself, so restart our
+                // timeout instead of counting the wait against it.
                 Err(PinReply::AfterCut) => {
                     deadline = None;
                     self.options.cancellation.sleep(CUT_DELAY)?;
@@ -104,7 +114,8 @@ impl MappedMemory {
             if own.is_empty() {
                 continue;
             }
-            // The pager counts from a later instant.
+            // Measure the pin's lifetime from before we send the request. The pager starts counting
+            // later, so our view of the expiry is conservative.
             let asked = Instant::now();
             let pin = LAST_PIN.fetch_add(1, Relaxed) + 1;
             pinned.pins.push((Arc::clone(part), pin));
@@ -120,7 +131,9 @@ impl MappedMemory {
         Ok(pinned)
     }
 
-    /// Silence counts as a rejection, and so does a cancellation. Call [`unpin`] in any case.
+    /// Asks a part's pager to pin an address range, and waits for the reply. A timeout or a
+    /// cancellation counts as a rejection. The caller must call [`unpin`] whatever the result,
+    /// because the pager might still grant the pin.
     fn ask_for_pin(&self, part: &Arc<Part>, pin: u64, addresses: &Range<u64>) -> PinReply {
         part.lock().pins.insert(pin, None);
         let request = ProgramMessage::Pin {
@@ -135,7 +148,7 @@ impl MappedMemory {
                     && state.revoked.is_none()
                     && Instant::now() < deadline
             };
-            // The caller checks the cancellation too.
+            // We can ignore a cancellation here, because the retry loop in `pin` checks for it too.
             let _ = part.wait_while(&self.options.cancellation, is_waiting);
         }
         part.lock()
@@ -147,17 +160,19 @@ impl MappedMemory {
     }
 }
 
-/// Ends a pin. Returns whether its pager still knew it.
+/// Releases a pin. Returns false if the pin had already been invalidated, for example by a server
+/// restart.
 fn unpin(part: &Arc<Part>, pin: u64) -> bool {
     let is_known = part.change(|state| state.pins.remove(&pin).is_some() && !state.is_dropped);
     is_known && send(part, ProgramMessage::Unpin(pin)).is_ok()
 }
 
 impl PinnedPages {
-    /// Unpins the pages.
+    /// Unpins the pages, and checks that they were pinned the whole time.
     ///
     /// # Errors
-    /// [`MapError::NotPinned`] if the pin has ended before. Repeat the input or output then.
+    /// [`MapError::NotPinned`] if the pin expired or was invalidated earlier. The caller must then
+    /// redo the IO, because its data may have been lost.
     pub fn unpin(mut self) -> Result<(), MapError> {
         let has_expired = self.has_expired();
         let were_all_known = self.end_pins();
@@ -173,8 +188,8 @@ impl PinnedPages {
         self.end.is_some_and(|end| Instant::now() >= end)
     }
 
-    /// Returns whether all pagers still knew their pins. The child of a fork leaves them to its
-    /// parent.
+    /// Releases all pins, and returns whether all of them were still valid. In a forked child this
+    /// does nothing, because the pins belong to the parent.
     fn end_pins(&mut self) -> bool {
         if self.process != process_number() {
             return false;

@@ -1,11 +1,12 @@
-//! Addresses of a mapping, which stay reserved in the child of a fork.
+//! Reserves the address range of a mapping, and keeps it reserved across a fork.
 //!
-//! The child does not get the mapped pages. Its heap or the stack of a thread would soon take their
-//! place, and old pointers would lead there. So a handler of pthread_atfork(3) fills each hole with
-//! inaccessible pages. It finds the holes in a list without locks, because the thread that holds a
-//! lock does not exist in the child.
+//! A forked child doesn't inherit the mapped pages, which leaves holes in its address space. Its
+//! heap or a thread stack would soon be placed there, and stale pointers into the mapping would
+//! then corrupt that memory. To prevent this, a pthread_atfork(3) handler fills each hole with
+//! inaccessible pages. The handler finds the holes in a lock-free list, because a lock could be
+//! held by a thread that doesn't exist in the child.
 //!
-//! The same list tells whether a buffer of the program lies in a mapping.
+//! We use the same list to tell whether a pointer lies within mapped cluster memory.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -16,71 +17,83 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize};
 use mcomp_process::process_number;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
-/// First entry of the list. Entries are reused, and never freed.
+/// Head of the lock-free list of reserved address ranges. Entries are reused but never freed.
 static ENTRIES: AtomicPtr<ReservedRange> = AtomicPtr::new(ptr::null_mut());
-/// Bounds of all ranges so far. They spare most buffers the search in the list.
+/// The lowest and highest address that we have ever reserved. Most pointers lie outside these
+/// bounds, which saves us from searching the list.
 static LOWEST: AtomicUsize = AtomicUsize::new(usize::MAX);
 static HIGHEST: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug, Default)]
 struct ReservedRange {
-    /// 0 for an unused entry.
+    /// Length of the range in bytes, or 0 if the entry is unused. A thread claims an entry by
+    /// setting this field.
     len: AtomicUsize,
-    /// Stored after `len`, and cleared before it.
+    /// Start address of the range. It is set after `len` and cleared before it, so a nonzero value
+    /// implies a valid length.
     start: AtomicUsize,
-    /// Address of the first page in the cluster.
+    /// The cluster address that corresponds to the first page.
     addr: AtomicU64,
-    /// Whether the pages are those of a split allocation.
+    /// Whether the mapped allocation consists of several extents, so that its cluster addresses
+    /// aren't contiguous.
     is_split: AtomicBool,
-    /// Whether each store to the mapped pages is a SIGSEGV.
+    /// Whether the range is mapped read-only.
     is_read_only: AtomicBool,
-    /// Whether the handler has filled the range, and no mapping of this process has taken it yet.
+    /// Whether the range is filled with placeholder pages after a fork, and is available for
+    /// recreating the mapping in this process.
     is_inherited: AtomicBool,
     next: AtomicPtr<ReservedRange>,
 }
 
-/// Inaccessible pages, over which the owner maps memory. Dropping it unmaps that memory.
+/// An address range that is reserved with inaccessible pages, so that the owner can map memory over
+/// it. What happens to the range on drop depends on its [`Origin`].
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) start: NonNull<u8>,
     pub(crate) len: usize,
     entry: &'static ReservedRange,
-    /// The process that has the pages.
+    /// Identifies the process that made the reservation, so that we can detect a fork.
     process: u32,
     origin: Origin,
 }
 
-/// Source of reserved addresses, which decides what the drop does with them.
+/// Where a reservation's addresses came from. This determines what happens to them when it is
+/// dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
-    /// They were free, and become free again.
+    /// We took the addresses from free address space, and unmap them on drop.
     Free,
-    /// A mapping from before a fork points to them too, so they stay reserved.
+    /// The addresses were inherited through a fork. They stay reserved on drop, because the mapping
+    /// object from before the fork still points to them.
     Renewed,
-    /// They belong to the caller.
+    /// The caller reserved the addresses and still owns them, so we don't unmap them on drop.
     Lent,
 }
 
-// SAFETY: the pages belong to the process, not to a thread, and the type itself never accesses
-// them.
+// SAFETY: the pages belong to the process rather than to a thread, and this type never dereferences
+// its pointer.
 unsafe impl Send for Reservation {}
-// SAFETY: as for Send.
+// SAFETY: sharing is safe for the same reason as sending: this type never dereferences its pointer.
 unsafe impl Sync for Reservation {}
 
 impl Reservation {
-    /// Reserves `len` bytes at `start`, or at any free address.
+    /// Reserves `len` bytes at `start`, or at any free address if `start` is `None`.
     pub(crate) fn new(start: Option<NonZeroUsize>, len: usize) -> io::Result<Reservation> {
         reserve(start.map_or(0, NonZeroUsize::get), len)
             .map(|start| Reservation::listed(start, len, Origin::Free))
     }
 
+    /// Wraps an address range that the caller has already reserved.
+    ///
     /// # Safety
-    /// The caller has reserved the pages, and uses them for nothing else while the result exists.
+    /// The caller must have reserved the pages, and must not use them for anything else while the
+    /// result exists.
     pub(crate) unsafe fn lent(start: NonNull<u8>, len: usize) -> Reservation {
         Reservation::listed(start, len, Origin::Lent)
     }
 
-    /// Reserves the same addresses in the child of a fork.
+    /// Reserves the same addresses again in a forked child, by taking over the fork handler's
+    /// placeholder pages if there are any.
     pub(crate) fn renew(&self) -> io::Result<Reservation> {
         let Reservation { start, len, .. } = *self;
         let is_same = |entry: &ReservedRange| {
@@ -99,18 +112,20 @@ impl Reservation {
         }
     }
 
-    /// Whether this process has the pages. Otherwise it is the child of a fork.
+    /// Whether the reservation was made by this process, rather than inherited through a fork.
     pub(crate) fn is_own(&self) -> bool {
         self.process == process_number()
     }
 
-    /// Notes the address of the first page in the cluster.
+    /// Records the cluster address of the first page, and whether the allocation consists of
+    /// several extents.
     pub(crate) fn set_address(&self, addr: u64, is_split: bool) {
         self.entry.addr.store(addr, SeqCst);
         self.entry.is_split.store(is_split, SeqCst);
     }
 
-    /// Notes the protection of the mapped pages.
+    /// Records whether the range is mapped read-only. This doesn't change the actual page
+    /// protection.
     pub(crate) fn set_read_only(&self, is_read_only: bool) {
         self.entry.is_read_only.store(is_read_only, SeqCst);
     }
@@ -140,8 +155,8 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         if self.is_own() && self.origin == Origin::Renewed {
             let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
-            // SAFETY: this process has reserved the pages. An access through the older mapping is a
-            // SIGSEGV again.
+            // SAFETY: this process has reserved the pages. Replacing them restores the state after
+            // the fork, in which an access through the inherited mapping object raises SIGSEGV.
             let replaced = unsafe {
                 mm::mmap_anonymous(
                     self.start.as_ptr().cast(),
@@ -158,17 +173,19 @@ impl Drop for Reservation {
             if self.origin == Origin::Lent {
                 return;
             }
-            // SAFETY: this process has reserved the pages, and every reference into them borrows
-            // from their owner.
+            // SAFETY: this process has reserved the pages. Every reference into them borrows from
+            // the mapping that owned this reservation, so none can remain.
             let unmapped = unsafe { mm::munmap(self.start.as_ptr().cast(), self.len) };
             debug_assert!(unmapped.is_ok(), "munmap of our own pages");
         }
     }
 }
 
-/// Address in its cluster of the byte at `pointer`, if that lies in a mapping of this process.
+/// If `pointer` lies within one of this process's mappings, returns the corresponding cluster
+/// address.
 ///
-/// For a split allocation, it is the first address plus the offset of the byte.
+/// For an allocation that is split into several extents, the result is the allocation's first
+/// address plus the byte's offset in the allocation, which need not be where the byte is stored.
 #[inline]
 pub fn mapped_address(pointer: *const u8) -> Option<u64> {
     let at = pointer.addr();
@@ -183,13 +200,13 @@ fn search(at: usize) -> Option<u64> {
     entries().find_map(|entry| entry.address_of(at))
 }
 
-/// Whether the byte at `pointer` lies in a read-only mapping of this process.
+/// Whether `pointer` lies within a read-only mapping of cluster memory in this process.
 pub fn is_mapped_read_only(pointer: *const u8) -> bool {
     entries()
         .any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_read_only.load(SeqCst))
 }
 
-/// Whether the byte at `pointer` lies in a mapping of a split allocation.
+/// Whether `pointer` lies within a mapping of an allocation that is split into several extents.
 pub fn is_mapped_split(pointer: *const u8) -> bool {
     entries().any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_split.load(SeqCst))
 }
@@ -200,13 +217,14 @@ impl ReservedRange {
         let offset = at
             .checked_sub(start)
             .filter(|offset| *offset < self.len.load(SeqCst))?;
-        // Another thread may have reused the entry between the two loads.
+        // Another thread could have reused the entry between our loads of `start` and `len`, so
+        // check that `start` is unchanged.
         let is_stable = start != 0 && start == self.start.load(SeqCst);
         is_stable.then(|| self.addr.load(SeqCst) + offset as u64)
     }
 }
 
-/// Maps inaccessible pages at `start`, or at any free address if that is 0.
+/// Maps inaccessible pages at `start`, or at any free address if `start` is 0.
 fn reserve(start: usize, len: usize) -> io::Result<NonNull<u8>> {
     let fixed = if start == 0 {
         MapFlags::empty()
@@ -214,8 +232,8 @@ fn reserve(start: usize, len: usize) -> io::Result<NonNull<u8>> {
         MapFlags::FIXED_NOREPLACE
     };
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | fixed;
-    // SAFETY: the kernel chooses the address, or refuses one that is in use. So the pages overlap
-    // nothing.
+    // SAFETY: either the kernel chooses the address, or `MAP_FIXED_NOREPLACE` makes it reject one
+    // that is in use. The new pages therefore can't replace existing memory.
     let pages = unsafe {
         mm::mmap_anonymous(
             ptr::without_provenance_mut(start),
@@ -228,7 +246,7 @@ fn reserve(start: usize, len: usize) -> io::Result<NonNull<u8>> {
 }
 
 fn entries() -> impl Iterator<Item = &'static ReservedRange> {
-    // SAFETY: each link is null, or an entry that is never freed.
+    // SAFETY: each list pointer is either null or points to an entry, and entries are never freed.
     let follow = |link: &AtomicPtr<ReservedRange>| unsafe { link.load(SeqCst).as_ref() };
     std::iter::successors(follow(&ENTRIES), move |entry| follow(&entry.next))
 }
@@ -243,8 +261,9 @@ fn add_entry(len: usize) -> &'static ReservedRange {
         ptr::from_ref(entry).cast_mut()
     });
     if earlier.is_null() {
-        // SAFETY: the handler makes only system calls and atomic accesses. Without memory for it,
-        // holes stay open.
+        // SAFETY: the handler only makes system calls and accesses atomics, which is allowed in a
+        // forked child. If registering it fails for lack of memory, children simply don't reserve
+        // the mapped ranges.
         unsafe { libc::pthread_atfork(None, None, Some(fill_holes)) };
     }
     entry

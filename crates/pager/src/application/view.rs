@@ -1,4 +1,5 @@
-//! Access to mapped memory that others change: atomics, typed views, and copies.
+//! Safe ways to access mapped memory that other processes can change concurrently: atomics, typed
+//! views and copies.
 
 use std::hint::black_box;
 use std::marker::PhantomData;
@@ -14,21 +15,21 @@ use mcomp_shm::BLOCK_BYTES;
 use crate::application::mapping::MappedMemory;
 use crate::error::MapError;
 
-/// Interval in which a prefetch asks whether the program has cancelled it.
+/// How often a prefetch checks whether it has been cancelled.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A type whose values can be loaded and stored in one step.
+/// A numeric type that can be loaded and stored atomically.
 pub trait Element: Copy + private::Sealed {
-    /// Loads a value.
+    /// Atomically loads the value at `at`.
     ///
     /// # Safety
-    /// `at` is mapped, and aligned for this type.
+    /// `at` must point to mapped memory and be aligned for this type.
     unsafe fn load(at: *mut Self) -> Self;
 
-    /// Stores a value.
+    /// Atomically stores a value at `at`.
     ///
     /// # Safety
-    /// As for [`Element::load`].
+    /// `at` must point to mapped memory and be aligned for this type.
     unsafe fn store(at: *mut Self, value: Self);
 }
 
@@ -43,13 +44,15 @@ macro_rules! elements {
         impl Element for $type {
             #[inline]
             unsafe fn load(at: *mut $type) -> $type {
-                // SAFETY: the caller's promise; an atomic allows any number of racing accesses.
+                // SAFETY: the caller guarantees that `at` is mapped and aligned, and atomic
+                // accesses are allowed to race.
                 $from(unsafe { <$atomic>::from_ptr(at.cast()) }.load(Relaxed))
             }
 
             #[inline]
             unsafe fn store(at: *mut $type, value: $type) {
-                // SAFETY: as in `load`.
+                // SAFETY: the caller guarantees that `at` is mapped and aligned, and atomic
+                // accesses are allowed to race.
                 unsafe { <$atomic>::from_ptr(at.cast()) }.store($to(value), Relaxed);
             }
         }
@@ -69,9 +72,10 @@ elements! {
     f64, AtomicU64, f64::from_bits, f64::to_bits;
 }
 
-/// Mapped memory as an array of numbers.
+/// A view of mapped memory as an array of numbers.
 ///
-/// Each value is loaded and stored in one step. Others may change any value between two calls.
+/// Each element is loaded and stored atomically, with relaxed ordering. Other processes can change
+/// any element between two calls.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a, T> {
     first: *mut T,
@@ -79,44 +83,47 @@ pub struct View<'a, T> {
     of_mapping: PhantomData<&'a MappedMemory>,
 }
 
-// SAFETY: a view only gives access by atomics.
+// SAFETY: a view accesses the memory only through atomics.
 unsafe impl<T: Element> Send for View<'_, T> {}
-// SAFETY: as for Send.
+// SAFETY: a view accesses the memory only through atomics.
 unsafe impl<T: Element> Sync for View<'_, T> {}
 
 impl<T: Element> View<'_, T> {
-    /// Number of values.
+    /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are no values.
+    /// Whether the view has no elements.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Value at `index`.
+    /// Loads the element at `index`.
     ///
     /// # Panics
-    /// If there is no such value.
+    /// If `index` is out of bounds.
     #[inline]
     pub fn get(&self, index: usize) -> T {
-        // SAFETY: the address is mapped and aligned by the invariant of the view.
+        // SAFETY: the view's range was checked to be mapped and aligned when it was created, and
+        // `at` checks the index.
         unsafe { T::load(self.at(index)) }
     }
 
-    /// Replaces the value at `index`.
+    /// Stores `value` at `index`.
     ///
     /// # Panics
-    /// If there is no such value.
+    /// If `index` is out of bounds.
     #[inline]
     pub fn set(&self, index: usize, value: T) {
-        // SAFETY: as in `get`.
+        // SAFETY: the view's range was checked to be mapped and aligned when it was created, and
+        // `at` checks the index.
         unsafe { T::store(self.at(index), value) }
     }
 
-    /// All values in sequence, each as it is when the iterator comes to it.
+    /// Iterates over the elements in order. Each element is loaded only when the iterator reaches
+    /// it, so the result isn't a consistent snapshot.
     pub fn iter(&self) -> impl Iterator<Item = T> + '_ {
         (0..self.len).map(|index| self.get(index))
     }
@@ -131,19 +138,21 @@ impl<T: Element> View<'_, T> {
 }
 
 impl<'a> View<'a, u64> {
-    /// The value at `index`, for atomic operations. In a loop, this is faster than
-    /// [`MappedMemory::atomic_u64`], because only the index is checked.
+    /// Returns the element at `index` as an atomic. In a loop, this is faster than
+    /// [`MappedMemory::atomic_u64`], because it only has to check the index and not the alignment.
     ///
     /// # Panics
-    /// If there is no such value.
+    /// If `index` is out of bounds.
     #[inline]
     pub fn atomic(&self, index: usize) -> &'a AtomicU64 {
-        // SAFETY: as in `get`. The mapping is borrowed for `'a`.
+        // SAFETY: the view's range is mapped and aligned, `at` checks the index, and the mapping is
+        // borrowed for `'a`.
         unsafe { AtomicU64::from_ptr(self.at(index)) }
     }
 }
 
-/// Out of line, because a message makes its caller store the arguments before each access.
+/// Panics for an out-of-bounds index. This is a separate function because an inline panic message
+/// would make the compiler spill its format arguments to the stack before every access.
 #[cold]
 #[inline(never)]
 fn no_such_value(index: usize, len: usize) -> ! {
@@ -151,42 +160,47 @@ fn no_such_value(index: usize, len: usize) -> ! {
 }
 
 impl MappedMemory {
-    /// The word of 8 bytes at `at`, for atomic operations that all programs and clients see.
+    /// Returns the 8-byte word at offset `at` as an atomic. Operations on it are atomic with
+    /// respect to all other programs and client requests.
     ///
     /// # Errors
-    /// [`MapError::Place`] if `at` is not a multiple of 8, counted from address 0 of the cluster,
-    /// or outside of the mapping.
+    /// [`MapError::Place`] if the word is outside the mapping, or if its cluster address is not a
+    /// multiple of 8.
     #[inline]
     pub fn atomic_u64(&self, at: usize) -> Result<&AtomicU64, MapError> {
         let word: *mut u64 = self.array(at, 1)?;
-        // SAFETY: the word is mapped and aligned, as `array` has checked, while `self` is borrowed.
+        // SAFETY: `array` has checked that the word is mapped and aligned, and it stays mapped
+        // while `self` is borrowed.
         Ok(unsafe { AtomicU64::from_ptr(word) })
     }
 
-    /// The word of 4 bytes at `at`, like [`MappedMemory::atomic_u64`].
+    /// Returns the 4-byte word at offset `at` as an atomic, like [`MappedMemory::atomic_u64`].
     ///
     /// # Errors
-    /// As for [`MappedMemory::atomic_u64`].
+    /// [`MapError::Place`] if the word is outside the mapping, or if its cluster address is not a
+    /// multiple of 4.
     #[inline]
     pub fn atomic_u32(&self, at: usize) -> Result<&AtomicU32, MapError> {
         let word: *mut u32 = self.array(at, 1)?;
-        // SAFETY: as in `atomic_u64`.
+        // SAFETY: `array` has checked that the word is mapped and aligned, and it stays mapped
+        // while `self` is borrowed.
         Ok(unsafe { AtomicU32::from_ptr(word) })
     }
 
-    /// The byte at `at`, like [`MappedMemory::atomic_u64`].
+    /// Returns the byte at offset `at` as an atomic, like [`MappedMemory::atomic_u64`].
     ///
     /// # Errors
-    /// As for [`MappedMemory::atomic_u64`].
+    /// [`MapError::Place`] if the byte is outside the mapping.
     #[inline]
     pub fn atomic_u8(&self, at: usize) -> Result<&AtomicU8, MapError> {
         let byte: *mut u8 = self.array(at, 1)?;
-        // SAFETY: as in `atomic_u64`.
+        // SAFETY: `array` has checked that the byte is mapped, and it stays mapped while `self` is
+        // borrowed.
         Ok(unsafe { AtomicU8::from_ptr(byte) })
     }
 
-    /// The whole mapping as an array of numbers. Bytes that are too few for a last number are left
-    /// out.
+    /// Returns a view of the whole mapping as an array of numbers. Trailing bytes that don't form a
+    /// complete element are left out.
     ///
     /// # Errors
     /// [`MapError::Place`] if the first byte is not aligned for this type.
@@ -199,38 +213,45 @@ impl MappedMemory {
         })
     }
 
-    /// Copies bytes out of the mapping. Others may change them meanwhile.
+    /// Copies bytes out of the mapping, starting at offset `at`. The copy isn't atomic, so
+    /// concurrent writers can tear it.
     ///
     /// # Errors
-    /// [`MapError::Place`] if they are not all inside the mapping.
+    /// [`MapError::Place`] if the bytes are not all inside the mapping.
     pub fn read_at(&self, at: usize, bytes: &mut [u8]) -> Result<(), MapError> {
         let from: *mut u8 = self.array(at, bytes.len())?;
-        // SAFETY: `array` has checked the range, and `bytes` is borrowed exclusively.
+        // SAFETY: `array` has checked that the source range is mapped, and `bytes` is borrowed
+        // exclusively.
         unsafe { mcomp_shm::from_shared(from, bytes.as_mut_ptr(), bytes.len()) };
         Ok(())
     }
 
-    /// Copies bytes into the mapping. Others may see a part of them.
+    /// Copies bytes into the mapping, starting at offset `at`. The copy isn't atomic, so concurrent
+    /// readers can see a partial write.
     ///
     /// # Errors
-    /// [`MapError::Place`] if they do not all fit into the mapping, or if it is read-only.
+    /// [`MapError::Place`] if the bytes don't all fit into the mapping, or if it is read-only.
     pub fn write_at(&self, at: usize, bytes: &[u8]) -> Result<(), MapError> {
         self.check_writable()?;
         let to: *mut u8 = self.array(at, bytes.len())?;
-        // SAFETY: as in `read_at`.
+        // SAFETY: `array` has checked that the destination range is mapped, and `bytes` is valid
+        // for its length.
         unsafe { mcomp_shm::to_shared(bytes.as_ptr(), to, bytes.len()) };
         Ok(())
     }
 
-    /// Loads from the pages of these bytes in rising order, so that they arrive in large runs.
+    /// Prefetches a byte range by touching its pages in ascending order, which lets the pager's
+    /// read-ahead fetch them in large batches.
     ///
-    /// That saves round trips before accesses in another order. The pages stay until a writer needs
-    /// them, or until the cache is full. Each load may wait or end the program like any other. The
-    /// call can be cancelled between two of them.
+    /// This saves round trips if you then access the range in a different order. The pages stay
+    /// cached until a writer needs them or the cache is full. Like any other access, each of these
+    /// loads can block, or raise SIGBUS if the memory is revoked. Cancellation takes effect only
+    /// between loads.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping.
-    /// - [`MapError::Ended`] and [`MapError::Cancelled`].
+    /// - [`MapError::Ended`] if any of the memory has been revoked.
+    /// - [`MapError::Cancelled`] if the prefetch was cancelled.
     pub fn prefetch(&self, bytes: Range<usize>) -> Result<(), MapError> {
         let mut check_due = Instant::now();
         for byte in self.byte_of_each_page(bytes)? {
@@ -244,21 +265,25 @@ impl MappedMemory {
         Ok(())
     }
 
-    /// The first of these bytes in each page.
+    /// Returns one byte from every page that the range touches, so that the caller can fault the
+    /// pages in. All returned bytes lie within the range.
     pub(crate) fn byte_of_each_page(
         &self,
         bytes: Range<usize>,
     ) -> Result<impl Iterator<Item = &AtomicU8>, MapError> {
-        // The length of a reversed range is too large.
+        // If the range is reversed, the subtraction wraps to a huge length, which fails the bounds
+        // check.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?;
         let second_page = BLOCK_BYTES - first.addr() % BLOCK_BYTES;
         let offsets =
             (0..bytes.len().min(1)).chain((second_page..bytes.len()).step_by(BLOCK_BYTES));
-        // SAFETY: as in `atomic_u64`.
+        // SAFETY: `array` has checked that the whole range is mapped, and it stays mapped while
+        // `self` is borrowed.
         Ok(offsets.map(move |offset| unsafe { AtomicU8::from_ptr(first.add(offset)) }))
     }
 
-    /// Address of `len` values from byte `at` on: mapped and aligned.
+    /// Returns a pointer to `len` values of type `T` at byte offset `at`, after checking that they
+    /// are aligned and lie inside the mapping.
     #[inline]
     pub(crate) fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
         let end = len

@@ -1,7 +1,8 @@
-//! The cached blocks of one server, and the mappings of them.
+//! The memfd in which a pager caches one server's blocks, and the programs' mappings of that file.
 //!
-//! The file is as large as the server's memory, and has holes where the pager holds no block. The
-//! pager never maps it, so it cannot wait for one of its own pages.
+//! The file is sparse. It is as large as the server's memory, with holes for the blocks that aren't
+//! cached. The pager accesses it only with system calls and never maps it, so it can't deadlock by
+//! faulting on a page that it would have to serve itself.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,16 +21,19 @@ use crate::program::PageTable;
 
 pub(crate) struct CacheFile {
     pub(crate) file: File,
-    /// The distinct claims, by the number that the home knows.
+    /// The programs' mappings, grouped by their spec (byte range and access rights). The key is the
+    /// spec ID that we announced to the server.
     pub(crate) specs: BTreeMap<u32, CachedMapping>,
 }
 
-/// All mappings that have one claim.
+/// All local mappings that have the same spec (byte range and access rights). We announce them to
+/// the server as a single mapping.
 pub(crate) struct CachedMapping {
-    /// As the home knows it.
+    /// The description that we last announced to the server.
     pub(crate) info: MappingInfo,
     pub(crate) mappings: Vec<Arc<PageTable>>,
-    /// Whether the home has allowed the claim on the present connection.
+    /// Whether the server has accepted this mapping on the current connection. Until it has, we
+    /// must not fetch blocks for it.
     pub(crate) is_allowed: bool,
 }
 
@@ -43,17 +47,18 @@ impl CacheFile {
         })
     }
 
-    /// Allocates the pages for a long fetch. That is most of the work for a grant, and can be done
-    /// while it is on its way.
+    /// Preallocates the file's pages for a multi-block fetch. Allocating is most of the work of
+    /// storing the fetched blocks, and we can do it while we wait for the server's reply.
     pub(crate) fn reserve(&self, fetch: &Fetch) {
         if is_reserved(fetch) {
-            // Without memory, the write of the grant fails too.
+            // Ignore errors. If memory is short, storing the fetched blocks will fail too and
+            // report it.
             let _ = self.allocate(FallocateFlags::empty(), &fetch.blocks);
         }
     }
 
-    /// Frees the reserved pages of a fetch that has ended, except those of the blocks that were
-    /// `granted`.
+    /// Frees the pages that were preallocated for a completed or cancelled fetch, except for the
+    /// blocks that the server actually `granted`.
     pub(crate) fn unreserve(
         &mut self,
         fetch: &Fetch,
@@ -73,18 +78,20 @@ impl CacheFile {
         Ok(())
     }
 
-    /// Fills holes with `bytes`, or with zeros if there are none. Programs see the pages only after
-    /// a fault.
+    /// Stores newly fetched blocks in the file. Empty `bytes` means that they are all zeros.
+    /// Programs can't see the new pages until we resolve a page fault for them.
     pub(crate) fn fill(&self, blocks: &Range<u64>, bytes: &[u8]) -> io::Result<()> {
         if bytes.is_empty() {
-            // The kernel clears each new page when it is first shown.
+            // Allocating is enough, because the kernel zeroes each new page when it is first
+            // mapped.
             return self.allocate(FallocateFlags::empty(), blocks);
         }
         self.count(blocks, |traffic| &mut traffic.fetched_bytes);
         self.file.write_all_at(bytes, blocks.start * BLOCK_SIZE)
     }
 
-    /// Adds the bytes of blocks to a counter of each mapping that has them.
+    /// Updates the traffic statistics after transferring `blocks`. For each mapping that overlaps
+    /// them, the size of the overlap is added to the selected counter.
     pub(crate) fn count(&self, blocks: &Range<u64>, counter: impl Fn(&mut Traffic) -> &mut u64) {
         for mapping in self.mappings_of(blocks) {
             let own = common(blocks, &mapping.blocks);

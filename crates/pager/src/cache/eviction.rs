@@ -1,9 +1,10 @@
-//! The size of a pager's caches, and the choice of the blocks that leave.
+//! Limits the total size of a pager's caches (one per server), and chooses which blocks to evict.
 //!
-//! The caches may take half of the memory that is free, counting themselves as free. The largest
-//! one evicts. It chooses a random area, because a pager sees no hits and cannot know recent use.
-//! Repeated passes over 1.125 times the cache then move a fifth of the bytes. Evicting the oldest
-//! area would move all of them.
+//! Together, the caches can use half of the available memory, where their own pages count as
+//! available. When they exceed that, the largest cache evicts randomly chosen 1 MiB areas. LRU
+//! isn't possible, because cache hits cause no page faults and are invisible to us. Random eviction
+//! also suits repeated scans: if the data is 1.125 times the cache size, each pass refetches about
+//! a fifth of it, whereas FIFO would refetch everything.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,18 +19,20 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::areas::{AREA_BLOCKS, areas_of, blocks_of};
 use crate::event::Waker;
 
-/// Interval in which the free memory is read.
+/// How often we reread the amount of free memory.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Smallest size. Reading ahead needs a few areas.
+/// The minimum cache capacity, in blocks. Read-ahead needs room for a few areas.
 const BLOCKS_MIN: u64 = 4 * AREA_BLOCKS;
-/// Size if the system does not tell its free memory.
+/// The cache capacity in blocks, if no limit is configured and we can't determine the amount of
+/// free memory.
 const BLOCKS_UNKNOWN: u64 = 1024 * AREA_BLOCKS;
 
-/// Grants that a scan may continue, and the factor by which its next one may be longer.
+/// To recognize scans in a full cache, we remember the last `RECENT_GRANTS` block ranges that we
+/// received. A fault next to such a range can read ahead up to `GROWTH` times its length.
 const RECENT_GRANTS: usize = 32;
 const GROWTH: u64 = 4;
 
-/// Sizes of all caches of a pager.
+/// Tracks the sizes of all of a pager's caches against their shared capacity.
 #[derive(Debug)]
 pub(crate) struct CacheSizes {
     limit_bytes: Option<u64>,
@@ -39,13 +42,15 @@ pub(crate) struct CacheSizes {
 
 #[derive(Debug, Default)]
 struct SizesState {
-    /// Blocks of each cache, and the waker of its thread, by the token of its uplink.
+    /// Each cache's size in blocks and a waker for its thread, keyed by the token that identifies
+    /// the cache.
     caches: HashMap<u64, (u64, Arc<Waker>)>,
     max_blocks: u64,
     read_at: Option<Instant>,
 }
 
-/// Blocks that all caches together have above their size.
+/// The number of blocks by which all caches together exceed their capacity, and whether the cache
+/// that asked is the largest.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Excess {
     blocks: u64,
@@ -53,12 +58,13 @@ pub(crate) struct Excess {
 }
 
 impl Excess {
-    /// Blocks that this cache has to evict.
+    /// Returns how many blocks this cache must evict. The largest cache is responsible for the
+    /// whole excess.
     pub(crate) fn own_blocks(self) -> u64 {
         if self.is_largest { self.blocks } else { 0 }
     }
 
-    /// Whether the eviction is behind. Reading ahead pauses then.
+    /// Whether eviction has fallen so far behind that read-ahead should pause.
     pub(crate) fn is_large(self) -> bool {
         self.blocks > 2 * AREA_BLOCKS
     }
@@ -75,7 +81,8 @@ impl CacheSizes {
         }
     }
 
-    /// Notes the blocks of a cache. If another one has to evict, this wakes it.
+    /// Records a cache's current size and returns the total excess over capacity. If a larger cache
+    /// has to evict, this wakes that cache's thread.
     pub(crate) fn report(&self, token: u64, blocks: u64, waker: &Arc<Waker>) -> Excess {
         let mut state = self.lock();
         let (reported, _) = state
@@ -102,12 +109,13 @@ impl CacheSizes {
         self.state.lock().caches.remove(&token);
     }
 
-    /// Size of all caches together.
+    /// Returns the combined capacity of all caches.
     pub(crate) fn max_bytes(&self) -> u64 {
         self.lock().max_blocks * BLOCK_SIZE
     }
 
-    /// Takes the lock, after it has read the free memory if that is due.
+    /// Locks the state, and recomputes the capacity from the free memory if that is due. The lock
+    /// is released while we query the system.
     fn lock(&self) -> MutexGuard<'_, SizesState> {
         let mut state = self.state.lock();
         if state.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
@@ -132,15 +140,16 @@ impl SizesState {
     }
 }
 
-/// The areas in which one cache may have blocks.
+/// Chooses the blocks to evict from one cache, and restricts read-ahead once that cache is full.
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
+    /// The 1 MiB areas that might contain cached blocks. A vector lets us pick one at random.
     areas: Vec<u64>,
-    /// The same numbers.
+    /// The same area indices as in `areas`, for fast membership tests.
     listed: HashSet<u64>,
-    /// The last grants, the newest first.
+    /// The block ranges that we most recently received from the server, newest first.
     recent: VecDeque<Range<u64>>,
-    /// Whether blocks have had to leave.
+    /// Whether we have ever had to evict blocks.
     is_full: bool,
 }
 
@@ -155,11 +164,12 @@ impl Eviction {
         self.recent.truncate(RECENT_GRANTS);
     }
 
-    /// The part of `ahead` that a fault at `block` may fetch.
+    /// Restricts the proposed read-ahead range `ahead` for a page fault at `block`.
     ///
-    /// In a full cache, random accesses have as many cached neighbours as a scan. But a scan misses
-    /// at the border of an evicted area, or at the end of its last grant. So any other fault
-    /// fetches only its own block.
+    /// Read-ahead detects scans by looking for cached neighbours, but in a full cache random
+    /// accesses have just as many of those. We can still tell them apart, because a scan faults
+    /// either at the boundary of an evicted area or next to the range that it fetched last. Any
+    /// other fault fetches only its own block.
     pub(crate) fn limit(&self, block: u64, ahead: Range<u64>) -> Range<u64> {
         if !self.is_full || [0, AREA_BLOCKS - 1].contains(&(block % AREA_BLOCKS)) {
             return ahead;
@@ -175,7 +185,8 @@ impl Eviction {
         common(&ahead, &((block + 1).saturating_sub(reach)..block + reach))
     }
 
-    /// Returns about `count` blocks to the home, as far as the exchange has room.
+    /// Evicts about `count` blocks by returning randomly chosen areas to the server. Skips areas
+    /// that `may_go` rejects, and stops early when the outgoing batch is full.
     pub(crate) fn evict<P: Pages>(
         &mut self,
         count: u64,
@@ -185,7 +196,7 @@ impl Eviction {
     ) -> Result<(), P::Error> {
         self.is_full |= count > 0;
         let goal = cache.held_blocks().saturating_sub(count);
-        // The number of attempts is limited, because all areas may be pinned.
+        // Limit the number of attempts, because all areas could be pinned.
         for _ in 0..AREA_BLOCKS {
             if cache.held_blocks() <= goal || cache.room() == 0 || self.areas.is_empty() {
                 break;

@@ -1,9 +1,13 @@
-//! Leases of a machine's pager, by its own clock.
+//! The pager's view of its leases, one for each server, measured with the local clock.
 //!
-//! A lease counts from the moment at which an exchange was sent, so it ends here no later than at
-//! the home. The pager stops a fifth of the lease earlier. If it does not run then, its programs
-//! hide their pages themselves, and the servers of this machine stop their stores. For that they
-//! watch a timer of the kernel. It has expired while a stop is due, and in [`LeaseOverrun`].
+//! We count a lease from the moment at which we sent the renewing request, so it expires here no
+//! later than at the server. A fifth of the lease period before that, the pager suspends access by
+//! removing all pages from its programs.
+//!
+//! The pager itself could be frozen at that moment, so it also shares a timerfd with its programs
+//! and, through them, with the servers on this machine. The timer is expired while a suspension is
+//! due, and during a [`LeaseOverrun`]. Programs then drop their own page table entries, and the
+//! local servers write-protect those programs' in-place mappings.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,10 +23,11 @@ use rustix::time::{
     timerfd_settime,
 };
 
-/// Renewals in one lease.
+/// How many times we renew a lease per lease period.
 pub(crate) const HEARTBEATS: u32 = 20;
 
-/// The lease at one home. Times are those of [`boot_time`].
+/// The deadlines of our lease at one server, as [`boot_time`] values. That clock keeps running
+/// while the machine is suspended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lease {
     renew_at: Duration,
@@ -30,7 +35,8 @@ pub(crate) struct Lease {
     end: Duration,
 }
 
-/// The leases of all uplinks, each under its token.
+/// The pager's leases at all servers, and the timer that expires when any of them is about to run
+/// out. Each lease is identified by the token with which we attached to its server.
 #[derive(Debug)]
 pub(crate) struct Leases {
     pub(crate) timer: OwnedFd,
@@ -40,15 +46,16 @@ pub(crate) struct Leases {
 
 #[derive(Debug, Default)]
 struct LeasesState {
-    /// Leases under which programs may have pages.
+    /// The leases under which programs might currently have access to cached pages, by token.
     live: HashMap<u64, Lease>,
     overrun: LeaseOverrun,
-    /// Time to which the timer is set.
+    /// The time for which the timerfd is currently armed, or `None` if it is disarmed.
     expiry: Option<Duration>,
 }
 
 impl Lease {
-    /// The lease after the reply to an exchange that was sent at `sent`.
+    /// Computes the lease that we hold once the server has replied to a request that we sent at
+    /// time `sent`.
     pub(crate) fn new(sent: Duration, length: Duration) -> Lease {
         Lease {
             renew_at: sent + length / HEARTBEATS,
@@ -57,24 +64,26 @@ impl Lease {
         }
     }
 
-    /// Whether a new lease is worth a system call. The second case is a server that has started
-    /// with a shorter lease.
+    /// Whether replacing this lease with `new` is worth the system call for rearming the timer. It
+    /// is if renewal is due, or if the new lease needs renewing sooner because the server restarted
+    /// with a shorter lease period.
     pub(crate) fn is_renewed_by(&self, new: &Lease) -> bool {
         self.until_renewal().is_zero() || new.renew_at < self.renew_at
     }
 
-    /// Time until the next heartbeat.
+    /// Returns the time until we have to send the next heartbeat.
     pub(crate) fn until_renewal(&self) -> Duration {
         self.renew_at.saturating_sub(boot_time())
     }
 
-    /// Time for which programs may still use their pages.
+    /// Returns how much longer programs can use the cached pages before we have to suspend access.
     pub(crate) fn left(&self) -> Duration {
         self.suspend_at.saturating_sub(boot_time())
     }
 }
 
-/// Time from the beginning of a lease to the stop.
+/// Returns how long after the start of a lease we must suspend access. The last fifth of the lease
+/// is a safety margin.
 pub(crate) fn time_to_suspend(lease: Duration) -> Duration {
     lease - lease / 5
 }
@@ -87,13 +96,15 @@ impl Leases {
         })
     }
 
-    /// Notes the lease of an uplink before it shows pages under it.
+    /// Records a new or renewed lease. This must happen before programs get access to any page
+    /// under that lease.
     pub(crate) fn renew(&self, token: u64, lease: Lease) {
         self.change(|state| state.live.insert(token, lease));
     }
 
-    /// Notes that the programs of an uplink have lost their pages. Returns whether it must attach
-    /// again to ask its home.
+    /// Records that programs can no longer access any page of the cache with this token. Returns
+    /// true if a lease was overrun, in which case the caller must reconnect to ask its server
+    /// whether it reassigned any of our blocks.
     pub(crate) fn note_suspended(&self, token: u64) -> bool {
         self.change(|state| {
             let must_ask = state.overrun.must_suspend(token);
@@ -103,10 +114,13 @@ impl Leases {
         })
     }
 
-    /// Takes the reply to an attach. `None`: the home has given the pager up.
+    /// Records the lease state that a server reported when we connected to it. `None` means that
+    /// the server has expelled this pager.
     pub(crate) fn note_pager_state(&self, token: u64, pager_state: Option<PagerState>) {
         self.change(|state| {
-            // The lease has ended at the home and not here, so this clock has stood still.
+            // The server says that the lease has expired, but by our clock it is still valid. Our
+            // clock must have stood still, as in a paused virtual machine, so treat this as an
+            // overrun.
             if pager_state != Some(PagerState::Live) && state.live.contains_key(&token) {
                 state.begin_overrun();
             }
@@ -114,19 +128,20 @@ impl Leases {
         });
     }
 
-    /// Forgets an uplink whose programs have lost their pages. It can no longer end a doubt.
+    /// Forgets a cache that is shutting down, after programs have lost access to its pages. If an
+    /// overrun was still waiting for this server's answer, we can no longer rule out stale reads.
     pub(crate) fn remove(&self, token: u64) {
         self.note_suspended(token);
         self.note_pager_state(token, None);
     }
 
-    /// Asks about the doubt as of now.
+    /// Checks whether any lease has been overrun by now, then evaluates `ask` on the overrun state.
     pub(crate) fn overrun(&self, ask: impl FnOnce(&LeaseOverrun) -> bool) -> bool {
         self.change(|state| ask(&state.overrun))
     }
 
-    /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the
-    /// timer.
+    /// Applies a change to the lease state and rearms the timer. Before the change, we start an
+    /// overrun if any lease has expired while programs could still access its pages.
     fn change<T>(&self, change: impl FnOnce(&mut LeasesState) -> T) -> T {
         let mut state = self.state.lock();
         let now = boot_time();
@@ -140,7 +155,8 @@ impl Leases {
         } else {
             Some(now)
         };
-        // Setting the timer would make it unreadable for a moment.
+        // Don't rearm a timer that has expired and should remain so. That would make it unreadable
+        // for a moment, and a watcher could conclude that access is safe.
         let stays_expired = [expiry, state.expiry]
             .iter()
             .all(|time| time.is_some_and(|time| time <= now));

@@ -1,4 +1,5 @@
-//! `mcomp pager`: it accepts programs, and starts an uplink for each server that they map.
+//! The top level of `mcomp pager`. It accepts connections from programs, and hands each to the
+//! *uplink* thread that caches the requested server, starting that thread if necessary.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,32 +22,36 @@ use crate::event;
 use crate::message::{self, CacheId};
 use crate::program::Program;
 
-/// Pager for the programs of one job, or of one user. It caches the blocks that they map of other
-/// machines.
+/// The pager for the programs of one job or one user. It caches the blocks that they map from
+/// servers on other machines.
 pub struct MachinePager {
     listener: Listener,
     uplinks: Arc<Uplinks>,
-    /// The last uplink for each server. The inner lock is held while one connects, which has a
-    /// deadline.
+    /// A handle to the most recent uplink thread for each server. The inner lock is held while a
+    /// new uplink connects, which is bounded by a timeout.
     uplink_handles: Mutex<HashMap<CacheId, Arc<Mutex<Weak<UplinkHandle>>>>>,
-    /// Number of threads for programs and uplinks. Taken before the lock of the leases.
+    /// The number of running threads that serve programs or servers. Lock this before the lease
+    /// state.
     threads: Mutex<usize>,
-    /// Signalled when one of them ends, and when the pager is to end.
+    /// Notified when a thread exits, and when the pager is asked to shut down.
     changed: Condvar,
-    /// Whether no more programs are admitted. The lock of `threads` orders it.
+    /// Set once we stop admitting programs. It is written while `threads` is locked, which provides
+    /// the ordering.
     is_ending: AtomicBool,
 }
 
 impl MachinePager {
-    /// Takes the socket of the pager. Programs wait there until [`MachinePager::run`].
+    /// Binds the pager's Unix socket. Programs that connect will wait until [`MachinePager::run`]
+    /// is called.
     ///
     /// # Errors
-    /// `AddrInUse` if this user has a pager of the same name.
+    /// `AddrInUse` if this user already runs a pager with the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
         let listener = Listener::bind(&Endpoint::Unix(message::pager_socket(&settings.name)))?;
-        // Each process needs three descriptors for each server, and a cache is a file as large as
-        // the server's memory. The limit of processor time may be that of one program. After an
-        // error the inherited limit stays.
+        // Raise our soft resource limits to the hard limits. We need three descriptors per process
+        // and server, each cache is a sparse file as large as a server's memory, and the CPU time
+        // limit may have been meant for the one program that started us. If this fails, we carry on
+        // with the inherited limit.
         for resource in [Resource::Nofile, Resource::Fsize, Resource::Cpu] {
             let maximum = getrlimit(resource).maximum;
             let _ = setrlimit(
@@ -77,16 +82,18 @@ impl MachinePager {
         })
     }
 
-    /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it
-    /// has had no work for the time `idle`.
+    /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] shuts the pager
+    /// down, or until it has been unused for the duration `idle`.
     ///
     /// # Errors
-    /// Stores were lost, or programs may have loaded stale bytes because the process was suspended.
+    /// Fails if dirty pages could not be delivered to their server, or if programs may have read
+    /// stale data because this process was suspended beyond a lease.
     pub fn run(&self, idle: Option<Duration>) -> io::Result<()> {
         std::thread::scope(|scope| {
             let serve = move |stream| {
-                // The program starts the next pager. This one would keep the name, and accept no
-                // other program of the job.
+                // If we are shutting down, just close the connection, and the program will start a
+                // new pager. Serving it would keep this process alive and holding the socket name,
+                // while it accepts no other programs.
                 let threads = self.threads.lock();
                 if self.is_ending.load(Relaxed) {
                     return Ok(());
@@ -118,14 +125,14 @@ impl MachinePager {
         Ok(())
     }
 
-    /// Sends all stores to the servers. [`MachinePager::run`] serves the programs on, and returns
-    /// after the last one.
+    /// Starts a graceful shutdown and flushes all dirty pages to the servers. [`MachinePager::run`]
+    /// keeps serving programs, and returns once the last one has disconnected.
     pub fn drain(&self) {
         self.announce(&self.uplinks.is_draining);
     }
 
-    /// Ends all mappings. [`MachinePager::run`] returns when their stores are at the servers, or
-    /// after a lease without a reply.
+    /// Revokes all mappings and shuts down. [`MachinePager::run`] returns once the dirty pages have
+    /// reached the servers, or after waiting a lease period for an unresponsive server.
     pub fn stop(&self) {
         self.announce(&self.uplinks.is_stopping);
     }
@@ -195,7 +202,8 @@ impl MachinePager {
         Ok(())
     }
 
-    /// Passes a program to the uplink of the server that it asks for.
+    /// Reads a new program's greeting, and hands the program to the uplink thread for the server
+    /// that it wants to map.
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
         let (program, cache) = Program::greet(stream)?;
         let id = match cache {
@@ -208,7 +216,8 @@ impl MachinePager {
         };
         match self.uplink_handle(scope, id) {
             Ok(uplink_handle) => {
-                // If the uplink has closed meanwhile, dropping the program closes its connection.
+                // The uplink thread may have stopped accepting programs in the meantime. We then
+                // drop the program, which closes its connection.
                 if let Some(programs) = &mut *uplink_handle.programs.lock() {
                     programs.push(program);
                 }
@@ -219,7 +228,8 @@ impl MachinePager {
         Ok(())
     }
 
-    /// Returns the entrance of an open uplink.
+    /// Returns a handle to this server's uplink thread. If there is none that still accepts
+    /// programs, connects to the server and starts a new thread.
     fn uplink_handle<'a>(
         &'a self,
         scope: &'a Scope<'a, '_>,
@@ -241,8 +251,9 @@ impl MachinePager {
         Ok(uplink_handle)
     }
 
-    /// Closes the sessions of a process that has ended, so that its allocations can be reused at
-    /// once. Keeps its pages protected.
+    /// Cleans up after a process that has disconnected, on a separate thread. If the process has
+    /// exited, we close its metadata sessions so that its allocations can be reused immediately. We
+    /// also keep its pages write-protected until its address space is gone.
     fn finish_departure<'a>(&'a self, scope: &'a Scope<'a, '_>, departure: Departure) {
         let Departure {
             program,
@@ -251,14 +262,15 @@ impl MachinePager {
             is_announced,
         } = departure;
         if !sessions.is_empty() || remains.is_some() {
-            // Without a thread, the sessions expire.
+            // If we can't start a thread, the sessions will simply expire later.
             let _ = self.spawn(scope, "pager-session", move || {
                 if !sessions.is_empty() && (is_announced || program.await_exit()) {
                     for session in sessions {
                         (self.uplinks.settings.close_session)(session);
                     }
                 }
-                // An announced exit waits for this drop.
+                // Release the connection now, because a process that announced its exit is waiting
+                // for it to close.
                 drop(program);
                 if let Some(remains) = remains {
                     remains.outlast(|| self.is_ending.load(Relaxed));

@@ -1,9 +1,10 @@
-//! The pages of a process that has left a cache without unmapping them.
+//! Keeps guarding the pages of a process that disconnected from the pager without unmapping them.
 //!
-//! They are protected only while some process has the userfault descriptor. Under `mcomp run`, a
-//! killed process loses its own one before all of its threads have ended. A thread inside read(2)
-//! would then store to the cache unnoticed. So the pager keeps the descriptor until the address
-//! space is gone. A server keeps it with the missing mapping, see `programs`.
+//! Write protection stays in effect only while some process holds the userfaultfd open. Under
+//! `mcomp run`, a killed process can lose its own descriptor before all its threads have exited,
+//! and a thread that is still inside read(2) could then write to the cache unnoticed. The pager
+//! therefore holds on to its copy of the descriptor until the address space is gone. Servers do the
+//! same for disconnected in-place mappings (see `home::programs`).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -13,27 +14,29 @@ use crate::event;
 use crate::program::Program;
 use crate::userfault::Userfault;
 
-/// Bounds of the interval in which the address space is checked. The kernel does not report an
-/// exec.
+/// Bounds of the interval at which we check whether the address space still exists. We have to
+/// poll, because the kernel doesn't notify us of an exec.
 const CHECK_MIN: Duration = Duration::from_micros(500);
 const CHECK_MAX: Duration = Duration::from_millis(50);
-/// Time for which a fault waits if the kernel cannot fail it. A killed thread leaves its fault at
-/// once.
+/// How long we leave a thread blocked in a page fault that the kernel can't make fail. A killed
+/// thread leaves its fault immediately, so a thread that waits this long isn't about to die.
 const FAULT_TIME: Duration = Duration::from_secs(2);
-/// Time after which a process is not dying. It has only closed its connection, and has removed the
-/// pages itself.
+/// If the address space still exists after this long, the process isn't dying. It must have just
+/// closed its connection, and unmapped the pages itself.
 const DYING_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct Remains {
     userfault: Arc<Userfault>,
-    /// The process, if it has announced its exit. Its threads must wait for that in their faults.
+    /// The process's pidfd, if it announced that it is exiting. Until it has exited, its threads
+    /// must stay blocked in their page faults rather than get SIGBUS.
     exiting: Option<Arc<OwnedFd>>,
 }
 
 impl Remains {
     pub(crate) fn of(program: &Program, is_announced: bool) -> Option<Remains> {
-        // Without a descriptor of the process, its exit could not be told from its end.
+        // Without a pidfd, we couldn't tell whether a process that announced its exit is still
+        // exiting or already dead, so we don't guard its pages.
         let exiting = if is_announced {
             Some(program.process.clone()?)
         } else {
@@ -45,10 +48,11 @@ impl Remains {
         })
     }
 
-    /// Waits until the address space is gone, or `is_stopping`.
+    /// Holds the userfaultfd open until the process's address space is gone, or until `is_stopping`
+    /// returns true.
     ///
-    /// A debugger or the child of vfork(2) keeps the pages of an ended process while it waits for
-    /// one. So its faults fail.
+    /// Meanwhile we make new page faults fail. Otherwise a debugger or a vfork(2) child that is
+    /// blocked in a fault would keep the dead process's address space alive forever.
     pub(crate) fn outlast(self, is_stopping: impl Fn() -> bool) {
         let began = Instant::now();
         let mut unanswered_since = None;

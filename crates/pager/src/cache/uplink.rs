@@ -1,14 +1,14 @@
-//! The thread of a machine's pager for one server: [`Cache`] with programs, a connection and a
-//! clock.
+//! An *uplink* is the thread in `mcomp pager` that caches the blocks of one server. It connects the
+//! [`Cache`] state machine to local programs, the network and the clock.
 //!
-//! The thread waits for faults, programs and the server at once, so its state needs no lock. Two
-//! things change independently:
+//! The thread polls for page faults, program messages and server messages all at once, so its state
+//! needs no lock. That state has two independent dimensions:
 //!
-//! - An uplink is *live* while it has a lease. Otherwise it is *stopped*: programs have no pages,
-//!   and their faults wait. It starts like that, and becomes live when the server confirms its
-//!   return.
-//! - It is *open* while it accepts programs. It closes after the last one. Then it gives all
-//!   changed blocks, and detaches.
+//! - The uplink is *live* while it holds a lease. Otherwise it is *suspended*: programs have no
+//!   pages, and their faults block. It starts out suspended, and becomes live when the server
+//!   confirms its `Rejoin`.
+//! - The uplink is *open* while it accepts programs. After the last program has left, it closes,
+//!   returns all dirty blocks, and detaches from the server.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -40,64 +40,71 @@ mod users;
 
 use users::{CacheUser, WaitingFault};
 
-/// Time without mappings after which the connection to a program ends. The cache is gone with the
-/// last of them.
+/// We disconnect a program that has had no mappings for this long. The cache is freed once the last
+/// program is gone.
 const IDLE_TIME: Duration = Duration::from_secs(1);
-/// Bounds of the delay between attempts to connect.
+/// Bounds of the delay between attempts to reconnect to the server.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
-/// Time for which a closed uplink keeps stores. A server that is stopped or down gives no pager up,
-/// so it may still take them.
+/// How long we keep undelivered dirty blocks after the last program has left. This is long because
+/// a frozen or crashed server doesn't expel pagers, so it can still accept the blocks when it comes
+/// back.
 const KEEP_TIME: Duration = Duration::from_secs(86_400);
-/// Size of a cache whose stop may outlast the lease, 64 MiB.
+/// From this cache size (64 MiB), removing all pages can take longer than the lease has left.
 const LARGE_CACHE_BLOCKS: u64 = 16_384;
-/// Longest time for discards between two exchanges. Freeing a large cache takes seconds.
+/// Time budget for discarding blocks per iteration of the main loop. Freeing a large cache takes
+/// seconds, and must not delay heartbeats.
 const DISCARD_TIME: Duration = Duration::from_millis(20);
-/// Time after which the clock of a process shows that a thread runs: two ticks of the slowest
-/// kernel.
+/// How long it can take for a running thread to show up in its process's CPU time: two scheduler
+/// ticks at the slowest tick rate (100 Hz).
 const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
 
-/// Opens a connection to the server with this id, within this time. The error is a sentence.
+/// A callback that connects to the server with the given ID, within the given timeout. Its error
+/// message can be shown to the user.
 pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, BoxError> + Send + Sync>;
 
 /// Settings of a [`MachinePager`](crate::MachinePager).
 pub struct PagerSettings {
-    /// Name by which programs find the pager.
+    /// The name under which programs find this pager's socket.
     pub name: String,
-    /// Name of the machine in reports.
+    /// The machine name to show in the servers' reports and error messages.
     pub machine: String,
-    /// Bytes of each server.
+    /// The size of each server's memory, in bytes.
     pub k_bytes: u64,
-    /// Limit for all caches together. They never take more than half of the free memory.
+    /// A limit on the combined size of all caches. With or without it, they use at most half of the
+    /// available memory.
     pub cache_bytes: Option<u64>,
-    /// Source of connections.
+    /// Opens connections to the servers.
     pub connect: Connector,
-    /// Closes a session of a program that has ended. It has a thread of its own, and the exit of
-    /// the program waits for it.
+    /// Closes a metadata session on behalf of a program that has exited or is exiting. It runs on a
+    /// separate thread and is allowed to block, but the program's exit waits for it.
     pub close_session: Box<dyn Fn(u128) + Send + Sync>,
 }
 
-/// State that all uplinks of a pager share. The atomics are relaxed, because they guard nothing.
+/// State that the threads for all servers share. The flags use relaxed ordering, because they don't
+/// guard any other data.
 pub(crate) struct Uplinks {
     pub(crate) settings: PagerSettings,
     pub(crate) leases: Leases,
     pub(crate) sizes: CacheSizes,
-    /// Whether the pager ends after its last program.
+    /// Set when the pager should flush its dirty pages, and exit after the last program has left.
     pub(crate) is_draining: AtomicBool,
-    /// Whether the pager ends all mappings now.
+    /// Set when the pager should revoke all mappings and exit now.
     pub(crate) is_stopping: AtomicBool,
-    /// Whether an uplink has ended with stores that its server lacks.
+    /// Set if we had to abandon a cache with dirty blocks that never reached their server.
     pub(crate) has_lost_stores: AtomicBool,
 }
 
-/// The part of an uplink through which programs join it.
+/// Lets other threads hand newly connected programs to the uplink thread that caches a server.
 pub(crate) struct UplinkHandle {
-    /// New programs; `None` after the uplink has closed. Taken alone.
+    /// Programs that the uplink thread has yet to pick up, or `None` once it no longer accepts any.
+    /// This is a leaf lock.
     pub(crate) programs: Mutex<Option<Vec<Program>>>,
     pub(crate) waker: Arc<Waker>,
 }
 
-/// A process whose connection has ended, or that has announced its exit.
+/// A process that has disconnected or announced its exit, and the resources that we still have to
+/// clean up for it.
 pub(crate) struct Departure {
     pub(crate) program: Arc<Program>,
     pub(crate) sessions: BTreeSet<u128>,
@@ -111,20 +118,23 @@ pub(crate) struct Uplink {
     id: CacheId,
     attach: Attach,
     connection: Option<Connection>,
-    /// `None` while the uplink is stopped.
+    /// Our lease at the server, or `None` while access to the cache is suspended.
     lease: Option<Lease>,
-    /// Set while a stop waits for the programs to hide their pages.
+    /// While we are suspending access: the deadline until which we wait for programs to drop their
+    /// own page table entries.
     hiding_until: Option<Instant>,
-    /// Settings of the server.
+    /// The server's lease period and its timeout for expelling a pager, as it reported them when we
+    /// connected.
     lease_time: Duration,
     expel_after: Duration,
-    /// Time of its last reply.
+    /// When the server last replied to a request.
     replied_at: Instant,
-    /// Shortest exchange so far.
+    /// The shortest round trip to the server that we have measured.
     round_trip: Duration,
-    /// Whether the server waits for an exchange after a push.
+    /// Whether we must send a request even if we have nothing to say. After pushing a message to
+    /// us, the server can't push again until it has received a request.
     owes_exchange: bool,
-    /// Messages about claims for the next exchanges.
+    /// Queued messages for the server that don't transfer blocks: mapping changes and heartbeats.
     announcements: VecDeque<ToHome>,
     cache: Cache,
     pages: CacheFile,
@@ -132,36 +142,40 @@ pub(crate) struct Uplink {
     eviction: Eviction,
     excess: Excess,
     users: Vec<CacheUser>,
-    /// Number of each claim in `pages`.
+    /// The ID that we assigned to each distinct mapping spec (byte range and access rights). It is
+    /// the key of `pages.specs`.
     spec_ids: HashMap<MappingSpec, u32>,
     last_spec_id: u32,
     faults: Vec<WaitingFault>,
-    /// Blocks that have just arrived for a fault, each with the time until which it stays. Without
-    /// that, two machines could pass a block back and forth before either program runs.
+    /// Blocks that have just arrived for a page fault, each with the time until which we refuse to
+    /// return it. Without this grace period, two machines could pass a block back and forth before
+    /// either faulting thread gets to run.
     fresh: Vec<(u64, Instant)>,
     flushes: VecDeque<Flush>,
     discards: VecDeque<Discard>,
     departures: Vec<Departure>,
-    /// Programs whose exit waits until the uplink has detached.
+    /// Programs that have left, but whose connections we hold open. If no mappings remain, this
+    /// delays their exit until we have detached from the server.
     last_programs: Vec<Arc<Program>>,
-    /// Last time at which the uplink had a program.
+    /// The last time at which any program was connected.
     used_at: Instant,
     is_draining: bool,
     is_closed: bool,
     is_detached: bool,
 }
 
-/// Blocks whose changes must reach the server. It is complete when none is left, and the last
-/// exchange is confirmed.
+/// A request to write the dirty blocks in a range back to the server. It is complete once `blocks`
+/// has shrunk to nothing and the server has confirmed our last batch of messages.
 struct Flush {
     blocks: Range<u64>,
-    /// The program that waits for it. Its connection stays open until then.
+    /// The program that is waiting for the flush. This reference keeps its connection open.
     program: Option<Arc<Program>>,
-    /// The notice for that program.
+    /// The message to send to the waiting program when the flush is complete.
     done: Option<PagerMessage>,
 }
 
-/// Blocks that a program discards, as far as they are left.
+/// A program's request to drop blocks from the cache without writing them back. `blocks` shrinks as
+/// we make progress.
 struct Discard {
     blocks: Range<u64>,
     mapping: Arc<PageTable>,
@@ -169,7 +183,8 @@ struct Discard {
 }
 
 impl Uplink {
-    /// Connects to the server. The error is a sentence for the program.
+    /// Creates an empty cache and connects to its server. The error message is meant for the user
+    /// of the program that requested the mapping.
     pub(crate) fn open(shared: &Arc<Uplinks>, id: CacheId) -> io::Result<Uplink> {
         let token = getrandom::u64()?.clamp(1, u64::MAX - 1);
         let mut uplink = Uplink {
@@ -218,12 +233,14 @@ impl Uplink {
         Ok(uplink)
     }
 
-    /// Serves programs until the uplink has ended. `depart` must not wait.
+    /// Runs the uplink thread until it has detached from the server or failed. `depart` is called
+    /// for each process that leaves, and must not block.
     pub(crate) fn run(mut self, depart: impl Fn(Departure)) {
         let served = self.serve(&depart);
         if served.is_err() {
-            // Stopped programs still have the file. Without its pages, their next access waits for
-            // the SIGBUS.
+            // A stopped program can't react to the revocation, and still maps the cache file.
+            // Remove all pages, so that its next access blocks until the revocation turns it into
+            // SIGBUS.
             let _ = self.pages.discard(&self.all_blocks());
         }
         self.shared.leases.remove(self.attach.token);
@@ -306,7 +323,8 @@ impl Uplink {
             self.used_at = Instant::now();
         }
         let has_users = !self.users.is_empty();
-        // Each mapping and each flush has a reference to its program.
+        // Disconnect idle programs. Every mapping and every pending flush holds a reference to its
+        // program, so a reference count of 1 means that it has neither.
         self.users.retain(|user| {
             Arc::strong_count(&user.program) > 1 || user.used_at.elapsed() < IDLE_TIME
         });
@@ -317,7 +335,7 @@ impl Uplink {
         }
     }
 
-    /// Ends all mappings for a reason.
+    /// Revokes all mappings, tells the programs why, and stops accepting new programs.
     fn close(&mut self, reason: &str) {
         for user in std::mem::take(&mut self.users) {
             for mapping in user.mappings.iter() {
@@ -328,14 +346,17 @@ impl Uplink {
         self.close_unused();
     }
 
-    /// Ends the connections of programs without mappings. One that is about to map tries again with
-    /// a new uplink.
+    /// Stops accepting programs, and disconnects the remaining ones, which have no mappings. A
+    /// program that was just about to map memory will retry and get a new uplink thread.
     fn close_unused(&mut self) {
         *self.uplink_handle.programs.lock() = None;
         self.users.clear();
         self.is_closed = true;
     }
 
+    /// Suspends access to the cache if the lease is running out, if any lease was overrun, or if
+    /// the last program has left and all flushes are done. For a large cache, we first wait briefly
+    /// for programs to drop their page table entries.
     fn suspend_if_due(&mut self) -> io::Result<()> {
         let Some(lease) = self.lease else {
             return Ok(());
@@ -360,9 +381,12 @@ impl Uplink {
         self.suspend()
     }
 
-    /// Stops while some programs may still have pages. If that outlasts the lease, the pager is in
-    /// doubt. But programs that have not run meanwhile have loaded nothing, so it does not matter
-    /// then what this server has taken.
+    /// Suspends access although some programs haven't confirmed that they dropped their page table
+    /// entries, probably because they are stopped.
+    ///
+    /// Removing the pages ourselves can take so long that we overrun the lease. But if those
+    /// programs used no CPU time meanwhile, they can't have read stale data. In that case we
+    /// resolve the overrun for this server without asking it whether it reassigned any blocks.
     fn suspend_despite_stopped_programs(&mut self) -> io::Result<()> {
         let times = |users: &[CacheUser]| -> Option<Vec<Duration>> {
             users
@@ -385,9 +409,12 @@ impl Uplink {
         Ok(())
     }
 
-    /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide
-    /// their pages much faster. A small cache does not wait for that, because a program may be
-    /// stopped.
+    /// Disconnects from the server, and asks all programs to drop their page table entries for the
+    /// cache.
+    ///
+    /// Emptying a large cache takes us seconds and would overrun the lease, whereas running
+    /// programs can drop their entries much faster, so we wait for them. With a small cache we
+    /// don't wait, because a stopped program would never reply.
     fn begin_suspend(&mut self) {
         tracing::warn!(
             server = self.id.server,
@@ -408,7 +435,8 @@ impl Uplink {
             .overrun(|overrun| overrun.must_suspend(self.attach.token))
     }
 
-    /// Takes all pages from the programs, and keeps their changes for the server.
+    /// Removes all cached pages from the programs, and saves the dirty blocks so that we can return
+    /// them to the server later.
     fn suspend(&mut self) -> io::Result<()> {
         self.cache.suspend(&mut self.pages)?;
         self.lease = None;
@@ -420,15 +448,17 @@ impl Uplink {
         Ok(())
     }
 
-    /// Notes that no program has a page.
+    /// Records that no program can access the cache any more. If a lease was overrun, we also
+    /// disconnect, because reconnecting is how we ask the server whether it reassigned our blocks.
     fn end_lease(&mut self) {
         if self.shared.leases.note_suspended(self.attach.token) {
             self.disconnect();
         }
     }
 
-    /// Whether a closed uplink leaves a server that does not reply. That is an error if the server
-    /// may lose blocks by it.
+    /// Decides whether to stop waiting for an unresponsive server after all programs have left.
+    /// Returns an error instead of `true` if we still needed that server, either to deliver dirty
+    /// blocks or to resolve a lease overrun.
     fn has_waited_enough(&self) -> io::Result<bool> {
         if !self.is_closed || self.lease.is_some() {
             return Ok(false);
@@ -472,7 +502,9 @@ impl Uplink {
         Ok(())
     }
 
-    /// Fills the next exchange of a live uplink. Returns whether it has a write-back.
+    /// Fills the next batch of messages for the server, in order of priority: recalled blocks,
+    /// discards, flushes, evictions, background write-back, and fetches for page faults. Returns
+    /// whether the batch includes a background write-back.
     fn gather(&mut self) -> io::Result<bool> {
         self.report_size();
         let now = Instant::now();
@@ -484,7 +516,8 @@ impl Uplink {
             discards,
             ..
         } = self;
-        // Blocks that are about to be discarded stay too, because their bytes are worthless.
+        // Treat blocks that are queued for discarding like pinned blocks. Sending their contents to
+        // the server would be wasted work.
         let staying = pinned
             .iter()
             .map(|(blocks, _)| blocks)
@@ -544,7 +577,7 @@ impl Uplink {
         );
     }
 
-    /// Pinned blocks of all programs, each with the end of its pin.
+    /// Returns the block ranges that programs have pinned, each with the expiry time of its pin.
     fn pinned(&self) -> Vec<(Range<u64>, Instant)> {
         self.users
             .iter()
@@ -552,7 +585,8 @@ impl Uplink {
             .collect()
     }
 
-    /// Blocks that stay for a thread that is about to use them, each with the end of that time.
+    /// Returns the blocks that we hold back from recalls and eviction because a faulting thread is
+    /// about to use them, each with the end of its grace period.
     fn kept(&mut self) -> Vec<(u64, Instant)> {
         let now = Instant::now();
         self.fresh.retain(|(_, end)| now < *end);
@@ -565,7 +599,8 @@ impl Uplink {
     }
 
     fn finish_flushes(&mut self) {
-        // A stop has moved the changes out of the blocks of all flushes.
+        // While access is suspended, all dirty blocks are in the saved set rather than in the
+        // cache. The flushes are then complete only once we have returned all of them.
         let is_confirmed = match self.lease {
             Some(_) => self.cache.exchange().0.is_empty(),
             None => !self.cache.may_be_writer(),
@@ -588,7 +623,7 @@ impl Uplink {
         }
     }
 
-    /// Whether an exchange may have left something for the next one.
+    /// Whether there might be more to send to the server right away, so that we shouldn't sleep.
     fn has_work(&self) -> bool {
         let has_messages =
             self.owes_exchange || !self.announcements.is_empty() || self.cache.has_recalls();
@@ -597,7 +632,7 @@ impl Uplink {
         has_messages || has_blocks || self.cache.has_discarded() || !self.faults.is_empty()
     }
 
-    /// Time until the thread has work, unless an event arrives.
+    /// Returns how long the thread can sleep if no event arrives.
     fn idle_time(&mut self) -> Duration {
         let retry = (self.replied_at.elapsed() / 16).clamp(RETRY_MIN, RETRY_MAX);
         let Some(lease) = self.lease else {
@@ -611,7 +646,8 @@ impl Uplink {
         }
         let mut kept = self.kept();
         if !self.cache.has_recalls() {
-            // No recall is waiting for these blocks, so their release needs no wakeup.
+            // No recall is waiting for these blocks, so we don't have to wake up when their grace
+            // periods end.
             kept.clear();
         }
         let kept = kept.into_iter().map(|(_, end)| end);
@@ -621,7 +657,8 @@ impl Uplink {
             .fold(lease.until_renewal().min(IDLE_TIME), Duration::min)
     }
 
-    /// Waits for events, and takes them.
+    /// Waits up to `timeout` for page faults, messages or new programs, and handles whatever has
+    /// arrived.
     fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let is_buffered = self
             .connection
@@ -640,7 +677,7 @@ impl Uplink {
             Some(if is_buffered { Duration::ZERO } else { timeout }),
         )?;
         let (of_users, own) = ready.split_at(CacheUser::EVENTS * self.users.len());
-        // From the last one on, because a program may leave.
+        // Iterate backwards, because handling a program's events can remove it from `self.users`.
         for (at, ready) in of_users.chunks(CacheUser::EVENTS).enumerate().rev() {
             self.read_user(at, ready);
         }

@@ -1,10 +1,11 @@
-//! The schedule by which a cache sends changed blocks without a request. It limits what the death
-//! of a machine loses.
+//! Schedules the background write-back of dirty blocks, which limits how much data is lost if this
+//! machine dies.
 //!
-//! Suppose that a program stores to an area at time 0, and then no more. The visit at 1 s sends the
-//! changed blocks, which keep the right to store. The visit at 2 s finds them unchanged, and makes
-//! them copies. From then on they cannot be lost. If the program stores all the time instead, the
-//! visits are at 1, 2, 4, 8, 16, 32 and 62 s.
+//! We periodically *visit* each 1 MiB area that has writable blocks. Suppose that a program stores
+//! to an area once, at time 0. The visit at 1 s writes back the dirty blocks but keeps write access
+//! to them. The visit at 2 s finds them still clean and downgrades them to read-only, so that the
+//! server won't have to poison them if this machine fails. If the program keeps storing instead, we
+//! back off exponentially, and visit at 1, 2, 4, 8, 16, 32 and 62 s.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -15,33 +16,37 @@ use mcomp_wire::mapping::Mode;
 
 use crate::areas::{areas_of, blocks_of};
 
-/// Bounds of the time between two visits of an area.
+/// Bounds of the interval between two write-backs of the same 1 MiB area.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// Pause after a write-back, in multiples of its own time. So it gets a quarter of the link.
+/// After a write-back, we pause for this multiple of the time that it took. Background write-back
+/// thus uses at most a quarter of the connection's time.
 const PAUSE_FACTOR: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
-    /// The areas that may have writable blocks.
+    /// The 1 MiB areas that might contain writable blocks, by index.
     areas: HashMap<u64, Area>,
-    /// The next visit of each, except of that in progress.
+    /// When each area is next due for write-back, as (time, area index). The area in `in_progress`
+    /// has no entry.
     visits: BTreeSet<(Instant, u64)>,
-    /// The area whose visit found no room in the last exchange, and the rest of its blocks.
+    /// An area whose write-back didn't fit into the last request, and its remaining blocks.
     in_progress: Option<(u64, Range<u64>)>,
     paused_until: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Area {
-    /// Time from the last visit to the next one. Zero before the first.
+    /// The current interval between write-backs of this area. It is zero until the first
+    /// write-back.
     interval: Duration,
-    /// Time of the first store since the last visit.
+    /// When the area first became dirty after its last write-back.
     changed_at: Option<Instant>,
 }
 
 impl WriteBack {
-    /// Notes that programs may store to these blocks from now on.
+    /// Records that programs were given write access to these blocks, and schedules their areas for
+    /// write-back if they aren't scheduled yet.
     pub(crate) fn note_stores(&mut self, blocks: &Range<u64>, now: Instant) {
         for area_id in areas_of(blocks) {
             let area = self.areas.entry(area_id).or_insert_with(|| {
@@ -52,7 +57,7 @@ impl WriteBack {
         }
     }
 
-    /// Time of the next visit.
+    /// Returns when the next write-back is due, or `None` if none is scheduled.
     pub(crate) fn due(&self) -> Option<Instant> {
         let next = match self.in_progress {
             Some(_) => Instant::now(),
@@ -61,8 +66,8 @@ impl WriteBack {
         Some(self.paused_until.map_or(next, |end| end.max(next)))
     }
 
-    /// Visits the areas that are due, the oldest first, as far as the exchange has room. Returns
-    /// whether it has added messages.
+    /// Writes back the areas that are due, most overdue first, until the outgoing batch is full.
+    /// Pinned areas are postponed. Returns whether anything was added to the batch.
     pub(crate) fn visit<P: Pages>(
         &mut self,
         now: Instant,
@@ -102,15 +107,16 @@ impl WriteBack {
         Ok(cache.room() < room)
     }
 
-    /// Leaves the link to faults, after a write-back that took `time`.
+    /// Pauses background write-back after one that took `time`, to leave the connection free for
+    /// page faults.
     pub(crate) fn pause(&mut self, now: Instant, time: Duration) {
         self.paused_until = Some(now + time * PAUSE_FACTOR);
     }
 
-    /// Time of the oldest store that no exchange has.
+    /// Returns the time of the oldest store that we haven't yet queued for sending to the server.
     pub(crate) fn oldest_store(&mut self, cache: &Cache) -> Option<Instant> {
         for (area_id, area) in &mut self.areas {
-            // A recall or a sync may have taken the stores.
+            // A recall or an explicit sync may have written the area back in the meantime.
             if area.changed_at.is_some() && !cache.is_any_dirty(&blocks_of(*area_id)) {
                 area.changed_at = None;
             }

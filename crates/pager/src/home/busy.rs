@@ -1,4 +1,4 @@
-//! Blocks that move often between machines, for `mcomp map top`.
+//! Finds contended blocks that bounce between machines, for `mcomp map top`.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::BusyBlock;
 
-/// Maximum number of observed blocks, and of reported ones.
+/// The maximum number of blocks that we track, and the maximum number that we report.
 const OBSERVED_MAX: usize = 1024;
 const REPORTED_MAX: usize = 32;
-/// Time without a move after which a block is forgotten.
+/// We forget a block that hasn't moved between machines for this long.
 const MEMORY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -22,15 +22,15 @@ struct Moves {
     count: u64,
     first: Instant,
     last: Instant,
-    /// Machine and accessed byte of the last move.
+    /// The machine that caused the block's last move, and the offset of the byte that it accessed.
     access: (Arc<str>, u64),
-    /// The same of the last move to another machine.
+    /// The most recent access by a different machine than the one in `access`, in the same format.
     conflicting_holder: Option<(Arc<str>, u64)>,
 }
 
 impl BusyBlocks {
-    /// Counts that an access to byte `offset` of the server's memory takes a block from another
-    /// machine.
+    /// Records that `machine` accessed the byte at `offset` in the server's memory, and that its
+    /// block had to be taken from another machine.
     pub(crate) fn count(&mut self, machine: &Arc<str>, offset: u64) {
         let now = Instant::now();
         let access = (Arc::clone(machine), offset);
@@ -64,7 +64,8 @@ impl BusyBlocks {
         );
     }
 
-    /// Reports the blocks of a server whose memory begins at `first_addr`.
+    /// Returns the most contended blocks. `first_addr` is the cluster address at which this
+    /// server's memory starts.
     pub(crate) fn report(&self, first_addr: u64) -> Vec<BusyBlock> {
         let report = |moves: &Moves| {
             let accesses = [&moves.access, moves.conflicting_holder.as_ref()?];

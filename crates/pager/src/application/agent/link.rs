@@ -1,11 +1,14 @@
-//! The agent's connection to one pager, and the parts that it serves.
+//! A program's connection to one pager, and the mapping parts that this pager serves. Only the
+//! agent thread uses a link.
 //!
-//! The order of the steps matters. The memory is inaccessible until the pager knows the mapping,
-//! because a store before that would pass unseen. Its addresses stay reserved until the pager has
-//! forgotten it, because the pager changes page tables by address.
+//! Two orderings matter. New memory stays inaccessible until the pager has registered it, because
+//! an earlier store would go unnoticed. And after an unmap, the addresses stay reserved until the
+//! pager has forgotten the mapping, because the pager changes our page tables by address and would
+//! otherwise affect whatever is mapped there next.
 //!
-//! In place, the link registers its parts again with the next server. With a cache, it watches the
-//! pager's timer: a pager that is stopped cannot take its pages back.
+//! If the pager is a local server and it restarts, the link reconnects and registers its parts
+//! again. If the pager is `mcomp pager`, the link watches its lease timer: a frozen pager can't
+//! remove our pages before its lease expires, so we then remove them ourselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -30,40 +33,45 @@ use crate::event;
 use crate::message::{PagerMessage, ProgramMessage, Registration};
 use crate::userfault::Userfault;
 
-/// Delays between attempts to find the next server. That one waits for this program if it needs its
-/// blocks.
+/// Bounds of the exponential backoff for reconnecting to a restarted server. They are short,
+/// because the new server can't use our mapped blocks until we have registered with it.
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
-/// Interval in which the pages are hidden again while the timer has expired. A pager may have shown
-/// one just before it stopped.
+/// How often we drop our page table entries again while the pager's lease timer is expired. Once
+/// isn't enough, because the pager could have been installing a page at just that moment.
 const HIDE_INTERVAL: Duration = Duration::from_millis(250);
-/// Messages of one pager that are taken before those of the next one.
+/// Maximum number of messages that we handle from one pager before turning to the next, for
+/// fairness.
 const MESSAGES_MAX: usize = 256;
 
 pub(super) struct Link {
     id: u64,
     backing: Backing,
-    /// `None` for [`UserfaultLevel::Plain`].
+    /// `None` if this process can't use userfaultfd ([`UserfaultLevel::Plain`]).
     userfault: Option<Userfault>,
     userfault_level: UserfaultLevel,
     channel: Option<Channel>,
-    /// The parts by their base.
+    /// The mapping parts that this pager serves, keyed by their start address in this process.
     parts: BTreeMap<u64, LinkedPart>,
-    /// Inode of the mapped file.
+    /// Inode of the mapped file, which lets us detect that the server's segment was replaced.
     inode: u64,
-    /// Time of the next attempt to find a server, and the delay before it.
+    /// While reconnecting: the time of the next attempt, and the delay to use if that attempt
+    /// fails.
     retry: Option<(Instant, Duration)>,
-    /// Timer of a cache, which has expired while programs must not use it.
+    /// The lease timer that `mcomp pager` sent us. It is expired (readable) whenever we must not
+    /// access the cached pages.
     timer: Option<Descriptor<OwnedFd>>,
-    /// Time of the next look at a timer that has expired.
+    /// While the lease timer is expired: when to check it again and drop our page table entries.
     hide_due: Option<Instant>,
-    /// Numbers of the links whose timers this server has.
+    /// IDs of the other links whose lease timers we have sent to this link's server.
     shared_timers: BTreeSet<u64>,
-    /// Time for which a drop or the exit waits without progress.
+    /// How long an unmap or the process exit waits for the pager when it reports no progress.
     flush_timeout: Duration,
-    /// Last progress, while the pager owes the reply to one of them.
+    /// While an unmap or the process exit is waiting for the pager: when the wait began, or when
+    /// the pager last reported progress.
     owed_since: Option<Instant>,
-    /// Whether `flush_timeout` has elapsed since `owed_since`.
+    /// Whether we have stopped waiting for the pager, because `flush_timeout` has elapsed since
+    /// `owed_since`.
     is_overdue: bool,
     waits: Waits,
     is_leaving: bool,
@@ -73,7 +81,8 @@ pub(super) struct Link {
 struct LinkedPart {
     part: Arc<Part>,
     stage: PartStage,
-    /// Number for the registration.
+    /// The ID that the server assigned to an in-place mapping. We include it whenever we register
+    /// the part.
     mapping_id: u32,
 }
 
@@ -81,12 +90,14 @@ struct LinkedPart {
 enum PartStage {
     Starting,
     Mapped,
-    /// The pages are gone, and the pager has not confirmed that.
+    /// The program can no longer access the pages, and we are waiting for the pager to confirm the
+    /// unmap.
     Ending,
 }
 
 impl Link {
-    /// A link without a connection.
+    /// Creates a link and its userfaultfd, without connecting yet. Without userfaultfd, only a
+    /// local server's segment can be mapped.
     pub(super) fn new(id: u64, backing: &Backing) -> Result<Link, MapError> {
         let (userfault, userfault_level) = match Userfault::create() {
             Err(error) if error.is_no_userfault() && backing.cache().is_none() => {
@@ -120,9 +131,10 @@ impl Link {
         self.backing.cache().is_some()
     }
 
-    /// Whether a new part with this backing can join.
+    /// Whether a new mapping part with this backing file can use this link.
     pub(super) fn serves(&self, backing: &Backing) -> bool {
-        // A cache that has lost its connection has ended. The next pager has another file.
+        // A link to `mcomp pager` can't be reused after its connection closes, because the next
+        // pager will have a different cache file.
         let has_ended = self.is_cached() && self.timer.is_some() && self.channel.is_none();
         self.backing == *backing && !self.is_leaving && !has_ended
     }
@@ -133,13 +145,15 @@ impl Link {
             .is_some_and(|linked| Arc::ptr_eq(&linked.part, part))
     }
 
-    /// Whether the link must stay. `mcomp pager` ends an idle one itself, so that an exit soon
-    /// after the last drop can wait for it.
+    /// Whether the agent must keep this link. We keep an idle connection to `mcomp pager` until the
+    /// pager closes it, so that a process that exits soon after its last unmap can still wait for
+    /// the pager to finish.
     pub(super) fn is_needed(&self) -> bool {
         !self.parts.is_empty() || (self.is_cached() && self.channel.is_some())
     }
 
-    /// Whether the process may have loaded stale bytes through this link.
+    /// Whether the process may have read stale data through this link, because the pager overran
+    /// its lease.
     pub(super) fn is_stale(&self) -> bool {
         self.is_stale
     }
@@ -152,11 +166,12 @@ impl Link {
         self.is_leaving && self.channel.is_some() && !self.is_overdue
     }
 
-    /// Connects, unless there is a connection.
+    /// Connects to the pager and sends `Hello`, unless we are already connected.
     pub(super) fn connect(&mut self) -> Result<(), MapError> {
         if self.channel.is_none() {
             let channel = self.backing.connect()?;
-            // A container may forbid the call. The pager then has only the end of the connection.
+            // A container's seccomp policy may forbid pidfd_open(2). The pager then notices our
+            // exit only when the connection closes.
             let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
             let files: Vec<_> = self
                 .userfault
@@ -193,7 +208,8 @@ impl Link {
         );
     }
 
-    /// Sends a caller's message. A pin that no server can get is rejected.
+    /// Sends a message on behalf of another thread. If we are waiting for a server to restart, we
+    /// instead cancel the part's pins, so that a thread waiting for a pin reply sees a rejection.
     pub(super) fn send(&self, part: &Part, message: &ProgramMessage) {
         match &self.channel {
             Some(channel) if self.retry.is_none() => channel.send(message),
@@ -201,7 +217,8 @@ impl Link {
         }
     }
 
-    /// Continues the drop of a part.
+    /// Tells the pager that a dropped part's pages are gone, and starts the timeout for its
+    /// confirmation.
     pub(super) fn unmap(&mut self, part: &Part) {
         self.forget(part.pages.base());
         if self.is_overdue {
@@ -212,7 +229,8 @@ impl Link {
         }
     }
 
-    /// Begins the exit. A server needs no message, because it has all stores.
+    /// Tells `mcomp pager` that the process is exiting, so that it flushes our stores. A local
+    /// server doesn't need to be told, because our stores went directly to its segment.
     pub(super) fn leave(&mut self) {
         if self.is_cached() {
             self.tell(&ProgramMessage::Leave);
@@ -221,13 +239,14 @@ impl Link {
         }
     }
 
-    /// Makes all parts inaccessible, and ends the connection.
+    /// Revokes all parts and closes the connection.
     pub(super) fn end(&mut self, reason: &str) {
         self.revoke(&self.bases(|_| true), reason);
         self.disconnect(&io::Error::other(reason));
     }
 
-    /// Lets this server know the timers of these links, and no others.
+    /// Synchronizes the lease timers that this link's server watches with the links in `cached`:
+    /// sends the timers of new links, and withdraws those of links that are gone.
     pub(super) fn share_timers(&mut self, cached: &[Link]) {
         let Some(channel) = &self.channel else { return };
         for Link { id, timer, .. } in cached {
@@ -243,8 +262,8 @@ impl Link {
         }
     }
 
-    /// Events for which the thread waits. A timer that has expired stays readable, so it is left
-    /// out.
+    /// Returns the poll events for this link. An expired lease timer is left out, because it stays
+    /// readable and would make the agent thread spin.
     pub(super) fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
         let timer = match &self.timer {
             Some(timer) if self.hide_due.is_none() => Some(event::readable(timer)),
@@ -256,7 +275,7 @@ impl Link {
             .chain(timer)
     }
 
-    /// Next time at which [`Link::handle_deadlines`] has work.
+    /// Returns the earliest time at which [`Link::handle_deadlines`] has work to do.
     pub(super) fn due(&self) -> Option<Instant> {
         let retry = match self.retry {
             Some((at, _)) if self.channel.is_none() => Some(at),
@@ -273,7 +292,8 @@ impl Link {
         .min()
     }
 
-    /// When a pending unmap or exit stops waiting for the pager, unless it has already done so.
+    /// Returns the time at which a pending unmap or exit stops waiting for the pager. `None` if
+    /// nothing is waiting, or if the wait has already timed out.
     fn flush_deadline(&self) -> Option<Instant> {
         if self.is_overdue {
             return None;
@@ -281,7 +301,8 @@ impl Link {
         Some(self.owed_since? + self.flush_timeout)
     }
 
-    /// Does the work whose time has come.
+    /// Does all time-driven work that is due: checking the lease timer, reconnecting, timing out
+    /// unmaps, and checking for slow page faults.
     pub(super) fn handle_deadlines(&mut self) {
         let now = Instant::now();
         if self.hide_due.is_none_or(|due| now >= due) {
@@ -313,7 +334,7 @@ impl Link {
         }
     }
 
-    /// Takes the messages that have arrived.
+    /// Handles the messages that have arrived from the pager, without blocking.
     pub(super) fn receive(&mut self) {
         let is_closed = self.userfault.as_ref().is_some_and(Userfault::is_closed)
             || self
@@ -328,7 +349,9 @@ impl Link {
             let Some(channel) = &self.channel else { break };
             channel.flush();
             match channel.receive() {
-                // These concern other links too, which learn of them before the next message.
+                // These two messages affect other links too: `Welcome` can bring a lease timer to
+                // share, and `Stale` revokes all mappings. Return to the agent's main loop, which
+                // deals with that, before we read on.
                 Ok(Some((
                     message @ (PagerMessage::Welcome { .. } | PagerMessage::Stale),
                     mut files,
@@ -349,7 +372,8 @@ impl Link {
                 Err(error) => self.lose_connection(&error),
             }
         }
-        // Once for all replies, because each wakes all threads that wait at the part.
+        // Notify each part once per batch of replies, because every notification wakes all threads
+        // that are waiting on the part.
         for base in replied {
             if let Some(part) = self.part_at(base) {
                 part.wake_waiters();
@@ -359,7 +383,8 @@ impl Link {
 
     fn lose_connection(&mut self, error: &io::Error) {
         if self.is_leaving {
-            // The faults of other threads wait until the process is gone.
+            // The process is exiting, so don't revoke the memory. Other threads that fault should
+            // block until the process is gone, rather than die of SIGBUS.
             self.channel = None;
             return;
         }
@@ -368,7 +393,8 @@ impl Link {
                 &self.bases(|linked| linked.stage == PartStage::Mapped),
                 "the pager of this machine has ended",
             );
-            // No pager is left to ask the servers.
+            // If the pager died with its lease timer expired, nobody can ask the servers whether
+            // they reassigned our blocks. We have to assume that we read stale data.
             self.is_stale |= !self.parts.is_empty() && self.has_timer_expired();
         }
         self.disconnect(error);
@@ -449,7 +475,9 @@ impl Link {
         }
     }
 
-    /// Makes a step of a part that starts. An error goes to its caller, which drops it.
+    /// Runs one setup step for the part at address `base`, if it is still being set up. If the step
+    /// fails, we pass the error to the thread that is creating the mapping, and tell the pager to
+    /// forget the part.
     fn continue_start(
         &mut self,
         base: u64,
@@ -474,7 +502,9 @@ impl Link {
         }
     }
 
-    /// The number of a mapping in place belongs to the open file, and from now on to the pages.
+    /// Maps the file that the pager sent, without allowing access yet, and registers the pages with
+    /// userfaultfd. For an in-place mapping, the open file holds the file lock that reserves the
+    /// mapping ID. The mapped pages keep that lock alive after we close the descriptor.
     fn map_file(
         &mut self,
         part: &Part,
@@ -499,8 +529,8 @@ impl Link {
         Ok(())
     }
 
-    /// Lets the program use a part that the pager knows. From now on each first access is reported
-    /// to it.
+    /// Makes a part accessible, now that the pager has registered it and will handle its page
+    /// faults.
     fn allow(&mut self, base: u64) {
         self.continue_start(base, |_, part| {
             part.pages
@@ -514,13 +544,14 @@ impl Link {
             linked.stage = PartStage::Mapped;
             linked.part.finish_start(Ok(self.userfault_level));
         } else {
-            // The earlier server may have taken faults without serving them.
+            // We have registered again after a server restart. The previous server may have read
+            // page faults without resolving them, so make the blocked threads fault again.
             self.repeat_faults(&self.parts[&base].part);
         }
     }
 
-    /// Makes parts inaccessible: the next access is a SIGBUS. Those that start get an error
-    /// instead.
+    /// Revokes the parts at these addresses, so that any further access raises SIGBUS. Parts that
+    /// are still being set up fail with an error instead.
     fn revoke(&mut self, bases: &[u64], reason: &str) {
         let mut has_said = false;
         for base in bases {
@@ -552,7 +583,8 @@ impl Link {
         }
     }
 
-    /// Tells the pager that the program can no longer access a part.
+    /// Tells the pager that the program can no longer access a part. If we have no connection,
+    /// releases the part immediately.
     fn forget(&mut self, base: u64) {
         match (self.parts.get_mut(&base), &self.channel) {
             (Some(linked), Some(channel)) if linked.stage != PartStage::Ending => {
@@ -594,7 +626,9 @@ impl Link {
         self.is_overdue = false;
     }
 
-    /// Keeps only the parts that are in use, for the next server.
+    /// Closes the connection and schedules a reconnect. Parts that were being set up fail, and
+    /// parts that were being unmapped are released. The fully mapped parts remain, to be registered
+    /// with the restarted server.
     fn disconnect(&mut self, error: &io::Error) {
         self.channel = None;
         for base in self.bases(|linked| linked.stage == PartStage::Starting) {
@@ -637,12 +671,14 @@ impl Link {
     fn hide_pages(&self) {
         for LinkedPart { part, .. } in self.parts_in(PartStage::Mapped) {
             part.change(|state| state.pins.clear());
-            // It fails only if the program has unmapped pages, which it must not do.
+            // This can fail only if the program has unmapped our pages itself, which it isn't
+            // allowed to do.
             let _ = part.pages.hide();
         }
     }
 
-    /// Tells the user of a fault that waits long, and ends its mapping after `mapping.wait_max`.
+    /// Warns the user about a page fault that has been blocked for a long time, and revokes the
+    /// mapping once the wait exceeds `mapping.wait_max`.
     fn check_waiting_faults(&mut self) {
         let has_faults = !self.is_leaving
             && self
@@ -673,11 +709,12 @@ impl Link {
         );
     }
 
-    /// Lets all threads that wait for a page of the part try again.
+    /// Wakes all threads that are blocked in a page fault on this part, so that they retry the
+    /// access.
     fn repeat_faults(&self, part: &Part) {
         if let Some(userfault) = &self.userfault {
-            // It fails only for a range outside of the address space, or after the program has
-            // closed the descriptor.
+            // This can fail only if the range is outside the address space, or if the program has
+            // closed our userfaultfd.
             let _ = userfault.wake(part.pages.base(), part.pages.len());
         }
     }

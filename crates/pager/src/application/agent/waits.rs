@@ -1,8 +1,8 @@
-//! Faults that wait long, as the agent sees them.
+//! Detects slow page faults from inside the program, so that we can tell the user why it hangs.
 //!
-//! The kernel tells only whether some thread waits. The agent then asks the pager for the oldest
-//! fault. If the pager does not reply, the fault is as old as the question. So the user also learns
-//! of a pager that is stopped, or of a server that is gone.
+//! The kernel only tells us whether some thread is blocked in a fault. If so, we ask the pager for
+//! the age and cause of the oldest fault. If the pager doesn't reply, we count the wait from the
+//! moment we asked. That way the user also hears about a frozen pager or a dead server.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,23 +14,24 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::message::Wait;
 
-/// Time after which a line on stderr explains a wait.
+/// How long a page fault can block before we explain it on stderr.
 const WARNING_TIME: Duration = Duration::from_secs(5);
-/// Bounds of the interval between two looks.
+/// Bounds of the interval at which we check for blocked page faults.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Delay of a look which shows that the process was stopped. That time is no wait.
+/// If our periodic check runs this much later than scheduled, the whole process must have been
+/// stopped, for example by Ctrl-Z. That time doesn't count as waiting for a page.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The oldest fault of one link.
+/// Tracks how long the oldest blocked page fault on one pager connection has been waiting, and why.
 pub(super) struct Waits {
     interval: Duration,
     due: Instant,
-    /// Time of the question without a reply.
+    /// When we asked the pager for its oldest fault, if it hasn't replied yet.
     asked_at: Option<Instant>,
-    /// The last reply, and its time.
+    /// The fault that the pager last reported, and when that report arrived.
     reply: Option<(Wait, Instant)>,
-    /// Time since which the fault has waited.
+    /// Our estimate of when that page fault began.
     since: Option<Instant>,
     has_warned: bool,
 }
@@ -48,7 +49,8 @@ impl Waits {
         }
     }
 
-    /// Looks often enough for a mapping with this limit.
+    /// Shortens the check interval if necessary, so that we can enforce a mapping's `wait_max`
+    /// timeout promptly.
     pub(super) fn observe_within(&mut self, wait_max: Option<Duration>) {
         if let Some(max) = wait_max {
             self.interval = (max / 4).clamp(INTERVAL_MIN, self.interval);
@@ -56,12 +58,13 @@ impl Waits {
         self.due = self.due.min(Instant::now() + self.interval);
     }
 
-    /// Time of the next look.
+    /// Returns the time of the next periodic check.
     pub(super) fn due(&self) -> Instant {
         self.due
     }
 
-    /// Notes whether a thread waits. Returns whether to ask the pager.
+    /// Records the result of a periodic check for blocked threads. Returns whether the caller
+    /// should ask the pager for its oldest fault.
     pub(super) fn tick(&mut self, has_faults: bool) -> bool {
         let now = Instant::now();
         if !has_faults || now > self.due + PAUSE_THRESHOLD {
@@ -76,7 +79,7 @@ impl Waits {
         asks
     }
 
-    /// Asks again at the next look, because there is a new connection.
+    /// Forgets the outstanding query after a reconnect, so that the next check asks the new pager.
     pub(super) fn forget_question(&mut self) {
         self.asked_at = None;
     }
@@ -90,7 +93,8 @@ impl Waits {
             _ => false,
         };
         if !is_same_fault {
-            // A pager that waits for its server reads the fault late.
+            // The pager reads faults late while it is blocked on its server. If we asked before it
+            // read this fault, our own time is the better estimate.
             self.since =
                 read_at.map(|read_at| asked_at.map_or(read_at, |asked_at| asked_at.min(read_at)));
             if self.reply.is_some() || wait.is_none() {
@@ -100,15 +104,16 @@ impl Waits {
         self.reply = wait.map(|wait| (wait, now));
     }
 
-    /// Returns the base of the fault's mapping if the pager has named it, its time and its cause.
-    /// Warns once of a long wait. `no_reply_cause` is the cause if the pager has not replied.
+    /// Describes the oldest blocked page fault: the start address of its mapping (if the pager
+    /// reported one), how long it has waited, and why. If the pager hasn't replied, the cause is
+    /// `no_reply_cause`. Also prints a warning, once per long wait.
     pub(super) fn longest(
         &mut self,
         no_reply_cause: String,
     ) -> Option<(Option<u64>, Duration, String)> {
         let asked_at = self.asked_at?;
-        // The fault of the last reply may have ended since, so an expired pager is the cause for
-        // all mappings.
+        // If the pager has ignored our query for a whole interval, the fault that it last reported
+        // may be long resolved. We then blame the unresponsive pager, for all mappings.
         let (base, until, cause) = match &self.reply {
             Some((wait, replied_at)) if asked_at.elapsed() < self.interval => {
                 (Some(wait.base), *replied_at, wait.cause.clone())
@@ -129,8 +134,8 @@ impl Waits {
     }
 }
 
-/// Writes a line to stderr if it has room. It takes no lock, because a thread that waits for a page
-/// may hold it.
+/// Writes a line to stderr, or drops it if the write would block. This bypasses the standard
+/// library's stderr lock, because a thread that is blocked in a page fault might be holding it.
 pub fn say(text: &str) {
     let own = io::stderr();
     let is_open = rustix::io::fcntl_getfd(&own).is_ok();

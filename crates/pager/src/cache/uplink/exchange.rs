@@ -1,4 +1,8 @@
-//! The connection of an uplink. No wait for the server lasts beyond the time for the stop.
+//! The pager's side of the connection to a server.
+//!
+//! The pager sends its messages in batches called *exchanges*, and each reply renews its lease.
+//! Every wait for the server is bounded by the remaining lease time, so that we can always suspend
+//! access before the lease expires.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -17,19 +21,21 @@ use crate::event;
 use crate::message::PagerMessage;
 use crate::program::{Program, STAY_MIN, lost_reason};
 
-/// Time for a new connection while there is no lease.
+/// Timeout for connecting to the server while we hold no lease. With a lease, its remaining time is
+/// the limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Longest time for which a block stays after its arrival.
+/// Upper limit for the grace period in which we keep a newly fetched block despite recalls.
 const STAY_MAX: Duration = Duration::from_millis(5);
-/// Announcements in one exchange. The reply has room for one message about each.
+/// Maximum number of mapping announcements per request. The server answers each with one message,
+/// and all those must fit into its reply.
 const ANNOUNCEMENTS_MAX: usize = 100;
 
+/// Why talking to the server failed. Except after `Expelled` and `Fatal`, we can reconnect and
+/// continue.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
-    /// No connection could be opened.
     #[error("{0}")]
     Connect(BoxError),
-    /// A call to the server failed.
     #[error("{0}")]
     Call(CallError),
     #[error("the pager has overrun a lease")]
@@ -38,13 +44,14 @@ pub(super) enum ExchangeError {
     TimedOut,
     #[error("the reply arrived too late to renew the lease")]
     LateReply,
-    /// Like `Broken`, and the move of the server is decided soon.
+    /// The server is being moved to another machine. The move will soon complete or be cancelled,
+    /// so it is worth retrying.
     #[error("{0}")]
     Moved(String),
-    /// The server does not know this pager any more.
+    /// The server has expelled this pager and no longer knows it.
     #[error("{0}")]
     Expelled(String),
-    /// The cache is worthless.
+    /// An error after which we can't use the cache any more.
     #[error(transparent)]
     Fatal(#[from] io::Error),
 }
@@ -72,7 +79,8 @@ impl From<Violation> for ExchangeError {
 }
 
 impl Uplink {
-    /// Connects if necessary, or makes an exchange if one is due. Returns whether it did either.
+    /// Connects to the server if necessary, or else sends a batch of messages if there is anything
+    /// to send. Returns whether it did either successfully.
     pub(super) fn communicate(&mut self) -> io::Result<bool> {
         if self.connection.is_none() {
             let connected = self.connect();
@@ -104,8 +112,9 @@ impl Uplink {
         {
             return Ok(false);
         }
-        // After the changed pages were copied: their stores are from a time at which all leases
-        // were valid.
+        // Check for a lease overrun again, now that we have copied the dirty pages. If there is
+        // none, all stores in the batch were made while every lease was valid, so they can't be
+        // derived from stale data.
         let result = if let Some(mut connection) = self.connection.take()
             && self.shared.leases.overrun(LeaseOverrun::may_exchange)
         {
@@ -114,7 +123,9 @@ impl Uplink {
             Err(ExchangeError::LeaseOverrun)
         };
         if has_write_back && result.is_ok() {
-            // A longer time is a pause of the server, and not the speed of the link.
+            // Throttle background write-back in proportion to how long this one took. We cap that
+            // time, because a very slow reply indicates a stalled server rather than a slow
+            // network.
             self.write_back
                 .pause(Instant::now(), began.elapsed().min(self.lease_time / 8));
         }
@@ -139,12 +150,12 @@ impl Uplink {
         self.continue_with(result)
     }
 
-    /// Asks the server to give this pager up. If the message is lost, that happens after
-    /// `mapping.give_up`.
+    /// Asks the server to expel this pager right away. If the request is lost, the server does so
+    /// anyway after `mapping.give_up`.
     pub(super) fn abandon(&mut self) {
         self.lease = None;
         if let Ok(mut connection) = self.connect() {
-            // Its reply changes nothing.
+            // This is best effort, so we ignore the result.
             let _ = connection.call::<_, Vec<ToPager>>(Kind::PagerExchange, &vec![ToHome::Abandon]);
         }
     }
@@ -155,7 +166,8 @@ impl Uplink {
             spec.is_allowed = false;
         }
         for fetch in self.cache.disconnect() {
-            // After an error, the pages stay until they are fetched again.
+            // If freeing the preallocated pages fails, they merely stay allocated until the blocks
+            // are fetched again.
             let _ = self.pages.unreserve(&fetch, None);
         }
     }
@@ -166,7 +178,9 @@ impl Uplink {
 
             Err(ExchangeError::Expelled(reason)) => {
                 self.shared.leases.note_pager_state(self.attach.token, None);
-                // The reply to its own last message may have been lost.
+                // If we were shutting down and have no dirty blocks, this isn't an error. The
+                // server may have forgotten us because it processed our `Detach`, and only its
+                // reply was lost.
                 self.is_detached = self.is_closed && !self.cache.has_changes();
                 return if self.is_detached {
                     Ok(())
@@ -187,14 +201,16 @@ impl Uplink {
         Ok(())
     }
 
-    /// Time for the next step: until the stop, or `while_suspended` after it.
+    /// Returns the timeout for the next network operation: the time until we must suspend access,
+    /// or `while_suspended` if we hold no lease.
     fn timeout(&self, while_suspended: Duration) -> Duration {
         self.lease
             .map_or(while_suspended, |lease| lease.left())
             .max(Duration::from_millis(1))
     }
 
-    /// Makes the first connection, which waits for a move of the server.
+    /// Opens the initial connection, retrying for a few seconds if the server is being moved to
+    /// another machine.
     pub(super) fn connect_first(&mut self) -> Result<Connection, ExchangeError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
@@ -228,8 +244,8 @@ impl Uplink {
         self.shared
             .leases
             .note_pager_state(self.attach.token, Some(pager_state));
-        // A short timeout of the socket lets `receive` watch the lease, without a further system
-        // call for each fault.
+        // With a short socket timeout, `receive` wakes up often enough to watch the lease, and we
+        // avoid an extra poll(2) call for every page fault.
         connection.set_request_timeout(self.lease_time / 10)?;
         let specs = self
             .pages
@@ -266,7 +282,8 @@ impl Uplink {
         let has_bytes = !bytes.is_empty();
         let detaches = messages.last() == Some(&ToHome::Detach);
         self.owes_exchange = false;
-        // A push may have crossed the request.
+        // The server may have pushed a message just as we sent our request, so keep reading until
+        // we get the reply.
         while self.receive(connection)? == Kind::PagerPush {}
         self.cache.confirm();
         self.replied_at = Instant::now();
@@ -287,7 +304,8 @@ impl Uplink {
 
     fn renew(&mut self, lease: Lease) -> io::Result<()> {
         if self.lease.is_none() && lease.left().is_zero() {
-            // The return took too long. No page was shown, so this is no reason for doubt.
+            // Rejoining took so long that the new lease is already running out, so stay suspended.
+            // Programs never got access under this lease, so it isn't an overrun.
             return self.suspend();
         }
         self.shared.leases.renew(self.attach.token, lease);
@@ -295,7 +313,8 @@ impl Uplink {
         Ok(())
     }
 
-    /// Lets the programs wait on that drop a mapping or exit.
+    /// Tells the programs that are waiting for a flush, an unmap or their exit that we are making
+    /// progress, so that they don't time out.
     fn report_progress(&self) {
         let waiting = self
             .flushes
@@ -305,7 +324,8 @@ impl Uplink {
         let mut waiting: Vec<&Arc<Program>> = waiting.collect();
         waiting.sort_unstable_by_key(|program| Arc::as_ptr(program));
         waiting.dedup_by_key(|program| Arc::as_ptr(program));
-        // A program that is stopped gets no more of them than its socket holds.
+        // Skip programs whose socket is full. Otherwise we would queue an unbounded number of
+        // messages for a stopped program.
         for program in waiting {
             if program.channel.flush() {
                 program.notify(&PagerMessage::Progress);
@@ -313,11 +333,13 @@ impl Uplink {
         }
     }
 
-    /// Takes the messages of one frame, and returns its kind.
+    /// Receives one frame from the server and handles its messages. Returns whether it was a reply
+    /// (`PagerExchange`) or a push (`PagerPush`).
     fn receive(&mut self, connection: &mut Connection) -> Result<Kind, ExchangeError> {
         let deadline = Instant::now() + self.timeout(self.lease_time);
         let frame = loop {
-            // The timeout of the socket would last beyond the deadline.
+            // Close to the deadline, the socket's own timeout would overshoot it, so we first poll
+            // for exactly the remaining time.
             let left = deadline.saturating_duration_since(Instant::now());
             let is_near = left < self.lease_time / 10 && !connection.has_buffered();
             if is_near {
@@ -391,7 +413,8 @@ impl Uplink {
         Ok(())
     }
 
-    /// Empty `bytes` stand for zeros if the grant has bytes.
+    /// Stores blocks that the server has granted us. If the grant is flagged as having contents but
+    /// `bytes` is empty, the blocks are all zeros.
     fn take_grant(&mut self, grant: &Transfer, bytes: &[u8]) -> Result<(), ExchangeError> {
         let fetch = self.cache.granted(grant)?;
         let now = Instant::now();
@@ -404,7 +427,8 @@ impl Uplink {
         if grant.mode == Mode::Write {
             self.write_back.note_stores(&grant.blocks, now);
         }
-        // Long enough to fetch a second block, because one instruction may need two.
+        // Hold on to the faulting block for a few round trips. An instruction that crosses a page
+        // boundary needs two blocks at once, so we must have time to fetch the second one.
         let end = Instant::now() + self.round_trip.saturating_mul(3).clamp(STAY_MIN, STAY_MAX);
         for waiting in self
             .faults

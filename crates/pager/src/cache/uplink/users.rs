@@ -1,4 +1,5 @@
-//! The programs of an uplink: their messages, their claims and their faults.
+//! The program-facing side of an uplink thread: it handles the messages, mappings and page faults
+//! of the programs that use its cache.
 
 use std::io;
 use std::ops::Range;
@@ -27,20 +28,21 @@ use crate::program::{
 };
 use crate::userfault::{Fault, Userfault};
 
-/// Longest time for which a block stays while a fault waits for the next one.
+/// How long we hold on to a block for an instruction that might also need the following block,
+/// while we wait for that one to arrive.
 const BELOW_STAY_MAX: Duration = Duration::from_millis(100);
 
-/// A process that uses the cache.
+/// A process that is connected to this cache.
 pub(super) struct CacheUser {
     pub(super) program: Arc<Program>,
     pub(super) mappings: Mappings,
-    /// Time of its last message.
+    /// When the process last sent us a message.
     pub(super) used_at: Instant,
-    /// Number of [`PagerMessage::Hide`] without a reply.
+    /// How many [`PagerMessage::Hide`] requests the process has yet to acknowledge.
     pub(super) owed_hides: u64,
 }
 
-/// A thread that waits for a block.
+/// A page fault that we haven't resolved yet. The faulting thread is blocked until we do.
 pub(super) struct WaitingFault {
     pub(super) mapping: Arc<PageTable>,
     pub(super) block: u64,
@@ -51,7 +53,8 @@ pub(super) struct WaitingFault {
 impl CacheUser {
     pub(super) const EVENTS: usize = 3;
 
-    /// The event of faults, and those of messages.
+    /// Returns the poll events for this process: a page fault, socket activity, and process exit,
+    /// in that order.
     pub(super) fn events(&self) -> [PollFd<'_>; CacheUser::EVENTS] {
         let [message, end] = self.program.events();
         [event::readable(self.userfault()), message, end]
@@ -66,8 +69,10 @@ impl CacheUser {
 }
 
 impl WaitingFault {
-    /// The block below, if the instruction may need that too, and the time until which it stays.
-    /// All machines take the lower block first, so they cannot wait for each other.
+    /// If the fault is near the start of its page, the instruction might also need the preceding
+    /// block. Returns that block, and the time until which we should hold on to it. This can't
+    /// deadlock, because every machine holds only the lower block while it waits for the higher
+    /// one.
     pub(super) fn block_below(&self) -> Option<(u64, Instant)> {
         let is_at_border = u64::from(self.fault.offset()) < ACCESS_BYTES_MAX
             && self.block > self.mapping.blocks.start;
@@ -103,7 +108,8 @@ impl Uplink {
         }
     }
 
-    /// Takes the events of the user at this place, in the order of [`CacheUser::events`].
+    /// Handles the poll results for the process `self.users[at]`. `ready` is in the order of
+    /// [`CacheUser::events`].
     pub(super) fn read_user(&mut self, at: usize, ready: &[bool]) {
         match self.next_message(at, ready) {
             Ok(None) => {}
@@ -135,7 +141,8 @@ impl Uplink {
             let Some((mapping, block)) = user.mappings.find(fault) else {
                 continue;
             };
-            // A thread repeats its fault after each signal.
+            // A thread that is interrupted by a signal faults again afterwards, so we can see the
+            // same fault more than once.
             let is_duplicate = self
                 .faults
                 .iter()
@@ -181,7 +188,7 @@ impl Uplink {
                     program.revoke(base, &rejection.to_string());
                 }
             }
-            // A mapping that was revoked gets no reply, because its stores may be gone.
+            // Don't acknowledge a sync of a revoked mapping, because its stores may have been lost.
             ProgramMessage::Sync { base } if mappings.get(base).is_none() => {}
             ProgramMessage::Sync { base } => {
                 self.flushes.push_back(Flush {
@@ -236,8 +243,8 @@ impl Uplink {
         Ok(())
     }
 
-    /// Adds a mapping, or returns the reason against it. Only the first one of a claim needs a
-    /// message to the home.
+    /// Registers a program's new mapping. We have to ask the server only if no other local mapping
+    /// has the same spec (byte range and access rights).
     fn register(&mut self, at: usize, registration: Registration) -> Result<(), Rejection> {
         if self.spec_ids.len() >= MAX_MAPPING_SPECS
             && !self.spec_ids.contains_key(&registration.spec)
@@ -272,7 +279,8 @@ impl Uplink {
 
     fn pin(&self, program: &Program, pin: u64, base: u64, blocks: Range<u64>) -> PinReply {
         let time = pin_time(self.lease_time);
-        // A chain of pins must not keep recalls waiting.
+        // Reject the pin if a recall or an overlapping flush is waiting. Otherwise a series of
+        // overlapping pins could starve it.
         let is_wanted = self.cache.has_recalls()
             || self
                 .flushes
@@ -315,13 +323,13 @@ impl Uplink {
         })
     }
 
-    /// Address of a block in the cluster.
+    /// Converts one of this server's block numbers to a cluster address.
     pub(super) fn addr_of(&self, block: u64) -> u64 {
         u64::from(self.id.server) * self.shared.settings.k_bytes + block * BLOCK_SIZE
     }
 
-    /// Ends all mappings of a process. If it has announced its exit, its connection ends when the
-    /// server has its stores.
+    /// Removes a process and starts flushing all its mappings. If it announced its exit, we keep
+    /// its connection open until the server has its stores, because the process waits for that.
     fn remove_user(&mut self, at: usize, is_announced: bool) {
         let CacheUser {
             program, mappings, ..
@@ -347,7 +355,7 @@ impl Uplink {
         });
     }
 
-    /// Ends a mapping at the pager's own decision, and tells its program.
+    /// Revokes a mapping on the pager's initiative, and tells the program why.
     pub(super) fn revoke(&mut self, mapping: &Arc<PageTable>, reason: &str) {
         let user = self
             .users
@@ -361,14 +369,15 @@ impl Uplink {
         }
     }
 
-    /// Stops the stores of a mapping that its user no longer lists, and begins to give them to the
-    /// server.
+    /// Write-protects a mapping that was just removed from its process's list, and starts flushing
+    /// its dirty blocks. The connection to `waiter` stays open until that flush is complete.
     pub(super) fn end_mapping(&mut self, mapping: &Arc<PageTable>, waiter: Option<&Arc<Program>>) {
         mapping.protect(&mapping.blocks);
         mapping.program.pins.remove_of_mapping(mapping.base());
         self.faults
             .retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));
-        // Its blocks may get another owner, whose stores must stay.
+        // Cancel the mapping's pending discards. Its memory could be reallocated, and we must not
+        // drop the new owner's stores.
         self.discards
             .retain(|discard| !Arc::ptr_eq(&discard.mapping, mapping));
         self.flushes.push_back(Flush {
@@ -398,7 +407,7 @@ impl Uplink {
         }
     }
 
-    /// Continues the threads whose blocks are in the cache.
+    /// Resolves every waiting page fault whose block is now cached with sufficient access.
     pub(super) fn show_pages(&mut self) {
         let mut at = 0;
         while let Some(WaitingFault { block, fault, .. }) = self.faults.get(at) {
@@ -413,7 +422,8 @@ impl Uplink {
             let mut waiting = self.faults.remove(at);
             match self.show(&waiting) {
                 Ok(()) => {}
-                // Linux before 6.4 shows no protected pages, so a load needs the right to store.
+                // Before Linux 6.4, userfaultfd can't install a page write-protected. Treat the
+                // read fault as a write fault instead.
                 Err(error)
                     if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores =>
                 {
@@ -428,7 +438,8 @@ impl Uplink {
         }
     }
 
-    /// Shows the page of a fault, and its neighbours with the same access.
+    /// Resolves a page fault by installing its page in the program's page table. To avoid further
+    /// faults, we also install the adjacent cached pages that allow the same access.
     fn show(
         &mut self,
         &WaitingFault {
@@ -450,7 +461,8 @@ impl Uplink {
             &mapping.blocks,
         );
         let range = range_around(block, &near, |block| self.cache.access(block) == access);
-        // Those below come first, because the thread continues with its own page.
+        // Install the preceding pages first. Installing the faulting page wakes the thread, which
+        // might access them immediately.
         mapping.allow(&(range.start..block), access, fault.is_protected)?;
         mapping.allow(&(block..range.end), access, fault.is_protected)
     }

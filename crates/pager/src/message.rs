@@ -1,17 +1,18 @@
-//! Messages between a program and a pager, and the names of their sockets.
+//! The protocol between a program and its pager, and the names of the sockets that carry it.
 //!
-//! A process has one connection for each server, which serves all its mappings of that server.
-//! Messages name a mapping by its *base*, the address of its first page in the program.
+//! A process opens one connection for each server whose memory it maps, and uses it for all
+//! mappings of that server. Messages identify a mapping by its *base*, the address of its first
+//! page in the program.
 //!
 //! | the program sends | the pager replies | then the program |
 //! |---|---|---|
 //! | `Hello`, once | `Welcome` | |
-//! | `Open` | `File` | maps the file without access |
+//! | `Open` | `File` | maps the file, without allowing access yet |
 //! | `Register` | `Registered` | allows access |
-//! | `Unmap`, after it has removed the pages | `Unmapped` | may use the addresses for other memory |
+//! | `Unmap`, after it has removed the pages | `Unmapped` | can reuse the addresses |
 //!
-//! The pager may send `Revoked` at any time, and the program then unmaps. After a restart of its
-//! server, the program sends `Hello`, and registers its mappings again.
+//! The pager can send `Revoked` at any time, and the program must then unmap the memory. When a
+//! local server restarts, the program reconnects, sends `Hello`, and registers its mappings again.
 
 use std::io;
 use std::ops::Range;
@@ -21,30 +22,34 @@ use mcomp_shm::FileId;
 use mcomp_wire::mapping::{MappingSpec, UserfaultLevel};
 use serde::{Deserialize, Serialize};
 
-/// Version of the messages. It is a part of each socket's name.
+/// The protocol version. It is part of the socket names, so incompatible programs and pagers never
+/// connect to each other.
 const VERSION: u32 = 8;
 
-/// The memory that a program maps, in place or from the cache of a pager.
+/// Identifies the server memory that a program wants to map, whether directly or through a pager's
+/// cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CacheId {
-    /// Id of the home server.
+    /// The ID of the server that stores the memory.
     pub server: u32,
-    /// Id of its segment.
+    /// The ID of the server's segment, which lets us detect that its memory was replaced.
     pub segment_id: [u8; 16],
 }
 
-/// A mapping as its program registers it.
+/// The description of a mapping that a program sends when it asks the pager to serve its page
+/// faults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
     pub(crate) base: u64,
-    /// Number of a mapping of the segment itself, see [`mcomp_shm::DataFile`].
+    /// The ID that the server assigned to a direct mapping of its segment (see
+    /// [`mcomp_shm::DataFile`]). It is 0 for mappings of a cache.
     pub(crate) mapping_id: u32,
     pub(crate) spec: MappingSpec,
-    /// Session to close when the process ends.
+    /// A metadata session that the pager should close when the process exits.
     pub(crate) session: Option<u128>,
 }
 
-/// Bytes of the contents of blocks that have passed between a pager and their home servers.
+/// How much block data a pager has exchanged with the servers, not counting protocol overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// Bytes that the pager has received.
@@ -53,143 +58,159 @@ pub struct Traffic {
     pub sent_bytes: u64,
 }
 
-/// A message of a program.
+/// A message from a program to its pager. The `base` fields identify a mapping by its start address
+/// in the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProgramMessage {
-    /// Carries the userfault descriptor, except in the plain userfault level, and then that of the
-    /// process if the system has one.
+    /// The first message on a connection. It carries up to two file descriptors: the program's
+    /// userfaultfd and then its pidfd, each only if available.
     Hello {
         pid: u32,
         userfault_level: UserfaultLevel,
         cache: Option<CacheId>,
     },
-    /// Asks for the file in which to map these blocks.
+    /// Asks for the file through which the program can map these blocks.
     Open { base: u64, blocks: Range<u64> },
-    /// Asks to serve the faults of a mapping.
+    /// Asks the pager to start serving a mapping's page faults.
     Register(Registration),
-    /// Asks to give all earlier stores of a mapping to the server.
+    /// Asks the pager to flush all earlier stores to a mapping to the server.
     Sync { base: u64 },
-    /// Asks to free blocks with their changes. No other call of the part has the same number.
+    /// Asks the pager to drop blocks from its cache without writing them back. `call` identifies
+    /// the request within this mapping, and is echoed in the reply.
     Discard {
         base: u64,
         call: u64,
         blocks: Range<u64>,
     },
-    /// Asks for the traffic of a mapping.
+    /// Asks for a mapping's traffic counters. `call` is echoed in the reply.
     AskTraffic { base: u64, call: u64 },
-    /// Asks to leave blocks writable. No other pin of the process has the same number.
+    /// Asks the pager to keep these blocks writable for a short time. `pin` is an ID that is unique
+    /// within the process.
     Pin {
         base: u64,
         pin: u64,
         blocks: Range<u64>,
     },
-    /// Ends the pin with this number.
+    /// Releases the pin with this ID.
     Unpin(u64),
-    /// Says that the pages of a mapping are gone.
+    /// Reports that the program has unmapped a mapping's pages.
     Unmap { base: u64 },
-    /// Says that the process exits. `mcomp pager` closes the connection when the server has all
-    /// stores.
+    /// Announces that the process is exiting. `mcomp pager` closes the connection once all the
+    /// process's stores have reached the server.
     Leave,
-    /// Says that the process has forked.
+    /// Reports that the process has forked. If it exits soon afterwards, the pager leaves its
+    /// sessions open for the child.
     Forked,
-    /// Carries the timer of a pager that the process uses too, under a number of its choice. Only a
-    /// server gets this.
+    /// Sent only to a local server. Carries the lease timer of an `mcomp pager` that the process
+    /// also uses, so that the server can stop the process's stores if that lease is overrun. The
+    /// process chooses the timer's ID.
     Watch(u64),
-    /// Ends the watch with this number.
+    /// Tells the server to stop watching the lease timer with this ID.
     Unwatch(u64),
-    /// Asks for the oldest fault that waits.
+    /// Asks for the process's oldest blocked page fault, so that the delay can be explained to the
+    /// user.
     AskWait,
-    /// Replies to [`PagerMessage::Hide`].
+    /// Acknowledges [`PagerMessage::Hide`], after the program has dropped its page table entries.
     Hidden,
     /// Replies to [`PagerMessage::Ping`].
     Pong,
 }
 
-/// A message of the pager.
+/// A message from a pager to a program. The `base` fields identify a mapping by its start address
+/// in the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PagerMessage {
-    /// That of `mcomp pager` carries a timer, which has expired while programs must not use the
-    /// cache. `flush_timeout` is the time for which the end of a mapping waits without progress.
+    /// Replies to `Hello`. If the sender is `mcomp pager`, the message carries a timerfd that is
+    /// expired whenever the program must not access the cache. `flush_timeout` says how long an
+    /// unmap or an exit should wait if the pager reports no progress.
     Welcome { flush_timeout: Duration },
-    /// Carries the file. `offset` is the position of block 0, and `number` is for the registration.
+    /// Replies to `Open`, and carries the file to map. `offset` is the position of block 0 in that
+    /// file. The program must include `mapping_id` when it registers the mapping.
     File {
         base: u64,
         offset: u64,
         mapping_id: u32,
         cache_bytes: Option<u64>,
     },
-    /// The pager serves the faults of the mapping.
+    /// Confirms that the pager now serves the mapping's page faults, so the program can allow
+    /// access.
     Registered { base: u64 },
-    /// The oldest sync of the mapping is complete.
+    /// Reports that the mapping's oldest outstanding `Sync` request is complete.
     Synced { base: u64 },
-    /// Replies to [`ProgramMessage::Discard`] and [`ProgramMessage::AskTraffic`], with the traffic
-    /// of the mapping.
+    /// Replies to [`ProgramMessage::Discard`] or [`ProgramMessage::AskTraffic`], with the mapping's
+    /// traffic counters.
     Done {
         base: u64,
         call: u64,
         traffic: Traffic,
     },
-    /// Replies to a pin.
+    /// Replies to [`ProgramMessage::Pin`].
     Pinned {
         base: u64,
         pin: u64,
         reply: PinReply,
     },
-    /// The mapping must not be used.
+    /// Rejects or revokes a mapping. The program must make its pages inaccessible.
     Revoked { base: u64, reason: String },
-    /// The server has all stores of the mapping, and the pager no longer touches its addresses.
+    /// Replies to `Unmap`. All stores to the mapping have reached the server, and the pager won't
+    /// touch its addresses again.
     Unmapped { base: u64 },
-    /// Stores have reached the server, and more are left.
+    /// Reports that a flush is making progress, so that a program that is waiting for it restarts
+    /// its timeout.
     Progress,
-    /// Replies to [`ProgramMessage::AskWait`].
+    /// Replies to [`ProgramMessage::AskWait`] with the oldest blocked page fault, if there is one.
     Waits(Option<Wait>),
-    /// Asks to take all pages of the cache out of the page table.
+    /// Asks the program to drop all its page table entries for the cache, because the pager's lease
+    /// is about to expire.
     Hide,
-    /// Asks whether the program runs.
+    /// Checks whether the program is responsive. It must reply with `Pong`.
     Ping,
-    /// No mapping of this connection may be used, for this reason.
+    /// Revokes all mappings on this connection, for the given reason.
     Ended(String),
-    /// No mapping of the process may be used, because it may have loaded stale bytes.
+    /// Revokes all mappings of the process, even those on other connections, because it may have
+    /// read stale data after a lease overrun.
     Stale,
 }
 
 /// Reply to [`ProgramMessage::Pin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PinReply {
-    /// The pin lasts this long.
+    /// The pages are pinned for this duration.
     Granted(Duration),
-    /// A block is not writable any more, or others need it.
+    /// The pages can't be pinned now, for example because one of them is no longer writable or is
+    /// being recalled.
     Rejected,
-    /// The server takes no pins until the cut of a snapshot has ended.
+    /// The server is taking a snapshot cut, and accepts no pins until that is over.
     AfterCut,
 }
 
-/// A fault that waits.
+/// Describes a blocked page fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wait {
     pub(crate) base: u64,
-    /// Time since the pager has read the fault.
+    /// How long ago the pager learned of the fault.
     pub(crate) time: Duration,
-    /// A sentence.
+    /// Why the fault is blocked, in words that can be shown to the user.
     pub(crate) cause: String,
 }
 
 impl ProgramMessage {
-    /// The error for a message that is not possible now.
+    /// Returns the error for receiving this message when the protocol doesn't allow it.
     pub(crate) fn out_of_order(&self) -> io::Error {
         io::Error::other(format!("a program has sent {self:?} at the wrong time"))
     }
 }
 
-/// Name of a server's socket. The id of a segment is random, so no other segment has the same.
+/// Returns the name of the socket on which a server accepts local programs. It is derived from the
+/// device and inode of the server's segment file.
 ///
-/// The id of the segment would not do, because both processes of a move have it, and they may share
-/// a network namespace.
+/// We can't use the segment's ID instead. While a server is being moved, its old and new process
+/// have the same segment ID, and they might share a network namespace.
 pub(crate) fn server_socket(FileId { device, inode }: FileId) -> String {
     format!("mcomp.map{VERSION}.{device:x}.{inode:x}")
 }
 
-/// Name of the socket of this user's pager with this name.
+/// Returns the socket name of the current user's `mcomp pager` process with the given name.
 pub(crate) fn pager_socket(name: &str) -> String {
     format!("mcomp.pager{VERSION}.{}.{name}", mcomp_net::own_user())
 }

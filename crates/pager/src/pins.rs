@@ -1,8 +1,8 @@
-//! Blocks that a program has pinned, as its pager sees them.
+//! The pager's record of the blocks that a program has pinned.
 //!
-//! The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table, so a pager
-//! cannot stop that. Instead it leaves pinned blocks with the program, until the program unpins
-//! them or the time is over.
+//! With io_uring(7) and `O_DIRECT`, the kernel accesses buffers without going through the page
+//! table, so write-protecting them has no effect. The program therefore pins such buffers, and the
+//! pager leaves those blocks alone until they are unpinned or the pin expires.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -10,24 +10,24 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::overlap;
 use parking_lot::{Condvar, Mutex};
 
-/// Longest time of a pin. Recalls wait for it, so it is below their timeout, and well below the
-/// lease of a pager.
+/// Returns how long a program can keep pages pinned. Recalls have to wait for pins, so this is
+/// shorter than the server's recall timeout, and well below the pager's lease period.
 pub(crate) fn pin_time(lease: Duration) -> Duration {
     Duration::from_millis(1500).min(lease * 2 / 5)
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    /// Taken alone.
+    /// This is a leaf lock.
     pins: Mutex<Vec<PinnedBlocks>>,
-    /// Signalled when a pin is removed.
+    /// Notified when a pin is removed.
     removed: Condvar,
 }
 
 #[derive(Debug)]
 struct PinnedBlocks {
     id: u64,
-    /// Base of its mapping.
+    /// The start address of the mapping through which the blocks were pinned.
     base: u64,
     blocks: Range<u64>,
     end: Instant,
@@ -58,7 +58,7 @@ impl Pins {
         self.keep(|_| false);
     }
 
-    /// Blocks and end of each pin that has not ended.
+    /// Returns the block range and the expiry time of each unexpired pin.
     pub(crate) fn list(&self) -> Vec<(Range<u64>, Instant)> {
         let pins = self.pins.lock();
         let now = Instant::now();
@@ -68,7 +68,7 @@ impl Pins {
             .collect()
     }
 
-    /// Waits until none of these blocks is pinned.
+    /// Waits until all pins on these blocks have been released or have expired.
     pub(crate) fn await_end(&self, blocks: &Range<u64>) {
         let mut pins = self.pins.lock();
         while let Some(&PinnedBlocks { end, .. }) = pins

@@ -1,4 +1,5 @@
-//! A process that maps memory, and the page tables of its mappings, as a pager sees them.
+//! A pager's view of a connected process and its mappings, including the operations on that
+//! process's page tables. Both the server and `mcomp pager` use these types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,77 +26,88 @@ use crate::message::{CacheId, PagerMessage, ProgramMessage, Registration, Traffi
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
-/// Maximum number of processes of a server, or of one cache.
+/// Maximum number of processes that can connect to one server, or to one of a pager's caches.
 pub(crate) const PROGRAMS_MAX: usize = 1024;
-/// Maximum number of mappings of one of them.
+/// Maximum number of mappings that one process can register on one connection.
 const MAPPINGS_MAX: usize = 4 * limits::MAX_MAPPING_SPECS;
-/// Shortest time for which a block stays on a machine after a fault has brought it there. The
-/// thread has to wake up in it.
+/// The minimum time for which a block stays on a machine after a page fault has fetched it. The
+/// faulting thread needs this time to wake up and complete its access.
 pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
-/// Most bytes that one instruction accesses. So near to the border of a page, it may need the other
-/// page too.
+/// The most bytes that a single instruction accesses. If a fault is within this distance of a page
+/// boundary, the instruction might need the adjacent page too.
 pub(crate) const ACCESS_BYTES_MAX: u64 = 64;
-/// Time for the first message of a program.
+/// How long we wait for a newly connected program to send its first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after a fork in which the child may still rely on the references of its parent. A session
-/// lasts as long by itself.
+/// If a process exits within this time after forking, we leave its sessions open, because the child
+/// might still rely on the parent's references to allocations. An abandoned session expires by
+/// itself after the same time.
 const FORK_TIME: Duration = Duration::from_secs(10);
-/// Time between the end of a connection and that of its process.
+/// How long we wait for a process to exit after its connection has closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connected process.
+/// A process that is connected to this pager.
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) channel: Channel,
-    /// `None` in the plain userfault level, whose stores cannot be stopped.
+    /// The process's userfaultfd. `None` if it isn't allowed to use one, in which case we can't
+    /// stop its stores.
     pub(crate) userfault: Option<Arc<Userfault>>,
-    /// Readable when the process has ended. The child of a fork would keep the connection open.
+    /// The process's pidfd, which becomes readable when it exits. We can't rely on the connection
+    /// closing, because a forked child could keep it open.
     pub(crate) process: Option<Arc<OwnedFd>>,
-    /// Its id in its own namespace, and in that of the pager.
+    /// The process ID as the process itself sees it. `local_pid` is its ID in the pager's PID
+    /// namespace, if it is visible there.
     pub(crate) pid: u32,
     local_pid: Option<i32>,
     userfault_level: UserfaultLevel,
     pub(crate) pins: Pins,
-    /// Time of its last fork. A leaf lock.
+    /// When the process last forked. This is a leaf lock.
     pub(crate) forked_at: Mutex<Option<Instant>>,
-    /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
+    /// Used only by servers: when we sent a ping that the program hasn't answered yet. This is a
+    /// leaf lock.
     pub(crate) pinged_at: Mutex<Option<Instant>>,
-    /// In place: whether the process may have loaded stale bytes from a cache. Held while a fault
-    /// is served, so that none is served after a revocation or in doubt. Taken before the locks of
-    /// blocks.
+    /// Used only by servers: whether the process may have read stale data, because the
+    /// `mcomp pager` that it also uses has overrun a lease.
+    ///
+    /// This lock is also held while we serve a page fault, so that no fault is served after an
+    /// overrun or a revocation has been recorded. Take it before any block lock.
     pub(crate) has_overrun: Mutex<bool>,
 }
 
-/// A registered mapping. Its atomics are relaxed, because locks of its pager order them.
+/// A registered mapping, through which the pager changes the program's page table. The atomics use
+/// relaxed ordering, because the pager's locks provide the synchronization.
 #[derive(Debug)]
 pub(crate) struct PageTable {
     pub(crate) program: Arc<Program>,
     pub(crate) registration: Registration,
-    /// Blocks of the registration.
+    /// The range of the server's blocks that the mapping covers.
     pub(crate) blocks: Range<u64>,
-    /// Whether the program was told that it is registered.
+    /// Whether we have told the program that the mapping is registered and can be used.
     pub(crate) is_admitted: AtomicBool,
-    /// Whether the program has removed the pages.
+    /// Whether the program has unmapped the pages, after which we must not touch their addresses.
     pub(crate) is_gone: AtomicBool,
-    /// In place: time of the revocation. A leaf lock.
+    /// Used only by servers: when we revoked the mapping, if we have. This is a leaf lock.
     pub(crate) revoked_at: Mutex<Option<Instant>>,
-    /// In place: whether this is a plain mapping that keeps its blocks from other machines.
+    /// Used only by servers: whether the mapping's blocks must not be granted to other machines,
+    /// because its program has no userfaultfd.
     pub(crate) keeps_at_home: AtomicBool,
-    /// In place: faults that the server has served.
+    /// Used only by servers: the number of page faults in this mapping, for reports.
     pub(crate) faults: AtomicU64,
-    /// In place: blocks that the last fault has asked for. A leaf lock.
+    /// Used only by servers: the read-ahead range of the previous page fault, for detecting
+    /// sequential access. This is a leaf lock.
     pub(crate) last_range: Mutex<Range<u64>>,
-    /// In a cache: traffic for its blocks since the registration. A leaf lock.
+    /// Used only by `mcomp pager`: how much data was transferred for this mapping's blocks since it
+    /// was registered. This is a leaf lock.
     pub(crate) traffic: Mutex<Traffic>,
 }
 
-/// The mappings of one process, by their base.
+/// The mappings of one process, keyed by their start address in that process.
 #[derive(Debug, Default)]
 pub(crate) struct Mappings(BTreeMap<u64, Arc<PageTable>>);
 
 impl Program {
-    /// Waits for the first message of a connection. Returns the cache that the program asks for, if
-    /// any.
+    /// Waits for the `Hello` message on a new connection. Returns the program, and the server
+    /// memory that it wants to map if it named any.
     pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, Option<CacheId>)> {
         let local_pid = getsockopt(&stream, PeerCredentials)
             .ok()
@@ -146,7 +158,7 @@ impl Program {
         self.channel.send(message);
     }
 
-    /// Rejects or ends a mapping.
+    /// Tells the program that its mapping at address `base` is rejected or revoked.
     pub(crate) fn revoke(&self, base: u64, reason: &str) {
         self.notify(&PagerMessage::Revoked {
             base,
@@ -154,12 +166,13 @@ impl Program {
         });
     }
 
-    /// Rejects or ends all mappings.
+    /// Tells the program that all its mappings on this connection are rejected or revoked.
     pub(crate) fn end(&self, reason: &str) {
         self.notify(&PagerMessage::Ended(limits::cut_message(reason).to_owned()));
     }
 
-    /// The two events after which to call [`Program::receive_message`].
+    /// Returns the poll events for socket activity and for process exit. Call
+    /// [`Program::receive_message`] when either fires.
     pub(crate) fn events(&self) -> [PollFd<'_>; 2] {
         let of_channel = || self.channel.event(PollFlags::empty());
         [
@@ -170,11 +183,12 @@ impl Program {
         ]
     }
 
-    /// Takes the next message. A program that does not read its notices has to wait, so that their
-    /// number is limited.
+    /// Receives the program's next message, if there is one. We read nothing while our own messages
+    /// to the program are queued. This backpressure keeps the queue bounded if the program doesn't
+    /// read its replies.
     ///
     /// # Errors
-    /// The connection or the process has ended.
+    /// Fails if the connection has closed or the process has exited.
     pub(crate) fn receive_message(&self) -> io::Result<Option<(ProgramMessage, Vec<OwnedFd>)>> {
         let message = if self.channel.flush() {
             self.channel.receive()?
@@ -191,8 +205,8 @@ impl Program {
         self.process.as_deref().is_some_and(event::is_readable)
     }
 
-    /// Processor time of all threads of the process. `None` if it has ended, or is not visible from
-    /// this namespace.
+    /// Returns the CPU time that all threads of the process have used. `None` if it has exited, or
+    /// isn't visible in our PID namespace.
     pub(crate) fn processor_time(&self) -> Option<Duration> {
         let pid = self.local_pid?;
         let mut clock = 0;
@@ -200,7 +214,7 @@ impl Program {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        // SAFETY: each call writes only the variable that it gets.
+        // SAFETY: both calls only write to the local variables that we pass to them.
         let is_read = unsafe {
             libc::clock_getcpuclockid(pid, &mut clock) == 0
                 && libc::clock_gettime(clock, &mut time) == 0
@@ -208,7 +222,8 @@ impl Program {
         is_read.then(|| Duration::new(time.tv_sec.cast_unsigned(), time.tv_nsec as u32))
     }
 
-    /// Whether the process ends together with its connection. It may have closed only that.
+    /// Waits briefly for the process to exit after its connection has closed, and returns whether
+    /// it did. It might have only closed the connection and still be running.
     pub(crate) fn await_exit(&self) -> bool {
         let has_ended = |process| {
             event::wait([event::readable(process)], Some(EXIT_TIMEOUT)).is_ok_and(|ready| ready[0])
@@ -216,7 +231,8 @@ impl Program {
         self.process.as_deref().is_some_and(has_ended)
     }
 
-    /// Asks the program whether it runs, unless it owes a reply already.
+    /// Sends a ping to check that the program is responsive, unless an earlier ping is still
+    /// unanswered.
     pub(crate) fn ping(&self) {
         let mut pinged_at = self.pinged_at.lock();
         if pinged_at.is_none() {
@@ -228,7 +244,7 @@ impl Program {
 }
 
 impl Mappings {
-    /// Adds a mapping of a memory with `k_bytes`, or returns the reason against it.
+    /// Validates and adds a mapping. `k_bytes` is the size of the server's memory.
     pub(crate) fn add(
         &mut self,
         program: &Arc<Program>,
@@ -274,8 +290,9 @@ impl Mappings {
         self.0.values()
     }
 
-    /// The mapping and the block of a fault. If there is none, the program repeats the fault after
-    /// its registration or end.
+    /// Finds the mapping and the block that a page fault refers to. If there is none, the caller
+    /// can drop the fault, because the program wakes the faulting thread once the mapping has been
+    /// registered or revoked.
     pub(crate) fn find(&self, fault: Fault) -> Option<(Arc<PageTable>, u64)> {
         let (base, mapping) = self.0.range(..=fault.address).next_back()?;
         let block = mapping.blocks.start + (fault.address - base) / BLOCK_SIZE;
@@ -283,7 +300,8 @@ impl Mappings {
             .then(|| (Arc::clone(mapping), block))
     }
 
-    /// Sessions to close now that the process ends.
+    /// Returns the metadata sessions to close when this process exits. The set is empty if it
+    /// forked recently, because the child might still depend on them.
     pub(crate) fn sessions(&self) -> BTreeSet<u128> {
         let has_child = |program: &Program| {
             program
@@ -311,7 +329,7 @@ impl PageTable {
         }
     }
 
-    /// Tells the program that it is registered, unless it knows that.
+    /// Tells the program that the mapping is registered and can be used, unless we already have.
     pub(crate) fn admit(&self) {
         if !self.is_admitted.swap(true, Relaxed) {
             self.program
@@ -319,7 +337,7 @@ impl PageTable {
         }
     }
 
-    /// Replies to a call of the program.
+    /// Replies to the program's discard or traffic request with ID `call`.
     pub(crate) fn reply(&self, call: u64) {
         let traffic = *self.traffic.lock();
         self.program.notify(&PagerMessage::Done {
@@ -329,7 +347,8 @@ impl PageTable {
         });
     }
 
-    /// Address and length of blocks in the program.
+    /// Converts a block range to its start address and length in bytes in the program's address
+    /// space.
     fn pages(&self, blocks: &Range<u64>) -> (u64, u64) {
         (
             self.base() + (blocks.start - self.blocks.start) * BLOCK_SIZE,
@@ -337,7 +356,7 @@ impl PageTable {
         )
     }
 
-    /// Protects those of the blocks that the program maps.
+    /// Write-protects the given blocks in the program, as far as they lie within this mapping.
     pub(crate) fn protect(&self, blocks: &Range<u64>) {
         let own = common(blocks, &self.blocks);
         if own.is_empty() || self.is_gone.load(Relaxed) {
@@ -348,24 +367,27 @@ impl PageTable {
         };
         let (start, len) = self.pages(&own);
         match userfault.protect(start, len) {
-            // A part of the range has other memory. The kernel stops there, and the rest may still
-            // be writable.
+            // Part of the range is no longer registered with userfaultfd. The kernel stops at that
+            // point, so later pages could still be writable. Protect each page individually
+            // instead.
             Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
                 for block in own {
                     self.protect(&(block..block + 1));
                 }
             }
-            // Otherwise the memory or the program does not exist any more.
+            // Any other error means that the memory or the process is gone, so there is nothing to
+            // protect.
             _ => {}
         }
     }
 
-    /// Lets the program access the first of `blocks`, and the others as far as one system call
-    /// reaches. Threads that wait for them continue. `are_present` says that the pages are probably
-    /// in the page table, and protected.
+    /// Grants the program access to the first of `blocks`, and to as many of the following ones as
+    /// a single system call covers. Threads that are blocked on these pages resume. `are_present`
+    /// is a hint that the pages are already in the page table and only write-protected.
     ///
     /// # Errors
-    /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which shows no protected pages.
+    /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which can't install pages
+    /// write-protected.
     pub(crate) fn allow(
         &self,
         blocks: &Range<u64>,
@@ -387,7 +409,8 @@ impl PageTable {
             userfault.show(start, len, !stores)
         };
         match allowed {
-            // madvise(2), mlock(2) or mprotect(2) has split the mapping into several areas.
+            // The range spans several kernel VMAs, because madvise(2), mlock(2) or mprotect(2) has
+            // split the mapping. Retry with the first half.
             Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => self.allow(
                 &(blocks.start..blocks.start.midpoint(blocks.end)),
                 mode,
@@ -396,30 +419,34 @@ impl PageTable {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && stores => {
                 self.allow(&first, mode, true)
             }
-            // Another thread had the same fault, or the program has unmapped the page.
+            // The page was already installed for another thread's fault, or the program has
+            // unmapped it. Either way, just wake the waiting threads.
             Err(error)
                 if error.kind() == io::ErrorKind::AlreadyExists || is_outside_area(&error) =>
             {
                 userfault.wake(start, BLOCK_SIZE)
             }
-            // The process is gone, and its connection ends soon.
+            // The process has exited. We will clean up when we notice that its connection has
+            // closed.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
             allowed => allowed,
         }
     }
 }
 
-/// Reason for the end of a mapping whose program has accessed the lost block at `addr`.
+/// Returns the message for revoking a mapping because its program accessed the lost block at
+/// `addr`.
 pub(crate) fn lost_reason(addr: u64) -> String {
     Rejection::LostBlock { addr }.to_string()
 }
 
-/// Reason for the end of a mapping whose fault has failed.
+/// Returns the message for revoking a mapping because we failed to resolve one of its page faults.
 pub(crate) fn failure_reason(error: &io::Error) -> String {
     format!("a page could not be mapped: {error}")
 }
 
-/// Whether a range does not lie in one registered area of the kernel.
+/// Whether a userfaultfd error means that the address range doesn't lie within a single registered
+/// VMA.
 fn is_outside_area(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ENOENT)
 }

@@ -1,4 +1,5 @@
-//! System calls of userfaultfd(2), by which a process decides about the page tables of another one.
+//! A wrapper for userfaultfd(2). A program creates the descriptor and passes it to its pager, which
+//! then receives the program's page faults and controls its page tables from outside.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -12,7 +13,7 @@ use mcomp_wire::mapping::{Mode, UserfaultLevel};
 use crate::error::MapError;
 use crate::event;
 
-/// Requests of ioctl(2), from linux/userfaultfd.h.
+/// The ioctl(2) request codes, from `linux/userfaultfd.h`.
 const IOC_NEW: u64 = 0xaa00;
 const API: u64 = 0xc018_aa3f;
 const REGISTER: u64 = 0xc020_aa00;
@@ -21,43 +22,47 @@ const WRITEPROTECT: u64 = 0xc018_aa06;
 const CONTINUE: u64 = 0xc020_aa07;
 const POISON: u64 = 0xc020_aa08;
 
-/// Version of the interface.
+/// The API version that we request in the `UFFDIO_API` handshake.
 const UFFD_API: u64 = 0xaa;
-/// Faults of pages that are in shared memory and not in the page table; exact addresses; write
-/// protection of shared memory.
+/// The features that we need: `MINOR_SHMEM` (faults on pages that exist in shared memory but aren't
+/// in the page table), `EXACT_ADDRESS`, and `WP_HUGETLBFS_SHMEM` (write protection for shared
+/// memory).
 const FEATURES: u64 = (1 << 10) | (1 << 11) | (1 << 12);
-/// Modes of a registration: missing pages, protected pages, and pages that are only missing in the
-/// page table.
+/// The kinds of faults that we register for: `MISSING` (the page doesn't exist in the file), `WP`
+/// (it is write-protected), and `MINOR` (it exists but isn't in the page table).
 const MODES: u64 = 1 | 2 | 4;
-/// Only faults of user code are reported.
+/// `UFFD_USER_MODE_ONLY`: report only faults from user code, and not those inside system calls.
+/// This needs no privileges.
 const USER_MODE_ONLY: i32 = 1;
-/// Flags of a fault.
+/// Flags in a page fault message: the access is a store, and the page is write-protected.
 const FAULT_WRITE: u64 = 1;
 const FAULT_PROTECTED: u64 = 2;
-/// Kind of a message about a fault.
+/// `UFFD_EVENT_PAGEFAULT`: the message type for a page fault.
 const EVENT_FAULT: u8 = 0x12;
-/// Bytes of a message.
+/// The size of `struct uffd_msg`.
 const MESSAGE_BYTES: usize = 32;
 
-/// Userfault level that a mapping of this process would have.
+/// Probes how much of userfaultfd(2) this process is allowed to use, and thus which level a new
+/// mapping would get.
 ///
 /// # Errors
-/// The reason why this process has no userfaultfd(2).
+/// Explains why this process can't use userfaultfd at all.
 pub fn available_userfault() -> Result<UserfaultLevel, MapError> {
     Userfault::create().map(|(_, userfault_level)| userfault_level)
 }
 
-/// Descriptor that reports the faults of registered memory.
+/// A userfaultfd, which reports page faults in registered memory and lets us resolve them.
 #[derive(Debug)]
 pub(crate) struct Userfault(Descriptor<OwnedFd>);
 
-/// A thread that waits for a page.
+/// A page fault that the kernel has reported. The faulting thread is blocked until we resolve it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) address: u64,
-    /// The thread stores to the page.
+    /// Whether the access is a store rather than a load.
     pub(crate) stores: bool,
-    /// The page is in the page table, and protected.
+    /// Whether the page is already in the page table, and the fault was caused by its write
+    /// protection.
     pub(crate) is_protected: bool,
 }
 
@@ -80,7 +85,7 @@ impl Fault {
         })
     }
 
-    /// Right that the thread needs.
+    /// Returns the access that the faulting thread needs.
     pub(crate) fn mode(self) -> Mode {
         if self.stores { Mode::Write } else { Mode::Read }
     }
@@ -92,15 +97,15 @@ impl Fault {
         }
     }
 
-    /// Accessed byte of the page.
+    /// Returns the offset of the faulting byte within its page.
     pub(crate) fn offset(self) -> u16 {
         (self.address % BLOCK_SIZE) as u16
     }
 }
 
 impl Userfault {
-    /// Creates a descriptor for the memory of this process, with the best userfault level that the
-    /// system allows.
+    /// Creates a userfaultfd for this process's memory. We prefer one that also reports faults
+    /// inside system calls, and fall back to one that reports only faults from user code.
     pub(crate) fn create() -> Result<(Userfault, UserfaultLevel), MapError> {
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
         let created = from_device(flags)
@@ -111,7 +116,8 @@ impl Userfault {
         });
         let (file, userfault_level) = created.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOSYS) => MapError::Kernel(error),
-            // Linux before 5.11 does not know the flag.
+            // `EINVAL` comes from kernels before 5.11, which don't know the `UFFD_USER_MODE_ONLY`
+            // flag.
             Some(libc::EPERM | libc::EACCES | libc::EINVAL) => MapError::NotPermitted(error),
             _ => MapError::io("create a userfaultfd")(error),
         })?;
@@ -122,18 +128,18 @@ impl Userfault {
         Ok((userfault, userfault_level))
     }
 
-    /// Descriptor of another process.
+    /// Wraps a userfaultfd that a program has sent us.
     pub(crate) fn of_program(file: OwnedFd) -> Userfault {
         Userfault(file.into())
     }
 
-    /// Whether the program has closed the descriptor.
+    /// Whether the user's program has closed our file descriptor behind our back.
     pub(crate) fn is_closed(&self) -> bool {
         !self.0.is_own()
     }
 
-    /// Whether a thread waits for a page. Without /proc, only faults count that the pager has not
-    /// read.
+    /// Whether any thread is blocked in a page fault. If `/proc` isn't available, we can only
+    /// detect faults that the pager hasn't read yet.
     pub(crate) fn has_waiting_threads(&self) -> bool {
         let info =
             std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd()))
@@ -145,8 +151,8 @@ impl Userfault {
         }
     }
 
-    /// Whether the memory of the process still exists. The request is for a page that no program
-    /// registers.
+    /// Whether the process's address space still exists. We probe it by write-protecting a page
+    /// that no program ever registers, which fails with `ESRCH` only if the address space is gone.
     pub(crate) fn has_address_space(&self) -> bool {
         match self.protect(1 << 20, BLOCK_SIZE) {
             Ok(()) => true,
@@ -154,28 +160,30 @@ impl Userfault {
         }
     }
 
-    /// Reports faults in this range of this process's memory from now on.
+    /// Registers an address range of this process, so that its page faults are reported from now
+    /// on.
     pub(crate) fn register(&self, start: u64, len: u64) -> io::Result<()> {
         self.call(REGISTER, &mut [start, len, MODES, 0])
     }
 
-    /// Protects pages from stores. When it returns, no store is under way.
+    /// Write-protects pages. When this returns, no store to them is in progress.
     pub(crate) fn protect(&self, start: u64, len: u64) -> io::Result<()> {
         self.call(WRITEPROTECT, &mut [start, len, 1])
     }
 
-    /// Ends the protection of pages, and continues the threads that wait for them.
+    /// Removes the write protection from pages, and wakes the threads that are blocked on them.
     pub(crate) fn unprotect(&self, start: u64, len: u64) -> io::Result<()> {
         self.call(WRITEPROTECT, &mut [start, len, 0])
     }
 
-    /// Puts pages into the page table, and continues the threads that wait for them. Stops at the
-    /// first page that is there already: the error is `AlreadyExists` if that is the first one.
+    /// Installs pages of the backing file in the page table, optionally write-protected, and wakes
+    /// the threads that are blocked on them. The kernel stops at the first page that is already
+    /// installed. That is an `AlreadyExists` error only if it is the very first page of the range.
     pub(crate) fn show(&self, start: u64, len: u64, is_protected: bool) -> io::Result<()> {
         let mode = if is_protected { 2 } else { 0 };
         loop {
-            // The kernel replaces the last word by the number of bytes that it has mapped, or by an
-            // error.
+            // The kernel overwrites the last word with the number of bytes that it mapped, or with
+            // a negative error code. We count partial progress as success.
             let mut request = [start, len, mode, 0];
             match self.call_once(CONTINUE, &mut request) {
                 Err(_) if request[3].cast_signed() > 0 => return Ok(()),
@@ -185,23 +193,24 @@ impl Userfault {
         }
     }
 
-    /// Makes each access to the page of a fault fail. It needs Linux 6.6, and a page that is not in
-    /// the page table.
+    /// Makes every access to the faulting page raise SIGBUS. This requires Linux 6.6, and works
+    /// only if the page isn't in the page table.
     pub(crate) fn poison(&self, fault: Fault) -> io::Result<()> {
         let page = fault.address / BLOCK_SIZE * BLOCK_SIZE;
-        // A missing page may keep its protection, which is in the way.
+        // An absent page can still have a write-protection marker in the page table, which would
+        // make the poison request fail.
         if !fault.is_protected {
             self.unprotect(page, BLOCK_SIZE)?;
         }
         self.call(POISON, &mut [page, BLOCK_SIZE, 0, 0])
     }
 
-    /// Continues the threads that wait for these pages.
+    /// Wakes the threads that are blocked on these pages, so that they retry their accesses.
     pub(crate) fn wake(&self, start: u64, len: u64) -> io::Result<()> {
         self.call(WAKE, &mut [start, len])
     }
 
-    /// Takes some of the faults that have happened. It does not wait.
+    /// Reads a batch of pending page faults, without blocking. More can remain after the call.
     pub(crate) fn faults(&self) -> io::Result<Vec<Fault>> {
         let mut messages = [0; 16 * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut messages) {
@@ -215,7 +224,8 @@ impl Userfault {
         }
     }
 
-    /// Repeats the request while another thread changes the address space.
+    /// Makes an ioctl, retrying on `EAGAIN`, which the kernel returns while another thread is
+    /// changing the address space.
     fn call<const WORDS: usize>(&self, request: u64, words: &mut [u64; WORDS]) -> io::Result<()> {
         loop {
             match self.call_once(request, words) {
@@ -230,9 +240,9 @@ impl Userfault {
         request: u64,
         words: &mut [u64; WORDS],
     ) -> io::Result<()> {
-        // SAFETY: the kernel reads and writes as many words as the request has, which is the length
-        // of the array. The pages of other processes that change are those of shared memory, which
-        // no Rust reference covers.
+        // SAFETY: the kernel reads and writes only the request's argument struct, and the array has
+        // exactly that size. The only pages that the request changes are shared memory, which no
+        // Rust reference covers.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, words.as_mut_ptr()) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -250,19 +260,20 @@ impl AsFd for Userfault {
     }
 }
 
-/// The device has permissions like any other file, so an administrator can allow it to a user.
+/// Creates a userfaultfd through `/dev/userfaultfd`. The device has ordinary file permissions, so
+/// an administrator can grant access to individual users.
 fn from_device(flags: i32) -> io::Result<OwnedFd> {
     let device = OpenOptions::new()
         .read(true)
         .write(true)
         .custom_flags(libc::O_CLOEXEC)
         .open("/dev/userfaultfd")?;
-    // SAFETY: the request has a number as its argument, and returns a new descriptor.
+    // SAFETY: this ioctl takes only an integer argument, and returns a new file descriptor.
     owned(unsafe { libc::ioctl(device.as_raw_fd(), IOC_NEW as _, flags) })
 }
 
 fn from_system_call(flags: i32) -> io::Result<OwnedFd> {
-    // SAFETY: the call has a number as its argument, and returns a new descriptor.
+    // SAFETY: this system call takes only an integer argument, and returns a new file descriptor.
     owned(unsafe { libc::syscall(libc::SYS_userfaultfd, flags) } as RawFd)
 }
 

@@ -1,9 +1,10 @@
-//! The server as the home of blocks that other machines map: [`Home`] with a segment, threads and a
+//! The server's coherence directory, which tracks the pagers on other machines and the blocks that
+//! they cache. It connects the [`Home`] state machine to the shared memory segment, threads and the
 //! clock.
 //!
-//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a
-//! pager that is expired or leaves are searched. A server without pagers does not take it for
-//! requests.
+//! A single lock guards the directory's state. The longest operations under it are copying up to 1
+//! MiB, and scanning the blocks of a pager that expires or leaves. As long as no pager is attached,
+//! client requests don't take the lock at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -35,40 +36,46 @@ mod link;
 pub use leases::LeaseRules;
 pub use link::{LinkError, PagerLink};
 
-/// Time for which a pin waits while no pager returns anything. Clients wait longer for their reply.
+/// How long the server waits for recalled blocks if no pager makes any progress. This is shorter
+/// than the clients' request timeout, so that they receive our error.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Areas that a cut recalls at a time.
+/// How many 1 MiB areas we recall at a time when collecting dirty blocks for a snapshot.
 const CUT_AREAS: usize = 4;
-/// Writable blocks that a pager may have at the beginning of a cut, 4 MiB. All machines wait for
-/// them.
+/// The number of writable blocks (4 MiB) that a pager can keep until a snapshot cut begins. Writers
+/// on all machines stall while these are recalled, so we drain pagers with more blocks beforehand.
 const CUT_BLOCKS_MAX: usize = 1024;
 
-/// Token of a pager while it is given up. No pager can attach with it.
+/// Replaces a pager's token in the segment while we are expelling it. No pager can attach with this
+/// value, and a restarted server that finds it completes the expulsion.
 const EXPELLED_TOKEN: u64 = u64::MAX;
 
-/// Returns the reason if a program may not map memory.
+/// A callback that decides whether a new mapping is allowed. Its error is shown to the program.
 pub(crate) type MappingCheck = Box<dyn Fn(&MappingSpec) -> Result<(), BoxError> + Send + Sync>;
 
-/// The pagers of one server, and their blocks.
+/// Tracks the remote pagers that are attached to this server, and the blocks that they hold.
 pub(crate) struct Directory {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     timers: Arc<Timers>,
     rules: LeaseRules,
-    /// Name of this machine.
+    /// This machine's host name, for reports.
     machine: Arc<str>,
     pub(crate) check: OnceLock<MappingCheck>,
-    /// Faults that were served, in place and for pagers.
+    /// The total number of page faults that we have served, for both local programs and remote
+    /// pagers.
     pub(crate) faults: AtomicU64,
-    /// SeqCst: a request either sees it, or the first pager waits for that request.
+    /// Whether any remote pager is attached. We use `SeqCst` so that a concurrent client request
+    /// either sees this flag, or is seen and waited for when the first pager attaches.
     has_pagers: AtomicBool,
-    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes
-    /// expired, so that its thread hides no block that programs use again. Taken before `state`.
+    /// A connection thread holds this for reading while it prepares grants, which removes the
+    /// granted pages from local programs. We take it for writing to replace a pager's connection or
+    /// expire its lease. Otherwise the old thread could still remove a page that local programs are
+    /// using again. Lock this before `state`.
     granting: RwLock<()>,
     state: Mutex<DirectoryState>,
-    /// Signalled after each change of `state`.
+    /// Notified whenever `state` changes.
     changed: Condvar,
-    /// Signalled when the server stops.
+    /// Notified when the server shuts down, to wake the lease timer thread.
     stopping: Condvar,
 }
 
@@ -78,67 +85,78 @@ struct DirectoryState {
     pagers: BTreeMap<PagerId, RemotePager>,
     busy: BusyBlocks,
     last_pin: u64,
-    /// The pins of faults that are not ready, each with the waker of its thread and the state that
-    /// this knows.
+    /// Block reservations (pins) for local page faults that couldn't be granted immediately, by pin
+    /// ID. Each has the waker of the thread that serves the fault, and the pin state that we last
+    /// told it about.
     fault_pins: BTreeMap<u64, (Arc<Waker>, PinState)>,
-    /// Number of answered recalls.
+    /// Counts the times that a pager has answered a recall or returned blocks. Waiting threads
+    /// watch it to detect progress.
     returns: u64,
-    /// Ticks of the timer since the pagers were read from the segment.
+    /// The number of lease timer ticks since we loaded the list of pagers from the segment.
     ticks: u64,
-    /// The first of these, which do not count: pagers still rely on the lease of an earlier server,
-    /// which may have been longer.
+    /// The number of initial ticks that don't count towards lease expiry. The previous server
+    /// process may have granted longer leases than we do, and pagers still rely on those.
     excess_ticks: u64,
     is_stopping: bool,
 }
 
-/// A pager that may hold blocks.
+/// What the server knows about a pager on another machine that might hold some of its blocks.
 #[derive(Default)]
 struct RemotePager {
     token: u64,
     machine: Arc<str>,
-    /// Unknown until it connects to this process.
+    /// The address or local user that the pager connected from. `None` if we loaded the pager from
+    /// the segment and it hasn't reconnected yet.
     origin: Option<PeerOrigin>,
-    /// Wakes the thread of its connection, if it has one.
+    /// Wakes the thread that serves this pager's connection. `None` while it is disconnected.
     waker: Option<Arc<Waker>>,
-    /// Its claims by their numbers.
+    /// The mappings that the pager has announced, by the ID that it chose for each.
     mappings: BTreeMap<u32, RemoteMapping>,
-    /// Tags of rejected claims by their numbers, until it confirms their end. An earlier server may
-    /// have allowed them.
+    /// Mappings that we rejected and that the pager hasn't unmapped yet, as a map from their ID to
+    /// their tag (see `Pager::may_have_tag`). They could still be in use, because a previous server
+    /// process may have accepted them.
     rejected: BTreeMap<u32, u64>,
-    /// Whether it has announced all claims to this process.
+    /// Whether the pager has announced all its mappings since this server process started.
     is_announced: bool,
-    /// It holds no block outside of the areas with these numbers.
+    /// The indices of the 1 MiB areas in which the pager might hold blocks. This spares us from
+    /// scanning the whole segment.
     areas: BTreeSet<u64>,
-    /// Those with writable blocks when it became expired. Reports search only these, because a
-    /// cache may be very large.
+    /// The 1 MiB areas in which the pager held writable blocks when its lease expired. Reports scan
+    /// only these for poisoned blocks, because the pager's cache could be very large.
     poisoned_areas: Vec<u64>,
-    /// Ticks since its last exchange.
+    /// Lease timer ticks since the pager last renewed its lease.
     quiet_ticks: u64,
-    /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the
-    /// lease runs out.
+    /// For how many lease timer ticks we have been waiting for the pager to answer a recall or
+    /// revocation, or to reconnect. After a whole lease period we reject its requests, so that
+    /// heartbeats alone can't keep its lease alive.
     owing_ticks: u64,
-    /// Whether it has fetched while it owed that reply. Then it is not stopped.
+    /// Whether the pager has fetched blocks while a recall was unanswered. That proves that it
+    /// hasn't suspended access, so we don't accept returned blocks as a substitute for the answer.
     has_fetched_in_debt: bool,
-    /// Time of the oldest store that it has not sent, by its last report.
+    /// The time of the pager's oldest store that it hasn't written back yet, according to its last
+    /// heartbeat.
     oldest_store: Option<Instant>,
 }
 
 struct RemoteMapping {
     info: MappingInfo,
     faults: u64,
-    /// Reason of a revocation that the pager has not confirmed.
+    /// If we have revoked the mapping and are waiting for the pager to confirm that, the reason for
+    /// the revocation.
     revoked: Option<String>,
-    /// The same for a revocation that no thread waits for.
+    /// If we have revoked the mapping without waiting for the pager's confirmation, the reason for
+    /// the revocation.
     revoked_lazily: Option<String>,
 }
 
 impl RemotePager {
-    /// Blocks that it may hold.
+    /// Returns a superset of the blocks that this pager holds: all blocks in the areas that it has
+    /// fetched from.
     fn blocks(&self, segment: &Segment) -> impl Iterator<Item = u64> + Clone {
         self.areas.iter().flat_map(|area| blocks_of(segment, *area))
     }
 
-    /// Blocks to which it may store, if it has this number.
+    /// Returns the blocks that this pager holds with write access. `id` must be this pager's ID.
     fn writable(&self, id: PagerId, segment: &Segment) -> impl Iterator<Item = u64> {
         self.blocks(segment)
             .filter(move |block| is_writer(segment, 1 << id, *block))
@@ -150,7 +168,8 @@ impl RemotePager {
         self.poisoned_areas = self.areas.iter().copied().filter(is_poisoned).collect();
     }
 
-    /// Number of its poisoned blocks, if it is expired and has this number.
+    /// Counts the blocks that are poisoned (unreadable) because this pager held them for writing
+    /// when its lease expired. `id` must be this pager's ID.
     fn poisoned_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
         let blocks = self
             .poisoned_areas
@@ -168,7 +187,8 @@ impl RemotePager {
     }
 }
 
-/// Blocks that the server uses. No pager gets a conflicting right to them until this is dropped.
+/// A guard that reserves blocks for the server's own use. No remote pager is granted conflicting
+/// access to them until it is dropped.
 #[must_use]
 pub struct Pin<'a> {
     directory: &'a Directory,
@@ -229,8 +249,9 @@ impl Directory {
         directory
     }
 
-    /// Takes the pagers of an earlier server from the segment. The live ones get a new lease, in
-    /// which they can connect again. No link and no pin may exist.
+    /// Loads the list of pagers that a previous server process left in the segment. Those whose
+    /// lease hadn't expired get a fresh lease, which gives them time to reconnect. There must be no
+    /// pager connections and no pinned blocks when this is called.
     pub(crate) fn load(&self) {
         let segment = &self.segment;
         let lease = self.lease();
@@ -257,7 +278,8 @@ impl Directory {
         });
     }
 
-    /// Ends the connections of all pagers. They keep their blocks, as through a restart.
+    /// Closes the connections to all pagers. They keep their blocks, just as they would across a
+    /// server restart.
     pub(crate) fn disconnect_all(&self) {
         let _granting = self.granting.write();
         self.change(|DirectoryState { home, pagers, .. }| {
@@ -283,18 +305,20 @@ impl Directory {
         self.has_pagers.load(SeqCst)
     }
 
-    /// Bits of the pagers that prevent an access of this machine. Without a pin, that may change at
-    /// any time.
+    /// Returns a bitmap of the remote pagers that would have to return a block before this machine
+    /// can access it in `mode`. Unless the block is pinned, the answer can change at any time.
     pub(crate) fn conflicting_holders(&self, block: u64, mode: Mode) -> u128 {
         self.blocks().holders(block).conflicting_holders(None, mode)
     }
 
-    /// Returns the reason if a program may not map memory.
+    /// Asks the server's callback whether a new mapping is allowed. Blocks until that callback has
+    /// been installed.
     pub(crate) fn check(&self, spec: &MappingSpec) -> Result<(), Rejection> {
         self.check.wait()(spec).map_err(Rejection::Check)
     }
 
-    /// Recalls blocks for an access of this machine.
+    /// Reserves blocks for an access on this machine, and waits until the remote pagers with
+    /// conflicting copies have returned them.
     pub(crate) fn pin(&self, ranges: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         let mut state = self.state.lock();
         let pin = self.add_pin(&mut state, ranges);
@@ -325,7 +349,8 @@ impl Directory {
         result.map(|()| pin)
     }
 
-    /// Like [`Directory::pin`], without a wait. `waker` announces each change of [`Pin::state`].
+    /// Like [`Directory::pin`], but returns immediately. `waker` is woken whenever the result of
+    /// [`Pin::state`] changes.
     pub(crate) fn pin_for_fault(&self, range: (Range<u64>, Need), waker: &Arc<Waker>) -> Pin<'_> {
         let mut state = self.state.lock();
         let pin = self.add_pin(&mut state, vec![range]);
@@ -345,8 +370,9 @@ impl Directory {
         }
     }
 
-    /// Recalls all changed blocks while programs continue. Then it pauses the pagers that have many
-    /// again, and recalls those.
+    /// Prepares for a snapshot cut by recalling all writable blocks while the programs keep
+    /// running. Pagers that have acquired many writable blocks again by then lose write access
+    /// until the cut is over, and we recall their blocks a second time.
     pub(crate) fn drain(&self) -> Result<(), NotReturned> {
         self.recall_writers(u128::MAX)?;
         let state = self.state.lock();
@@ -364,8 +390,8 @@ impl Directory {
         self.pause(busy)
     }
 
-    /// Brings the stores of all live pagers into the segment, and allows no more until
-    /// [`Directory::end_cut`].
+    /// Recalls the dirty blocks of all pagers with a valid lease, so that the segment is up to date
+    /// for a snapshot. No pager gets write access again until [`Directory::end_cut`].
     pub(crate) fn begin_cut(&self) -> Result<(), NotReturned> {
         self.pause(u128::MAX)
     }
@@ -379,7 +405,8 @@ impl Directory {
         self.recall_writers(pagers).inspect_err(|_| self.end_cut())
     }
 
-    /// Recalls the writable blocks of the pagers with these bits.
+    /// Recalls the blocks that the pagers in this bitmap hold for writing. They keep read-only
+    /// copies.
     pub(crate) fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
         let areas: BTreeSet<u64> = self
             .state
@@ -405,8 +432,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Waits until each pager of an earlier server that may map these blocks has announced its
-    /// mappings, or is given up.
+    /// After a server restart, waits until we know all remote mappings of these blocks. Every pager
+    /// that might map them must either announce its mappings again, or be expelled when its lease
+    /// expires.
     pub(crate) fn await_mappings(&self, blocks: &Range<u64>) {
         let reason = "it has not announced its mappings since this server started, and some of \
                       them may have to be revoked";
@@ -419,7 +447,8 @@ impl Directory {
         !pager.is_announced && overlap(&self.segment.pager_span(id), blocks)
     }
 
-    /// Whether a pager may have a claim with this tag.
+    /// Whether any remote pager might have a mapping with this tag. That includes every pager that
+    /// hasn't announced its mappings since the server started.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         self.state.lock().pagers.values().any(|pager| {
             let allowed = pager
@@ -433,7 +462,8 @@ impl Directory {
         })
     }
 
-    /// Blocks of the known claims, of all machines, that name no allocation.
+    /// Returns the block ranges of all known mappings, local or remote, that were made by raw
+    /// address rather than through an allocation.
     pub(crate) fn mapped_by_address(&self) -> Vec<Range<u64>> {
         let in_place = self
             .programs
@@ -454,8 +484,9 @@ impl Directory {
             .collect()
     }
 
-    /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps
-    /// one of them already.
+    /// Stops granting the blocks of a plain mapping (one without userfaultfd) to remote pagers,
+    /// because we couldn't take them back from that program. Returns false if a remote pager
+    /// already maps any of them.
     pub(crate) fn keep_at_home(&self, plain: &PageTable) -> bool {
         self.await_mappings(&plain.blocks);
         let state = self.state.lock();
@@ -468,8 +499,8 @@ impl Directory {
         is_alone
     }
 
-    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or
-    /// are given up.
+    /// Revokes the known remote mappings for which `ends` returns true. Waits until each affected
+    /// pager has confirmed the revocation, or has been expelled because its lease expired.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
@@ -489,8 +520,9 @@ impl Directory {
         );
     }
 
-    /// Ends mappings of other machines without a wait. Returns false without a change if some of
-    /// `blocks` may be unknown.
+    /// Revokes the remote mappings for which `ends` returns true, without waiting for the pagers to
+    /// confirm. Returns false and does nothing if some pager might map part of `blocks` but hasn't
+    /// announced its mappings since the server started.
     pub(crate) fn revoke_lazily(
         &self,
         reason: &str,
@@ -518,7 +550,8 @@ impl Directory {
         true
     }
 
-    /// Waits until no pager is awaited. An expired one is given up for `reason` instead.
+    /// Waits until `is_awaited` is false for every pager. We don't wait for a pager whose lease has
+    /// expired, but expel it and log `reason`.
     fn await_pagers(
         &self,
         mut state: MutexGuard<'_, DirectoryState>,
@@ -544,14 +577,16 @@ impl Directory {
         }
     }
 
-    /// Grants no blocks of programs that have not registered with this server, because it cannot
-    /// take their pages.
+    /// Stops granting blocks that are mapped by local programs which currently have no connection
+    /// to this server. Without a connection, we can't remove those pages from the program.
     pub(crate) fn withhold_missing(&self) {
-        // Under the lock, so that no older list replaces a newer one.
+        // Compute the list under the directory lock, so that a concurrent call can't overwrite a
+        // newer list with an older one.
         self.change(|state| state.home.withhold(self.programs.missing_blocks()));
     }
 
-    /// Counts that a program of this machine takes a block from a pager.
+    /// Updates the contention statistics after a local program's access at `offset` took a block
+    /// from a remote pager.
     pub(crate) fn count_move(&self, offset: u64) {
         self.state.lock().busy.count(&self.machine, offset);
     }
@@ -608,9 +643,11 @@ impl Directory {
         }
     }
 
-    /// See [`crate::Pager::report_pagers`].
+    /// Returns the status of each remote pager, and the number of unreadable blocks that no expired
+    /// pager can still return.
     pub(crate) fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
-        // Marks are set and cleared under this lock.
+        // Blocks are poisoned and unpoisoned under this lock, so holding it keeps the two counts
+        // consistent.
         let state = self.state.lock();
         let pagers: Vec<_> = state
             .pagers
@@ -633,7 +670,8 @@ impl Directory {
             0
         };
         let reported = pager.oldest_store.map(|time| time.elapsed());
-        // An expired pager may have stored right after its last report.
+        // If an expired pager last reported no unsent stores, it could still have stored right
+        // after that report. Assume that it did.
         let oldest_store = if is_expired {
             (poisoned_blocks > 0).then(|| reported.unwrap_or(quiet))
         } else {
@@ -650,9 +688,11 @@ impl Directory {
         }
     }
 
-    /// Ends the timer, and all waits for pagers.
+    /// Stops the lease timer thread, and interrupts all threads that are waiting for pagers.
     pub(crate) fn stop(&self) {
-        // After a failed start, programs go on and register with the next server.
+        // If the server failed to start, the callback that checks new mappings was never installed.
+        // Unblock the waiting programs by accepting their mappings, so that they keep running and
+        // register with the next server.
         self.check.get_or_init(|| Box::new(|_| Ok(())));
         self.change(|state| {
             state.is_stopping = true;
@@ -670,8 +710,8 @@ impl Directory {
         self.advance(&mut state, None);
     }
 
-    /// Serves what is possible after a change, and wakes the threads that have work. `own` is the
-    /// pager of this thread.
+    /// Runs the coherence state machine after a change, and wakes every thread that now has work.
+    /// `own` is the pager whose connection the calling thread serves, which doesn't need waking.
     fn advance(&self, state: &mut DirectoryState, own: Option<PagerId>) {
         state.home.advance(&mut self.blocks());
         for (id, pager) in &state.pagers {
@@ -688,7 +728,8 @@ impl Directory {
                 waker.wake();
             }
         }
-        // Each request reads this word, so it is written only if it changes.
+        // Every client request reads this flag, so write it only when it changes to avoid
+        // invalidating their cache line.
         let has_pagers = !state.pagers.is_empty();
         if self.has_pagers() != has_pagers {
             self.has_pagers.store(has_pagers, SeqCst);
@@ -704,8 +745,8 @@ impl Directory {
     }
 }
 
-/// Deadline of a pin. It moves while pagers return blocks, because many blocks take long on a slow
-/// network.
+/// The timeout for waiting for recalled blocks. It is extended whenever a pager makes progress, up
+/// to a fixed limit, because returning many blocks over a slow network takes a while.
 struct RecallTimeout {
     returns: u64,
     deadline: Instant,
@@ -722,7 +763,8 @@ impl RecallTimeout {
         }
     }
 
-    /// The deadline, unless it has passed.
+    /// Returns the current deadline, or `None` if it has passed. We first extend it if the progress
+    /// counter `returns` has changed since the last call.
     fn deadline(&mut self, returns: u64) -> Option<Instant> {
         let now = Instant::now();
         if self.returns != returns {
@@ -733,7 +775,8 @@ impl RecallTimeout {
     }
 }
 
-/// The pagers that have a token in the segment.
+/// Reconstructs the list of pagers, and the areas in which they hold blocks, from the state stored
+/// in the segment.
 fn pagers_in(segment: &Segment) -> BTreeMap<PagerId, RemotePager> {
     let mut pagers = BTreeMap::new();
     for (id, token) in (0..).zip(segment.pager_tokens()) {
@@ -764,14 +807,14 @@ fn blocks_of(segment: &Segment, area: u64) -> Range<u64> {
     common(&areas::blocks_of(area), &(0..segment.blocks()))
 }
 
-/// Whether one of the pagers with these bits may store to a block.
+/// Whether any of the pagers in this bitmap holds the block with write access.
 fn is_writer(segment: &Segment, pagers: u128, block: u64) -> bool {
     segment.is_exclusive(block) && segment.holders(block) & pagers != 0
 }
 
 struct SegmentBlocks<'a> {
     segment: &'a Segment,
-    /// Without pagers, the block table need not be read.
+    /// If no pager is attached, no block has holders, and we can skip reading the block table.
     has_pagers: bool,
 }
 
@@ -800,8 +843,8 @@ impl Blocks for SegmentBlocks<'_> {
             .segment
             .span(block * BLOCK_SIZE, BLOCK_SIZE)
             .expect("a checked block");
-        // Only an exported block can fail. That one has never left, so no correct pager has bytes
-        // of it.
+        // The write can fail only if local programs have write access to the block. Such a block
+        // was never handed to a remote pager, so a correct pager can't be returning it.
         if let Err(error) = self.segment.write(span, bytes) {
             tracing::warn!(%error, "cannot store a block that a pager returned");
         }

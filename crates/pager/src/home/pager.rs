@@ -1,7 +1,9 @@
-//! The server as the pager of its segment: it registers mappings and serves their faults.
+//! The server's interface to mapped memory. The server acts as the pager for local programs that
+//! map its segment, and as the home for remote pagers that cache its blocks.
 //!
-//! One thread accepts programs, and each process has a thread for its messages and one for its
-//! faults. So a program whose address space is locked delays only requests for its blocks.
+//! One thread accepts local programs. Each connected process then gets two threads, one for its
+//! messages and one for its page faults. Changing a page table can block on that process's address
+//! space lock, and this way such a process delays only the requests that need its blocks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,23 +29,27 @@ use crate::{event, message};
 mod faults;
 mod messages;
 
-/// A mapping may have escaped its revocation.
+/// The server could not make sure that all affected mappings are revoked, so some program might
+/// still store to the memory.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum NotRevoked {
-    /// The mappings are not all known.
+    /// The server doesn't know all mappings, because it is shutting down or because a program that
+    /// maps the segment hasn't connected to it.
     #[error(
         "the server is stopping, or a program that maps its memory has not connected to it: \
          continue or end it"
     )]
     Unknown,
-    /// Only its own program can stop the stores of a plain mapping.
+    /// The process with this PID maps the memory without userfaultfd, and is unresponsive. Only the
+    /// process itself can stop the stores to such a mapping.
     #[error(
         "process {0} maps the memory without userfaultfd, and does not reply: continue or end it"
     )]
     Plain(u32),
 }
 
-/// Pager of a segment. Call [`Pager::stop`] at the end.
+/// Serves all mappings of one server's segment, both by local programs and through remote pagers.
+/// Call [`Pager::stop`] when the server shuts down.
 #[derive(Debug)]
 pub struct Pager {
     context: Arc<Context>,
@@ -51,23 +57,25 @@ pub struct Pager {
 }
 
 struct Context {
-    /// Dropped first: the next server takes this address as soon as it has the segment.
+    /// This field comes first so that it is dropped before the segment. A restarted server binds
+    /// the same address as soon as it can open the segment.
     listener: Listener,
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     directory: Arc<Directory>,
     timers: Arc<Timers>,
     close_session: OnceLock<Box<dyn Fn(u128) + Send + Sync>>,
-    /// Whether pins are rejected. SeqCst: a pin either sees it, or the cut waits for that pin.
+    /// Set during a snapshot cut, when programs aren't allowed to pin pages. We use `SeqCst` so
+    /// that a concurrent pin request either sees this flag, or is seen and waited for by the cut.
     is_cutting: AtomicBool,
-    /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut
-    /// up.
+    /// Whether a program is waiting for the snapshot cut to end so that it can pin pages. Relaxed
+    /// ordering is enough, because this is only a hint for aborting a slow cut.
     has_waiting_pin: AtomicBool,
-    /// Threads of programs. Taken alone.
+    /// The background threads that we have to join at shutdown. This is a leaf lock.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Name of this machine.
+/// Returns this machine's host name.
 pub fn host_name() -> String {
     rustix::system::uname()
         .nodename()
@@ -75,7 +83,8 @@ pub fn host_name() -> String {
         .into_owned()
 }
 
-/// Blocks of a write of these bytes, for [`Pager::pin`].
+/// Converts the byte range of a write into block ranges for [`Pager::pin`]. Fully covered blocks
+/// are overwritten, whereas partially covered blocks at either end also need their old contents.
 pub fn written_runs(bytes: Range<u64>) -> impl Iterator<Item = (Range<u64>, Need)> {
     let start = bytes.start / BLOCK_SIZE;
     let end = bytes.end.div_ceil(BLOCK_SIZE);
@@ -96,12 +105,15 @@ impl std::fmt::Debug for Context {
 }
 
 impl Pager {
-    /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the
-    /// segment is used, because an earlier server may have exported blocks. Programs of this user
-    /// and of `users` may map the segment.
+    /// Starts serving mappings of a segment, which must not use replication. Programs of the
+    /// server's own user and of the user IDs in `users` are allowed to map it.
+    ///
+    /// Call this before using the segment. Programs might still have write access to some blocks
+    /// from before a server restart, and only the pager can take that away.
     ///
     /// # Errors
-    /// Those of the system calls. Without a pager, exported blocks cannot be used.
+    /// Fails if the segment can't be inspected, or if the socket or a thread can't be created.
+    /// Blocks that programs can still write then remain unusable.
     pub fn start(
         segment: &Arc<Segment>,
         rules: LeaseRules,
@@ -133,7 +145,8 @@ impl Pager {
             has_waiting_pin: false.into(),
             threads: Mutex::default(),
         };
-        // After an error, the drop ends the threads that were started.
+        // Construct the pager before starting any threads, so that its destructor stops them if a
+        // later step fails.
         let pager = Pager {
             context: Arc::new(context),
             acceptor: Mutex::default(),
@@ -155,16 +168,17 @@ impl Pager {
         Ok(pager)
     }
 
-    /// The socket for programs.
+    /// Returns the Unix socket on which local programs connect.
     pub fn listener(&self) -> &Listener {
         &self.context.listener
     }
 
-    /// Sets the check for new mappings, which returns the reason if one is not allowed. Programs
-    /// wait until it is set. After each change of the rules, call [`Pager::revoke`].
+    /// Installs the callback that decides whether a new mapping is allowed. Its error message is
+    /// shown to the program. New mappings wait until the callback is installed. Existing mappings
+    /// aren't checked again, so call [`Pager::revoke`] whenever the policy becomes stricter.
     ///
     /// # Panics
-    /// If it is set already.
+    /// If a callback is already installed.
     pub fn set_check<E: Into<BoxError>>(
         &self,
         check: impl Fn(&MappingSpec) -> Result<(), E> + Send + Sync + 'static,
@@ -176,10 +190,11 @@ impl Pager {
         );
     }
 
-    /// Sets the function that closes a session of a process that has ended. It may wait.
+    /// Installs the callback that closes a metadata session on behalf of a local process that has
+    /// exited. The callback is allowed to block.
     ///
     /// # Panics
-    /// If it is set already.
+    /// If a callback is already installed.
     pub fn set_session_closer(&self, close: impl Fn(u128) + Send + Sync + 'static) {
         assert!(
             self.context.close_session.set(Box::new(close)).is_ok(),
@@ -187,12 +202,13 @@ impl Pager {
         );
     }
 
-    /// Ends each mapping that overlaps `bytes` and satisfies `ends`, on all machines. When it
-    /// returns, they store nothing more. A pager that does not confirm that is given up, which
-    /// takes up to a lease.
+    /// Revokes every mapping, on any machine, that overlaps `bytes` and for which `ends` returns
+    /// true. After a successful return, no store through those mappings can reach the segment. A
+    /// remote pager that doesn't confirm the revocation is expelled, which can take up to a lease
+    /// period.
     ///
     /// # Errors
-    /// Some mappings may remain.
+    /// [`NotRevoked`] if some of the mappings might still be in use.
     pub fn revoke(
         &self,
         reason: &str,
@@ -223,26 +239,29 @@ impl Pager {
         }
     }
 
-    /// Ends all mappings like [`Pager::revoke`], and gives up all expired pagers.
+    /// Revokes all mappings, as with [`Pager::revoke`], and expels all pagers whose lease has
+    /// expired.
     ///
     /// # Errors
-    /// Some mappings may remain.
+    /// [`NotRevoked`] if some mappings might still be in use.
     pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
         self.revoke(reason, 0..u64::MAX, |_| true)?;
         self.context.directory.expel_expired(reason);
         Ok(())
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these.
-    /// Returns their number.
+    /// Expels the expired pagers that hold writable blocks, and makes those blocks readable again
+    /// with the contents of their last write-back. Returns the number of such blocks.
     pub fn accept_loss(&self) -> u64 {
         self.context.directory.accept_loss()
     }
 
-    /// Checks that [`Pager::revoke`] could end all mappings of this machine now.
+    /// Checks that [`Pager::revoke`] would currently succeed for all local mappings, without
+    /// revoking any.
     ///
     /// # Errors
-    /// A program is stopped, and the server cannot take its pages.
+    /// [`NotRevoked`] if a program is unresponsive and the server can't take its pages away by
+    /// itself.
     pub fn check_revocable(&self) -> Result<(), NotRevoked> {
         let programs = &self.context.programs;
         programs
@@ -254,7 +273,8 @@ impl Pager {
         }
     }
 
-    /// A program for which requests, allocations or snapshots may wait without end.
+    /// Reports an unresponsive local program that could block requests, allocations or snapshots
+    /// indefinitely, if there is one.
     pub fn unresponsive_program(&self) -> Option<NotRevoked> {
         let programs = &self.context.programs;
         if let Some(mapping) = programs.find_unrevoked() {
@@ -263,20 +283,25 @@ impl Pager {
         programs.has_overdue().then_some(NotRevoked::Unknown)
     }
 
-    /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
+    /// Like [`Pager::revoke`], but only for the mappings that we already know. It doesn't wait for
+    /// programs and pagers to register their mappings again after a server restart.
     pub fn revoke_known(&self, reason: &str, ends: impl Fn(&MappingSpec) -> bool) {
         self.context.programs.revoke(reason, &ends);
         self.context.directory.revoke(reason, &ends);
     }
 
-    /// Ends the mappings in place. The pagers of other machines continue.
+    /// Revokes all mappings of local programs that map the segment directly. Remote pagers aren't
+    /// affected.
     pub fn revoke_in_place(&self, reason: &str) {
         self.context.programs.revoke(reason, &|_| true);
     }
 
-    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. An expired one
-    /// learns of it before its programs continue. Returns false without a change while a pager with
-    /// unknown mappings may map some of `blocks`.
+    /// Like [`Pager::revoke_known`], but neither waits for remote pagers nor expels them. A pager
+    /// whose lease has expired learns of the revocation when it reconnects, before its programs
+    /// regain access.
+    ///
+    /// Returns false and does nothing if some pager might map part of `blocks` but hasn't announced
+    /// its mappings since the server started.
     pub fn revoke_lazily(
         &self,
         reason: &str,
@@ -290,52 +315,63 @@ impl Pager {
         is_known
     }
 
-    /// Blocks that programs map by plain addresses. The ranges may overlap.
+    /// Returns the block ranges that programs have mapped by raw address rather than through an
+    /// allocation. The ranges can overlap.
     pub fn mapped_by_address(&self) -> Vec<Range<u64>> {
         self.context.directory.mapped_by_address()
     }
 
-    /// Whether a mapping with this tag may exist on any machine. That includes all mappings that
-    /// this server does not know yet.
+    /// Whether a mapping with this tag might still exist on any machine. A tag is an ID that a
+    /// program gives its mapping so that others can ask this question, for example to detect a dead
+    /// lock owner. If the server doesn't know all mappings yet, the answer is true.
     pub fn may_have_tag(&self, tag: u64) -> bool {
         self.context.programs.may_have_tag(tag) || self.context.directory.may_have_tag(tag)
     }
 
-    /// Begins the connection of another machine's pager.
+    /// Accepts a connection from a remote pager, which is either new or reconnecting.
     pub fn attach(&self, attach: &Attach, origin: PeerOrigin) -> Result<PagerLink, LinkError> {
         PagerLink::attach(&self.context.directory, attach, origin)
     }
 
-    /// Whether pagers of other machines may hold blocks.
+    /// Whether any remote pager is attached and might therefore hold blocks.
     #[inline]
     pub fn has_pagers(&self) -> bool {
         self.context.directory.has_pagers()
     }
 
-    /// Stops the stores of programs that may have loaded stale bytes. Call it before each request
-    /// that changes the memory.
+    /// Write-protects the local mappings of any program that may have read stale data, because the
+    /// `mcomp pager` that it also uses has overrun a lease. Call this before every request that
+    /// modifies memory.
     #[inline]
     pub fn check_leases(&self) {
         self.context.timers.check();
     }
 
-    /// Recalls runs of blocks from other machines, so that the server can read or write them.
+    /// Reserves block ranges so that the server can read or write them, and waits until remote
+    /// pagers have returned any conflicting copies.
     ///
     /// # Errors
-    /// At once if an expired pager may have changed a block that is needed.
+    /// - [`NotReturned::Expired`], immediately, if a pager whose lease has expired may have
+    ///   modified a block whose contents we need.
+    /// - [`NotReturned::Late`] if a pager doesn't return its blocks in time.
     pub fn pin(&self, ranges: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         self.context.directory.pin(ranges)
     }
 
-    /// Fetches the stores of other machines while they continue. Pagers that have changed much
-    /// meanwhile are emptied again, and their stores wait until [`Pager::end_cut`]. So
-    /// [`Pager::begin_cut`] has little to do, and the others wait only for that.
+    /// Prepares for a snapshot by recalling the remote pagers' dirty blocks while their programs
+    /// keep running.
+    ///
+    /// Pagers that have dirtied many blocks again by then are drained a second time, and their
+    /// stores block until [`Pager::end_cut`]. This leaves little work for [`Pager::begin_cut`],
+    /// during which writers on all machines stall.
     pub fn drain(&self) -> Result<(), NotReturned> {
         self.context.directory.drain()
     }
 
-    /// Brings the stores of all live pagers into the segment. Further ones wait until
-    /// [`Pager::end_cut`]. So do new pins of programs, because the switch must not wait for one.
+    /// Begins a snapshot cut by bringing the dirty blocks of all pagers with a valid lease into the
+    /// segment. Further remote stores block until [`Pager::end_cut`]. We also wait for local
+    /// programs to unpin their pages and hold off new pins, because the switch to the new snapshot
+    /// epoch must not have to wait for one.
     pub fn begin_cut(&self) -> Result<(), NotReturned> {
         let Context {
             directory,
@@ -352,13 +388,14 @@ impl Pager {
             .inspect_err(|_| is_cutting.store(false, SeqCst))
     }
 
-    /// Whether programs may be waiting for [`Pager::end_cut`].
+    /// Whether some program might be blocked until [`Pager::end_cut`] is called.
     pub fn is_cut_awaited(&self) -> bool {
         self.has_pagers() || self.context.has_waiting_pin.load(Relaxed)
     }
 
-    /// Lets other machines store again. All blocks of plain mappings count as changed in each
-    /// epoch.
+    /// Ends a snapshot cut, so that remote stores and local page pins can proceed. We can't see the
+    /// stores of mappings without userfaultfd, so we also mark all their blocks as modified for the
+    /// next snapshot.
     pub fn end_cut(&self) {
         let Context {
             directory,
@@ -374,8 +411,8 @@ impl Pager {
         }
     }
 
-    /// Processes that map the segment in place, in order. 0 stands for those that have not
-    /// registered with this server.
+    /// Returns the sorted PIDs of the local processes that map the segment directly. A PID of 0
+    /// stands for any processes that haven't registered with this server.
     pub fn in_place(&self) -> Vec<u32> {
         let Context {
             segment, programs, ..
@@ -390,61 +427,66 @@ impl Pager {
         pids.into_iter().collect()
     }
 
-    /// Blocks around those to which plain mappings may have stored since the last call. Their `seq`
-    /// does not show that.
+    /// Returns a range that covers all blocks which mappings without userfaultfd may have modified
+    /// since the previous call. Such stores don't update the blocks' sequence numbers, so the
+    /// caller can't detect them otherwise.
     pub fn take_plain_blocks(&self) -> Option<Range<u64>> {
         self.context
             .programs
             .take_plain_blocks(&self.context.segment)
     }
 
-    /// Recalls the changed blocks of all live pagers once. Their programs continue.
+    /// Recalls the dirty blocks of all pagers with a valid lease, once. Their programs keep running
+    /// and can dirty the blocks again.
     pub fn recall_all(&self) -> Result<(), NotReturned> {
         self.context.directory.recall_writers(u128::MAX)
     }
 
-    /// Ends the connections of all pagers, after a move has closed the memory. No pager changes the
-    /// segment until it opens.
+    /// Disconnects all remote pagers, after the segment was closed for moving the server to another
+    /// machine. No pager can modify the segment until it is reopened.
     pub fn disconnect_pagers(&self) {
         self.context.directory.disconnect_all();
     }
 
-    /// Reads the pagers from the segment again, after a move has replaced its contents. They then
-    /// connect as after a restart.
+    /// Reloads the list of pagers from the segment, after a server move has replaced its contents.
+    /// The pagers then reconnect as they would after a server restart.
     pub fn reload_pagers(&self) {
         self.context.directory.load();
     }
 
-    /// Lists the mappings of all machines.
+    /// Reports the local and remote mappings of this server's memory, its pagers, and its most
+    /// contended blocks.
     pub fn report(&self) -> MappingsReport {
         self.context.directory.report(self.context.addr_of(0))
     }
 
-    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without
-    /// those of expired pagers.
+    /// Reports the status of each remote pager. Also returns the number of torn or lost blocks at
+    /// the same instant, not counting the poisoned blocks that an expired pager could still return.
     pub fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
         self.context.directory.report_pagers()
     }
 
-    /// Ends all waits for other machines, because the server stops. They keep their blocks for the
-    /// next server.
+    /// Interrupts all threads that are waiting for remote pagers, because the server is shutting
+    /// down. The pagers keep their blocks and can reconnect after the restart.
     pub fn stop_waiting(&self) {
         self.context.directory.stop();
     }
 
-    /// Whether all waits for other machines fail at once.
+    /// Whether [`Pager::stop_waiting`] was called, so that operations fail immediately instead of
+    /// waiting for remote pagers.
     pub fn is_stopping(&self) -> bool {
         self.context.directory.is_stopping()
     }
 
-    /// Ends the threads. Programs go on with the pages that they have, and register with the next
-    /// server.
+    /// Stops and joins all threads. Local programs keep running with the pages that they already
+    /// have, and register again once the server has restarted.
     pub fn stop(&self) {
         self.stop_waiting();
-        // The acceptor ends, so no thread starts afterwards.
+        // Stop the accepting thread first, so that no new threads are spawned while we join the
+        // existing ones.
         self.context.listener.close();
         if let Some(acceptor) = self.acceptor.lock().take() {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed its message.
             let _ = acceptor.join();
         }
         self.context.programs.stop();
@@ -487,7 +529,7 @@ impl Context {
         });
     }
 
-    /// Address of a block in the cluster.
+    /// Converts one of this server's block numbers to a cluster address.
     fn addr_of(&self, block: u64) -> u64 {
         u64::from(self.segment.server()) * self.segment.k_bytes() + block * BLOCK_SIZE
     }

@@ -1,4 +1,10 @@
-//! Page tables of the programs that map a segment, as their server sees them.
+//! The server's registry of the local programs that map its segment, through which it
+//! write-protects their pages.
+//!
+//! A mapping can outlive its connection, when the server restarts or the connection breaks. We call
+//! such a mapping *missing*. Its file lock on the segment tells us that it still exists, but we
+//! can't protect its pages. Any operation that needs its blocks therefore waits until the program
+//! registers it again, or until it is gone.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -14,24 +20,30 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use crate::error::Rejection;
 use crate::program::{PROGRAMS_MAX, PageTable, Program};
 
-/// Time for which a server waits for a mapping that is missing.
+/// How long we wait for the program behind a disconnected mapping to reconnect, before operations
+/// on its blocks start to fail.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval in which it checks whether such a mapping has ended. The kernel does not announce that.
+/// How often we check whether a disconnected mapping still exists. We have to poll, because the
+/// kernel doesn't notify us when a file lock is released.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Time in which a running program replies to a ping, or makes revoked memory inaccessible.
+/// How long we give a program to answer a ping or to unmap revoked memory, before we consider it
+/// unresponsive.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All mappings of a segment.
+/// All local programs that map a segment, and their mappings, whether or not they are currently
+/// connected.
 pub(crate) struct Programs {
-    /// Weak, because the segment owns this.
+    /// This is a weak reference because the segment owns this struct, and a strong one would form a
+    /// cycle.
     segment: Weak<Segment>,
-    /// Taken after `missing`, and not held during system calls.
+    /// Lock order: take `missing` first. This lock is never held during a system call.
     connected: RwLock<Connected>,
     missing: Mutex<MissingMappings>,
-    /// Signalled when a program has come, replied or left, and at the end.
+    /// Used with the `missing` lock. Notified when a mapping is added or removed, when a program
+    /// disconnects or answers a ping, and at shutdown.
     changed: Condvar,
-    /// Blocks around all plain mappings since the last call of [`Programs::take_plain_blocks`].
-    /// Taken alone.
+    /// A range that covers every mapping without userfaultfd that has existed since the last call
+    /// of [`Programs::take_plain_blocks`]. This is a leaf lock.
     plain_blocks: Mutex<Option<Range<u64>>>,
 }
 
@@ -39,28 +51,31 @@ pub(crate) struct Programs {
 struct Connected {
     programs: Vec<Arc<Program>>,
     mappings: Vec<Arc<PageTable>>,
-    /// Number of mappings of each claim.
+    /// For each distinct mapping spec (byte range and access rights), the number of mappings that
+    /// use it.
     specs: HashMap<MappingSpec, usize>,
 }
 
-/// Mappings that exist, and whose program has no connection: they are from the time of an earlier
-/// server, or the connection has broken. The server cannot protect their pages.
+/// Mappings that still exist although their program isn't connected, either because they were made
+/// before the server restarted or because the connection broke. We can't write-protect their pages.
 struct MissingMappings {
     mappings: Vec<LockedMapping>,
-    /// Process of each whose connection has broken. After its end, a lock may still be with the
-    /// child of a fork.
+    /// The process behind each disconnected mapping, by mapping ID. We normally notice that a
+    /// mapping is gone when its file lock disappears. A forked child can inherit that lock, though,
+    /// so we also check whether the process has exited.
     programs: HashMap<u32, Arc<Program>>,
-    /// Whether blocks may be exported that no known program maps. Their program may have ended
-    /// while there was no server.
+    /// Whether the segment might have blocks that are marked as writable by programs, but that lie
+    /// outside all known mappings. That happens if a program exits while no server is running.
     has_unknown_blocks: bool,
     wait_until: Instant,
-    /// Time of the next check whether they still exist.
+    /// The earliest time at which we check again whether the disconnected mappings still exist.
     check_due: Instant,
     is_stopping: bool,
 }
 
 impl Programs {
-    /// Programs of a segment that no server has served since it was opened.
+    /// Creates the registry for a newly opened segment. Any mappings that already exist count as
+    /// disconnected until their programs register them again.
     pub(crate) fn new(segment: &Arc<Segment>) -> Result<Arc<Programs>, mcomp_shm::ShmError> {
         let missing = MissingMappings {
             mappings: segment.mappings()?,
@@ -79,11 +94,12 @@ impl Programs {
         }))
     }
 
-    /// Adds a process, or returns the reason against it.
+    /// Adds a newly connected process. Fails if there are already too many.
     pub(crate) fn connect(&self, program: &Arc<Program>) -> Result<(), Rejection> {
         let missing = self.missing.lock();
         if missing.is_stopping {
-            // It has missed `stop`, and tries the next server.
+            // This process connected too late for `stop` to close its connection, so we close it
+            // here. It will reconnect once the server has restarted.
             program.channel.close();
         }
         let mut connected = self.connected.write();
@@ -94,8 +110,8 @@ impl Programs {
         Ok(())
     }
 
-    /// Removes a process. Its mappings are missing until their file locks are gone, because it may
-    /// still load their pages.
+    /// Removes a process whose connection has closed. It might still be running and reading its
+    /// pages, so we track its mappings as disconnected until their file locks disappear.
     pub(crate) fn disconnect(&self, program: &Arc<Program>) {
         let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
         let mut left = self.mappings(is_own);
@@ -104,7 +120,7 @@ impl Programs {
         for mapping in left {
             let number = mapping.registration.mapping_id;
             let is_plain = mapping.keeps_at_home.load(Relaxed);
-            // The program may have registered it on a new connection.
+            // The program may already have registered the same mapping again on a new connection.
             let newer =
                 self.mappings(|other| other.registration.mapping_id == number && !is_own(other));
             if newer.is_empty() {
@@ -125,7 +141,9 @@ impl Programs {
         self.changed.notify_all();
     }
 
-    /// Adds a mapping. If its claim is new, returns the number of distinct claims.
+    /// Adds a mapping, and removes it from the disconnected mappings if it was one. If no other
+    /// mapping has the same spec (byte range and access rights), returns the new number of distinct
+    /// specs.
     pub(crate) fn add(&self, mapping: Arc<PageTable>) -> Option<usize> {
         let number = mapping.registration.mapping_id;
         let mut missing = self.missing.lock();
@@ -148,7 +166,8 @@ impl Programs {
     }
 
     pub(crate) fn remove(&self, mapping: &PageTable) {
-        // With this lock, a thread that waits for the end of the mapping cannot miss it.
+        // Threads that wait for a mapping to disappear check for it under this lock. Taking it here
+        // ensures that they can't miss our notification.
         let _missing = self.missing.lock();
         self.connected
             .write()
@@ -156,7 +175,7 @@ impl Programs {
         self.changed.notify_all();
     }
 
-    /// The known mappings for which `is_chosen` is true.
+    /// Returns the mappings of connected programs for which `is_chosen` returns true.
     pub(crate) fn mappings(&self, is_chosen: impl Fn(&PageTable) -> bool) -> Vec<Arc<PageTable>> {
         self.connected
             .read()
@@ -167,7 +186,7 @@ impl Programs {
             .collect()
     }
 
-    /// Waits until no program has a pin.
+    /// Waits until every connected program has unpinned its pages, or its pins have expired.
     pub(crate) fn await_pins(&self) {
         let programs = self.connected.read().programs.clone();
         for program in &programs {
@@ -175,12 +194,13 @@ impl Programs {
         }
     }
 
-    /// Plain mappings of any of these blocks.
+    /// Returns the *plain* mappings, those made without userfaultfd, that overlap these blocks.
     pub(crate) fn plain(&self, blocks: &Range<u64>) -> Vec<Arc<PageTable>> {
         self.mappings(|mapping| mapping.program.is_plain() && overlap(&mapping.blocks, blocks))
     }
 
-    /// Notes that a plain mapping is about to store to these blocks.
+    /// Records that a mapping without userfaultfd can store to these blocks from now on, without us
+    /// noticing.
     pub(crate) fn note_plain(&self, blocks: &Range<u64>) {
         let mut around = self.plain_blocks.lock();
         *around = Some(match around.take() {
@@ -189,7 +209,8 @@ impl Programs {
         });
     }
 
-    /// Blocks around those to which plain mappings may have stored since the last call.
+    /// Returns a range that covers all blocks which mappings without userfaultfd may have modified
+    /// since the previous call.
     pub(crate) fn take_plain_blocks(&self, segment: &Segment) -> Option<Range<u64>> {
         let mut around = self.plain_blocks.lock();
         let current = match segment.mappings() {
@@ -199,7 +220,7 @@ impl Programs {
         std::mem::replace(&mut *around, current)
     }
 
-    /// Process id of the mapping with this number, if it is known.
+    /// Returns the PID of the process that owns the mapping with this ID, if we know it.
     pub(crate) fn pid_of(&self, number: u32) -> Option<u32> {
         let connected = self
             .mappings(|mapping| mapping.registration.mapping_id == number)
@@ -210,7 +231,8 @@ impl Programs {
         }
     }
 
-    /// Whether a plain mapping keeps any of these blocks from other machines. It may be missing.
+    /// Whether any of these blocks must not be granted to other machines, because a local program
+    /// maps it without userfaultfd. This includes programs that are currently disconnected.
     pub(crate) fn keep_at_home(&self, blocks: &Range<u64>) -> bool {
         let missing = self.missing.lock();
         missing
@@ -223,7 +245,8 @@ impl Programs {
                 .any(|mapping| mapping.keeps_at_home.load(Relaxed))
     }
 
-    /// Blocks of the mappings that overlap `blocks`, also of missing ones.
+    /// Returns the block ranges of all local mappings that overlap `blocks`, including disconnected
+    /// mappings. The ranges are sorted and merged, but not clipped to `blocks`.
     pub(crate) fn loadable(&self, blocks: &Range<u64>) -> Vec<Range<u64>> {
         let missing = self.missing.lock();
         let connected = self.connected.read();
@@ -236,11 +259,13 @@ impl Programs {
         )
     }
 
-    /// Whether a mapping with this tag may exist. The tag of a missing one is unknown.
+    /// Whether a local mapping with this tag might exist. We don't know the tags of disconnected
+    /// mappings, so the answer is true as long as there are any.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         let mut missing = self.missing.lock();
         self.forget_ended(&mut missing);
-        // A server that stops forgets programs that continue.
+        // During shutdown we forget mappings although their programs keep running, so we can't rule
+        // out any tag.
         let is_unknown = missing.is_stopping || !missing.mappings.is_empty();
         is_unknown
             || self
@@ -251,12 +276,13 @@ impl Programs {
                 .any(|spec| spec.tag == tag)
     }
 
-    /// Whether the server stops.
+    /// Whether the server is shutting down.
     pub(crate) fn is_stopping(&self) -> bool {
         self.missing.lock().is_stopping
     }
 
-    /// Ends all waits and all connections.
+    /// Interrupts all threads that are waiting for programs, and closes the connections to all
+    /// programs.
     pub(crate) fn stop(&self) {
         self.missing.lock().is_stopping = true;
         self.changed.notify_all();
@@ -266,13 +292,14 @@ impl Programs {
         }
     }
 
-    /// Whether a mapping is still missing after the time for its return.
+    /// Whether some mapping is still disconnected although its program has had enough time to
+    /// reconnect.
     pub(crate) fn has_overdue(&self) -> bool {
         let missing = self.missing.lock();
         !missing.mappings.is_empty() && Instant::now() >= missing.wait_until
     }
 
-    /// Blocks of the mappings that are missing.
+    /// Returns the sorted and merged block ranges of all disconnected mappings.
     pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
         merged(
             self.missing
@@ -284,9 +311,12 @@ impl Programs {
         )
     }
 
-    /// Main function of the thread that waits for missing mappings. When each is known or has
-    /// ended, it takes all blocks back. After that, only blocks of known programs are exported.
-    /// Calls `on_change` whenever fewer mappings may be missing.
+    /// The main loop of the thread that watches disconnected mappings.
+    ///
+    /// After a server start, once every such mapping has been registered again or has disappeared,
+    /// we take back write access to all blocks. From then on, only blocks of known mappings can be
+    /// marked as writable by programs. `on_change` is called whenever the set of disconnected
+    /// mappings may have shrunk.
     pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
         let mut missing = self.missing.lock();
         let mut has_warned = false;
@@ -327,9 +357,11 @@ impl Programs {
         }
     }
 
-    /// Ends the mappings for which `ends` is true.
+    /// Revokes the local mappings for which `ends` returns true: write-protects their pages, tells
+    /// their programs, and waits briefly for those to unmap them.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
-        // A repeated call does not wait again for a stopped program.
+        // Skip mappings that an earlier call already revoked and waited for, so that a stopped
+        // program doesn't delay every call.
         let is_repeated = |mapping: &PageTable| {
             mapping
                 .revoked_at
@@ -345,7 +377,8 @@ impl Programs {
             return;
         };
         for mapping in &ending {
-            // No fault is served afterwards.
+            // The page fault thread holds this lock while it serves a fault. Marking the mapping
+            // under the lock guarantees that no fault for it is served afterwards.
             let serving = mapping.program.has_overrun.lock();
             mapping.revoked_at.lock().get_or_insert_with(Instant::now);
             drop(serving);
@@ -354,12 +387,14 @@ impl Programs {
             }
             mapping.program.revoke(mapping.base(), reason);
         }
-        // Running programs leave at once. A stopped one loads nothing.
+        // A running program unmaps the memory right away. If the wait times out, the program is
+        // stopped, and isn't reading the memory anyway.
         self.await_all(&ending, |_| false);
     }
 
-    /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a
-    /// frozen container.
+    /// Pings all programs that map memory without userfaultfd, and returns a mapping whose program
+    /// doesn't answer in time. Checking the process state in `/proc` wouldn't do, because it
+    /// doesn't reveal a frozen container.
     pub(crate) fn find_unresponsive(&self) -> Option<Arc<PageTable>> {
         let plain = self.plain(&(0..u64::MAX));
         for mapping in &plain {
@@ -375,7 +410,8 @@ impl Programs {
         self.changed.notify_all();
     }
 
-    /// A plain mapping that has outlived its revocation.
+    /// Returns a mapping without userfaultfd that its program has failed to unmap in time after we
+    /// revoked it.
     pub(crate) fn find_unrevoked(&self) -> Option<Arc<PageTable>> {
         let is_late = |mapping: &Arc<PageTable>| {
             mapping
@@ -386,8 +422,8 @@ impl Programs {
         self.plain(&(0..u64::MAX)).into_iter().find(is_late)
     }
 
-    /// Waits until each mapping has ended or is done. Returns one that is neither after
-    /// [`REVOKE_TIMEOUT`].
+    /// Waits until each of the mappings has either been removed or satisfies `is_done`. If that
+    /// takes longer than [`REVOKE_TIMEOUT`], returns a mapping that is still pending.
     fn await_all<'a>(
         &self,
         mut mappings: &'a [Arc<PageTable>],
@@ -420,8 +456,8 @@ impl Programs {
             .is_some_and(|segment| segment.has_mapping(number).unwrap_or(true))
     }
 
-    /// Forgets missing mappings that have ended. The kernel searches all locks for each, so this
-    /// takes at most a fifth of the time.
+    /// Forgets the disconnected mappings that no longer exist. Each check makes the kernel search
+    /// all file locks, so we rate-limit this to use at most a fifth of the time.
     fn forget_ended(&self, missing: &mut MissingMappings) {
         let began = Instant::now();
         if began >= missing.check_due {
@@ -444,8 +480,8 @@ impl Programs {
         }
     }
 
-    /// Waits until no mapping of any of these blocks is missing, at most until the end of the time
-    /// for that.
+    /// Waits until no disconnected mapping overlaps these blocks. Fails if a program doesn't
+    /// reconnect by the deadline, or if the server shuts down.
     pub(crate) fn await_missing(&self, blocks: &Range<u64>) -> Result<(), MissingProgram> {
         let is_needed = |missing: &MissingMappings| {
             missing
@@ -488,7 +524,8 @@ impl PageTables for Programs {
         let is_meant = |mapping: &PageTable| {
             number.is_none_or(|number| mapping.registration.mapping_id == number)
         };
-        // The list is free during the system call, which may wait for the program's kernel.
+        // `mappings` returns a copy of the list, so we hold no lock during the ioctl, which can
+        // block on the program's address space lock.
         for mapping in
             self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping))
         {
@@ -530,7 +567,7 @@ fn around_both(one: Range<u64>, other: Range<u64>) -> Range<u64> {
     one.start.min(other.start)..one.end.max(other.end)
 }
 
-/// The same blocks in ranges that do not overlap, in their order.
+/// Sorts block ranges, and merges those that overlap or touch.
 fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|blocks| blocks.start);
     let mut merged: Vec<Range<u64>> = Vec::new();

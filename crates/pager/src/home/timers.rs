@@ -1,13 +1,15 @@
-//! The leases of programs that map memory in place and through a pager, as their server sees them.
+//! Protects this server's memory from programs that may have read stale data from another server.
 //!
-//! A program whose pager did not stop in time may load stale bytes. The pager withholds what the
-//! program stores to a cache, but stores in place need no pager. So the program gives the pager's
-//! timer to the server. While that has expired, the server protects the program's pages, and lets
-//! its faults wait.
+//! A program can map this server's segment in place, and also map remote memory through
+//! `mcomp pager`. If that pager overruns a lease, the program may read stale bytes and store values
+//! that it computed from them. The pager can hold back stores to its own cache, but it never sees
+//! stores to our segment. The program therefore sends us the pager's lease timer. While that timer
+//! is expired, we write-protect the program's pages and leave its page faults waiting.
 //!
-//! Until then, the program has seen nothing that is newer than its stale bytes. So its stores count
-//! as made before the suspend. To keep that true after a jump in time, the server looks at the
-//! timers before it executes a request.
+//! Stores that the program makes before we notice are harmless as long as it has seen nothing newer
+//! than the stale bytes, because they can be ordered before the pause that caused the overrun. To
+//! keep that true even if the clock has just jumped, the server checks the timers before it
+//! executes a request.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,19 +25,22 @@ use crate::event;
 use crate::home::programs::Programs;
 use crate::program::{PageTable, Program};
 
-/// Time for which a look is valid. A timer expires at least twice as long before its lease ends.
+/// How long the result of polling the lease timers stays valid. A timer expires at least twice this
+/// long before its lease does, so we still notice in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of timers of one process.
+/// Maximum number of lease timers that one process can ask us to watch.
 const TIMERS_MAX: usize = 1024;
-/// Value of `next_poll` without timers.
+/// The value of `next_poll` while there are no timers to watch.
 const NEVER: u64 = u64::MAX;
 
 pub(crate) struct Timers {
     programs: Arc<Programs>,
-    /// Taken before the locks of programs.
+    /// The programs whose lease timers we watch. Lock this before any lock in `Programs` or
+    /// `Program`.
     watched: Mutex<Vec<Watched>>,
-    /// Milliseconds of [`boot_time`]. A thread that sees a time sees the protections of the look
-    /// before it.
+    /// When to poll the timers next, in milliseconds of [`boot_time`]. We use release and acquire
+    /// ordering, so a thread that reads this value also sees the write protection that the
+    /// preceding poll applied.
     next_poll: AtomicU64,
 }
 
@@ -54,7 +59,7 @@ impl Timers {
         }
     }
 
-    /// Adds a timer of a program.
+    /// Starts watching a lease timer that a program has sent us, and polls it immediately.
     pub(crate) fn watch(
         &self,
         program: &Arc<Program>,
@@ -83,7 +88,7 @@ impl Timers {
         Ok(())
     }
 
-    /// Removes one timer of a program, or all.
+    /// Stops watching one of a program's lease timers, or all of them if `timer_id` is `None`.
     pub(crate) fn forget(&self, program: &Arc<Program>, timer_id: Option<u64>) {
         let mut watched = self.watched.lock();
         if let Some(one) = watched
@@ -96,8 +101,8 @@ impl Timers {
         }
     }
 
-    /// Whether a program was in doubt at the last look. A later look sees all mappings that are
-    /// known now.
+    /// Whether any of the program's lease timers had expired at the last poll. If not, the poll
+    /// that detects a later expiry will write-protect every mapping that is registered by now.
     pub(crate) fn has_expired(&self, program: &Arc<Program>) -> bool {
         self.watched
             .lock()
@@ -105,7 +110,8 @@ impl Timers {
             .any(|one| Arc::ptr_eq(&one.program, program) && one.has_expired)
     }
 
-    /// Looks at the timers, unless that was done a moment ago.
+    /// Polls the lease timers, unless we did so very recently. If there are no timers, this costs a
+    /// single atomic load.
     #[inline]
     pub(crate) fn check(&self) {
         if self.next_poll.load(Acquire) != NEVER {
@@ -116,8 +122,8 @@ impl Timers {
     #[cold]
     fn poll_if_due(&self) {
         let is_due = || boot_time().as_millis() as u64 >= self.next_poll.load(Acquire);
-        // The wait has a bound, because a program with a locked address space delays the thread
-        // that protects it.
+        // Don't wait for the lock indefinitely. Its holder could be stuck write-protecting a
+        // program whose address space is locked.
         if is_due()
             && let Some(mut watched) = self.watched.try_lock_for(POLL_INTERVAL)
             && is_due()
@@ -140,6 +146,8 @@ impl Timers {
             }
             *has_expired = has_overrun;
             *program.has_overrun.lock() = has_overrun;
+            // Write-protect the program's mappings when a timer has just expired. When the timer is
+            // rearmed, page faults restore write access on demand.
             if has_overrun {
                 let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
                 for mapping in self.programs.mappings(is_own) {

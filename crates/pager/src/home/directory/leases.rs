@@ -1,7 +1,9 @@
-//! The time of a home: a pager without an exchange becomes expired after its lease, and is given up
-//! much later.
+//! Lease expiry on the server. When a pager sends nothing for a lease period, it *expires*, and its
+//! writable blocks are poisoned until it returns them. If it stays away for much longer, we *expel*
+//! it, and its dirty data is lost.
 //!
-//! Times are counted in ticks of a thread, so a server that was suspended harms no pager.
+//! We measure time by counting the ticks of a timer thread rather than by reading a clock. If the
+//! server itself is frozen for a while, that time therefore doesn't count against the pagers.
 
 use std::time::Duration;
 
@@ -10,18 +12,19 @@ use mcomp_wire::mapping::PagerState;
 
 use super::{Directory, DirectoryState, EXPELLED_TOKEN};
 
-/// Ticks of the timer in one lease.
+/// The number of timer ticks per lease period.
 pub(super) const LEASE_TICKS: u64 = 20;
 
 /// How long a server waits for a pager that has stopped sending messages.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRules {
-    /// Time after which such a pager is expired.
+    /// How long a pager can go without sending a request before its lease expires.
     pub lease: Duration,
-    /// Time after which it is given up.
+    /// How long a pager can go without sending a request before the server expels it and stops
+    /// waiting for its dirty blocks.
     pub give_up: Duration,
-    /// Whether its writable blocks then have the bytes of the last write-back. Otherwise they are
-    /// lost.
+    /// Whether an expelled pager's writable blocks revert to the contents of their last write-back.
+    /// Otherwise they stay poisoned, and reading them fails.
     pub accepts_loss: bool,
 }
 
@@ -32,7 +35,8 @@ impl LeaseRules {
 }
 
 impl Directory {
-    /// Main function of the thread that counts ticks.
+    /// The main loop of the lease timer thread. It expires and expels unresponsive pagers until the
+    /// server shuts down.
     pub(crate) fn run_timer(&self) {
         loop {
             self.timers.check();
@@ -45,7 +49,8 @@ impl Directory {
             if state.is_stopping {
                 return;
             }
-            // No pager can renew its lease now.
+            // Pagers can't renew their leases while the server is being moved to another machine,
+            // so don't count this time against them.
             if self.segment.is_closed_by_move() {
                 continue;
             }
@@ -63,7 +68,7 @@ impl Directory {
         }
     }
 
-    /// Returns whether the lease of a pager has ended.
+    /// Advances every pager's tick counters. Returns whether any pager's lease has just run out.
     fn count_tick(&self, DirectoryState { home, pagers, .. }: &mut DirectoryState) -> bool {
         let mut has_ended = false;
         for (id, pager) in pagers {
@@ -92,7 +97,8 @@ impl Directory {
                         .home
                         .expire(*id, pager.blocks(&self.segment), &mut self.blocks());
                 pager.find_poisoned_areas(*id, &self.segment);
-                // Its connection ends, so it learns its standing before its next exchange.
+                // Close the pager's connection. It has to attach again before it can send more
+                // requests, and learns from the reply that its lease has expired.
                 if let Some(waker) = pager.waker.take() {
                     waker.wake();
                 }
@@ -120,7 +126,8 @@ impl Directory {
         }
     }
 
-    /// Completes what the last server was doing to its pagers, because it may have been killed.
+    /// Completes any lease expiry or expulsion that was interrupted when the previous server
+    /// process was killed.
     pub(super) fn recover(&self, state: &mut DirectoryState) {
         for (id, pager) in &mut state.pagers {
             Home::recover(*id, pager.blocks(&self.segment), &mut self.blocks());
@@ -147,8 +154,8 @@ impl Directory {
         }
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these.
-    /// Returns their number.
+    /// Expels the expired pagers that hold writable blocks, and makes those blocks readable again
+    /// with the contents of their last write-back. Returns the number of such blocks.
     pub(crate) fn accept_loss(&self) -> u64 {
         let mut state = self.state.lock();
         if self.segment.is_closed_by_move() {
@@ -168,7 +175,9 @@ impl Directory {
         blocks
     }
 
-    /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
+    /// Permanently removes a pager that can no longer be granted blocks. Returns the number of
+    /// blocks that it held for writing. With `accepts_loss`, those revert to their last write-back;
+    /// otherwise they stay poisoned.
     pub(super) fn expel(
         &self,
         state: &mut DirectoryState,
@@ -177,7 +186,8 @@ impl Directory {
         accepts_loss: bool,
     ) -> u64 {
         let pager = state.pagers.remove(&id).expect("a known pager");
-        // If the server is killed now, the pager must not return to a part of its blocks.
+        // Invalidate the pager's token first. If we are killed midway, the pager must not be able
+        // to reconnect after it has lost some of its blocks.
         self.segment.set_pager_token(id, EXPELLED_TOKEN);
         let accepted: Vec<u64> = if accepts_loss {
             pager.writable(id, &self.segment).collect()
@@ -219,7 +229,8 @@ impl Directory {
             .collect()
     }
 
-    /// The caller has the lock.
+    /// Reads the state of a pager's lease from the segment. The caller must hold the directory
+    /// lock.
     pub(super) fn pager_state(&self, id: PagerId) -> PagerState {
         let is_expired = (self.segment.expired_pagers() >> id) & 1 == 1;
         if !is_expired {

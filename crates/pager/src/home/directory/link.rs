@@ -1,8 +1,10 @@
-//! The connection of one pager, as its thread in the server uses it.
+//! The server's side of the connection to a remote pager.
 //!
-//! The server replies to each exchange at once. Messages that arise later leave in a *push*, which
-//! is small, and of which there is one between two exchanges. So the server never waits to send
-//! while the pager waits to send.
+//! The pager sends batches of messages, called *exchanges*, and the server replies to each
+//! immediately. Messages that become ready later, such as recalls, are sent in an unsolicited
+//! *push*. A push is small, and there is at most one between two exchanges. It therefore always
+//! fits into the socket buffer, and the two sides can't deadlock by blocking on a send at the same
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,21 +34,23 @@ use crate::areas::areas_of;
 use crate::error::Rejection;
 use crate::event::{self, Waker};
 
-/// Maximum number of pagers of one address, or of one user of this machine.
+/// Maximum number of pagers from one IP address, or from one user on this machine.
 const PAGERS_PER_ORIGIN: usize = 64;
-/// Maximum numbers of messages and of carried blocks in a reply, and in a push.
+/// Size limits for a reply and for a push (an unsolicited frame), as (messages, blocks with
+/// contents).
 const REPLY_MAX: (usize, u64) = (128, MAX_PAGER_BLOCKS);
 const PUSH_MAX: (usize, u64) = (8, 1);
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// Reason why the connection of a pager ends.
+/// An error that closes the connection to a remote pager.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct LinkError {
-    /// Status of the last frame. [`Status::NotFound`] tells the pager that its blocks are gone.
+    /// The status code to send before closing. [`Status::NotFound`] tells the pager that it was
+    /// expelled and no longer holds any blocks.
     pub status: Status,
-    /// Reason as a sentence.
+    /// A human-readable explanation.
     pub message: String,
 }
 
@@ -76,15 +80,18 @@ impl From<Violation> for LinkError {
     }
 }
 
-/// The connection of a pager. After it is dropped, the pager keeps its blocks.
+/// The server's end of a connection to a remote pager. Dropping it disconnects the pager, which
+/// keeps its blocks and can reconnect.
 pub struct PagerLink {
     directory: Arc<Directory>,
     id: PagerId,
-    /// It also tells this connection from a later one of the same pager.
+    /// Wakes this connection's thread. We also compare it by address, to detect that a newer
+    /// connection from the same pager has replaced this one.
     waker: Arc<Waker>,
-    /// Standing of the pager at the attach.
+    /// The state of the pager's lease when it opened this connection.
     pager_state: PagerState,
-    /// Numbers of the claims on this connection, until it has announced all.
+    /// After connecting, the pager announces all its mappings again, and we collect their IDs here.
+    /// `None` once it has sent the complete list.
     announced: Option<BTreeSet<u32>>,
     is_detached: bool,
     may_push: bool,
@@ -139,7 +146,8 @@ impl PagerLink {
         })
     }
 
-    /// The reply to the attach.
+    /// Returns the reply to the pager's attach request: the lease settings and the state of its
+    /// lease.
     pub fn attached(&self) -> Attached {
         let rules = &self.directory.rules;
         let lease_ms = rules.lease.as_millis() as u64;
@@ -151,7 +159,8 @@ impl PagerLink {
         }
     }
 
-    /// Takes the body of an exchange, and renews the lease.
+    /// Handles a batch of messages from the pager, and renews its lease. Call [`PagerLink::emit`]
+    /// next to build the reply.
     pub fn receive(&mut self, body: &[u8]) -> Result<(), LinkError> {
         let messages = mapping::parse::<ToHome>(body)
             .map_err(|error| LinkError::new(Status::Malformed, error))?;
@@ -188,7 +197,8 @@ impl PagerLink {
         let replies = messages
             .iter()
             .any(|(message, _)| matches!(message, ToHome::RecallAck | ToHome::Rejoin));
-        // Only progress delays the end of an expired pager.
+        // Any request renews a valid lease. But an expired pager postpones its expulsion only by
+        // making progress towards rejoining.
         if directory.pager_state(self.id) == PagerState::Live || replies || returns_stores {
             pager.quiet_ticks = 0;
         }
@@ -196,7 +206,9 @@ impl PagerLink {
         if !still_owes_reply {
             pager.has_fetched_in_debt = false;
         }
-        // A stopped pager replies to all recalls by its return, which may take longer than a lease.
+        // A pager that has suspended access doesn't acknowledge individual recalls, but returns all
+        // its dirty blocks instead. That can take longer than a lease period, so we count it as
+        // answering.
         let is_returning = returns_stores && !pager.has_fetched_in_debt;
         let keeps_up_with_recalls = !still_owes_reply || is_returning;
         if pager.is_announced && !pager.has_revoked() && keeps_up_with_recalls {
@@ -214,11 +226,13 @@ impl PagerLink {
         handled
     }
 
-    /// Waits until `socket` is readable, or until a push is due. Returns whether a push is due.
+    /// Waits until `socket` is readable, or until we have messages to push to the pager. Returns
+    /// true in the second case, and the caller must then call [`PagerLink::emit`].
     pub fn await_push(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         while !self.is_detached {
             let mut state = self.directory.state.lock();
-            // The push of a link that has ended fails, which closes the connection.
+            // If this connection is no longer valid, also report a pending push. Building it will
+            // fail, which makes the caller close the connection.
             let is_dead = self.pager(&mut state.pagers).is_err();
             if is_dead || (self.may_push && state.home.unsent(self.id) > 0) {
                 self.may_push = false;
@@ -235,8 +249,9 @@ impl PagerLink {
         Ok(false)
     }
 
-    /// Appends the body of the reply to an exchange, or of the push that is due. `room` gets its
-    /// length, and returns the buffer for it, unless memory is short.
+    /// Builds the body of the next frame for the pager, which is either a reply or a push. `room`
+    /// is called with the body's length, and returns the buffer to append it to, or `None` if the
+    /// server is out of buffer space.
     pub fn emit<'a>(
         &self,
         room: impl FnOnce(usize) -> Option<&'a mut Vec<u8>>,
@@ -273,8 +288,9 @@ impl PagerLink {
         Ok(())
     }
 
-    /// Takes granted blocks from the programs of this machine. A grant of zeros becomes
-    /// [`ToPager::Zeros`].
+    /// Prepares a grant for sending by revoking conflicting access from local programs: their write
+    /// access in any case, and also their read access if the pager will write. If the granted
+    /// blocks are all zeros, we replace the grant with the shorter [`ToPager::Zeros`].
     fn prepare(&self, message: &mut ToPager) -> Result<(), LinkError> {
         let ToPager::Grant(Transfer {
             blocks,
@@ -317,7 +333,9 @@ impl PagerLink {
         span.expect("checked blocks")
     }
 
-    /// The pager of this connection, unless it has another connection or its lease has ended.
+    /// Looks up this connection's pager. Fails if a newer connection has replaced this one, if the
+    /// pager's lease has expired since it connected, or if it has left us waiting for an answer for
+    /// a whole lease period.
     fn pager<'a>(
         &self,
         pagers: &'a mut BTreeMap<PagerId, RemotePager>,
@@ -368,7 +386,8 @@ impl PagerLink {
                         ToPager::Revoke(spec_id, reason)
                     }
                 };
-                // A correct pager stays below the limit.
+                // Remember rejected mappings until the pager unmaps them. The limit only guards
+                // against a misbehaving pager; a correct one never reaches it.
                 if !pager.mappings.contains_key(&spec_id)
                     && pager.rejected.len() < 2 * MAX_MAPPING_SPECS
                 {
@@ -472,7 +491,8 @@ impl PagerLink {
         Ok(())
     }
 
-    /// Adds a claim, or returns the reason against it.
+    /// Checks and records a mapping that the pager has announced. After a reconnect, the mapping
+    /// can be one that we already know.
     fn map(
         &mut self,
         pager: &mut RemotePager,
@@ -489,7 +509,8 @@ impl PagerLink {
         if bytes.is_empty() || bytes.end > self.directory.segment.k_bytes() {
             return Err(Rejection::BytesOutside(bytes.clone()));
         }
-        // Claims of the last connection stay until the end of the announcements.
+        // While the pager is still announcing its mappings after a reconnect, we also keep those
+        // from its previous connection, so allow twice as many.
         let max_specs = if self.announced.is_some() {
             2 * MAX_MAPPING_SPECS
         } else {
@@ -509,7 +530,9 @@ impl PagerLink {
             span = earlier.start.min(span.start)..earlier.end.max(span.end);
         }
         segment.set_pager_span(self.id, &span);
-        // An earlier server has ended one of these claims, and this one does not know which.
+        // A previous server process revoked one of this pager's mappings, and the pager never
+        // confirmed that. We don't know which mapping it was, so we have to revoke all its mappings
+        // of allocations.
         let is_suspect =
             !pager.is_announced && info.spec.is_allocation && segment.is_uninformed(self.id);
         let revoked_lazily =
@@ -532,6 +555,8 @@ impl PagerLink {
         }
     }
 
+    /// Clears the segment's record that this pager has unconfirmed revocations, once it has
+    /// announced its mappings and unmapped all revoked ones.
     fn note_if_informed(&self, pager: &RemotePager) {
         let segment = &self.directory.segment;
         let has_confirmed = || {
@@ -557,6 +582,8 @@ impl RemoteMapping {
     }
 }
 
+/// Assigns an ID to a new pager. If all IDs are taken or its origin is at the limit, we make room
+/// by expelling an expired pager, preferably one that holds no writable blocks.
 fn add_pager(
     directory: &Directory,
     state: &mut DirectoryState,

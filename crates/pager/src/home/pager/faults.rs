@@ -1,8 +1,9 @@
-//! The thread of the server for the faults of one process.
+//! The server thread that handles the page faults of one local process.
 //!
-//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait
-//! for one pin, because an expired pager may keep a block for minutes. It serves each fault whose
-//! pin is ready.
+//! For each fault we *pin* (reserve) the needed blocks, which recalls them from other machines. The
+//! thread never blocks on an individual pin, because a pager with an expired lease can hold on to a
+//! block for minutes. Instead it keeps a list of waiting faults, and resolves each as soon as its
+//! blocks are available.
 
 use std::io;
 use std::ops::Range;
@@ -26,20 +27,26 @@ use crate::program::{
 };
 use crate::userfault::Fault;
 
-/// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
+/// The number of blocks that we map for an isolated read fault. This matches the kernel's default
+/// fault-around for file mappings.
 const LOAD_BLOCKS: u64 = 16;
-/// Interval in which the thread looks at faults that wait. The end of a doubt has no event.
+/// How often we recheck waiting page faults. We have to poll, because nothing wakes this thread
+/// when a lease overrun is resolved.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A process of this machine: the state that its two threads share. The locks are leaves.
+/// The state of one local process that is shared between the server's message thread and its page
+/// fault thread. Both mutexes are leaf locks.
 pub(super) struct LocalProgram {
     pub(super) program: Arc<Program>,
     pub(super) mappings: Mutex<Mappings>,
-    /// Base, time and cause of the oldest fault that waits.
+    /// The oldest page fault that is still blocked: its mapping's start address, when it began, and
+    /// an explanation for the user.
     oldest_fault: Mutex<Option<(u64, Instant, String)>>,
-    /// Wakes the thread for faults when a pin has changed, and at the end.
+    /// Wakes the page fault thread when blocks that it is waiting for become available, and when it
+    /// should exit.
     waker: Arc<Waker>,
-    /// Relaxed: the waker orders it.
+    /// Tells the page fault thread to exit. Relaxed ordering is enough, because the waker provides
+    /// the synchronization.
     is_ending: AtomicBool,
 }
 
@@ -47,11 +54,12 @@ struct WaitingFault<'a> {
     fault: Fault,
     mapping: Arc<PageTable>,
     block: u64,
-    /// The block, and those that are read ahead.
+    /// The faulting block together with its read-ahead.
     blocks: Range<u64>,
-    /// Whether another machine had the block.
+    /// Whether another machine held a conflicting copy of the block when the fault arrived.
     is_contested: bool,
-    /// `None` while the program is in doubt.
+    /// Reserves the blocks against remote pagers. It is `None` until we first try to serve the
+    /// fault, and while the program is blocked because its `mcomp pager` has overrun a lease.
     pin: Option<Pin<'a>>,
     since: Instant,
 }
@@ -102,7 +110,8 @@ impl Context {
                 let Some((mapping, block)) = local.mappings.lock().find(fault) else {
                     continue;
                 };
-                // A thread repeats its fault after each signal.
+                // A thread that is interrupted by a signal faults again afterwards, so we can see
+                // the same fault more than once.
                 let is_duplicate = waiting
                     .iter()
                     .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping));
@@ -114,6 +123,8 @@ impl Context {
             let served: Vec<_> = waiting
                 .extract_if(.., |fault| self.try_serve(fault, local, &mut has_moved))
                 .collect();
+            // Keep the blocks pinned for a moment, so that the woken threads can use them before
+            // another machine takes them back.
             if has_moved {
                 std::thread::sleep(STAY_MIN);
             }
@@ -127,7 +138,7 @@ impl Context {
         Ok(())
     }
 
-    /// Chooses the blocks of a fault.
+    /// Decides which blocks to map for a new page fault, including read-ahead.
     fn plan_fault(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
         mapping.faults.fetch_add(1, Relaxed);
         self.directory.faults.fetch_add(1, Relaxed);
@@ -139,13 +150,14 @@ impl Context {
         };
         let ahead = read_ahead(&mapping.last_range.lock(), block, initial_len);
         *mapping.last_range.lock() = ahead.clone();
-        // Reading ahead disturbs only those machines that the first block disturbs anyway.
+        // Read ahead only over blocks that have the same remote holders as the faulting block, so
+        // that we don't disturb any additional machines.
         let is_alike =
             |block| self.directory.conflicting_holders(block, fault.mode()) == conflicting_holders;
         let mut blocks = range_around(block, &common(&ahead, &mapping.blocks), is_alike);
         if conflicting_holders != 0 && may_cross(fault) {
-            // One pin for both, because other machines could take each block while the thread waits
-            // for the other.
+            // The instruction might straddle two pages, so reserve both blocks together. Otherwise
+            // other machines could keep taking one block away while the thread waits for the other.
             blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));
         }
         WaitingFault {
@@ -159,8 +171,8 @@ impl Context {
         }
     }
 
-    /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another
-    /// machine.
+    /// Tries to resolve a waiting page fault, and returns whether we are done with it. Sets
+    /// `has_moved` if the block was taken from another machine.
     fn try_serve<'a>(
         &'a self,
         waiting: &mut WaitingFault<'a>,
@@ -170,7 +182,8 @@ impl Context {
         let mapping = Arc::clone(&waiting.mapping);
         let has_overrun = mapping.program.has_overrun.lock();
         if mapping.is_gone.load(Relaxed) || mapping.revoked_at.lock().is_some() {
-            // The program repeats the fault after it has replaced the page.
+            // The mapping was unmapped or revoked, so drop the fault. The program wakes the
+            // faulting thread itself once it has replaced the pages.
             return true;
         }
         if *has_overrun {
@@ -183,7 +196,9 @@ impl Context {
             .get_or_insert_with(|| self.directory.pin_for_fault(range, &local.waker));
         match pin.state() {
             PinState::Ready => {}
-            // The expired pager may have only a block that is read ahead.
+            // An expired pager holds one of these blocks, but possibly just a read-ahead block.
+            // Retry with only the faulting block, so we don't wait for data the thread never asked
+            // for.
             PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
                 waiting.blocks = waiting.block..waiting.block + 1;
                 waiting.pin = None;
@@ -193,7 +208,8 @@ impl Context {
             PinState::Blocked(_) | PinState::Waiting => return false,
         }
         let reason = match self.serve_fault(waiting) {
-            // Linux before 6.4 shows no protected pages, so a load needs the right to store.
+            // Before Linux 6.4, userfaultfd can't install a page write-protected. Treat the read
+            // fault as a write fault instead.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores => {
                 waiting.fault = waiting.fault.with_mode(Mode::Write);
                 waiting.pin = None;
@@ -204,8 +220,8 @@ impl Context {
             Ok(false) => Some(lost_reason(self.addr_of(waiting.block))),
             Ok(true) => None,
         };
-        // The mapping stays known until the program has removed its pages, so they show no stale
-        // bytes meanwhile.
+        // If the fault failed, revoke the mapping. We keep tracking it until the program has
+        // unmapped its pages, so that they can't expose stale data in the meantime.
         if let Some(reason) = reason {
             *mapping.revoked_at.lock() = Some(Instant::now());
             mapping.program.revoke(mapping.base(), &reason);
@@ -217,7 +233,8 @@ impl Context {
         true
     }
 
-    /// Lets the program access pinned blocks. Returns `false` if that of the fault is lost.
+    /// Installs the pages for a fault whose blocks we have reserved. Returns `false` if the
+    /// faulting block is unreadable because it is torn or lost.
     fn serve_fault(&self, waiting: &WaitingFault<'_>) -> io::Result<bool> {
         let WaitingFault {
             fault,
@@ -249,7 +266,8 @@ impl Context {
             }
             allowed
         };
-        // The others come first, because the thread continues with its own page.
+        // Install the neighbouring pages first. Installing the faulting page wakes the thread,
+        // which might access them immediately.
         allow(blocks.start..block, fault.is_protected)?;
         if is_contested && may_cross(fault) {
             allow(block + 1..blocks.end.min(block + 2), false)?;
@@ -273,13 +291,15 @@ impl Context {
     }
 }
 
-/// Whether the instruction may need the next page too.
+/// Whether the fault is so close to the end of its page that the instruction might access the next
+/// page too.
 fn may_cross(fault: Fault) -> bool {
     u64::from(fault.offset()) > BLOCK_SIZE - ACCESS_BYTES_MAX
 }
 
-/// Blocks to ask for with `block`. Their number doubles while faults follow each other, upward or
-/// downward. `initial_len` is that for a fault that follows no other.
+/// Returns the block range to map for a fault at `block`, given the range `last` of the previous
+/// fault. The length doubles as long as faults are sequential, in either direction. A fault that
+/// doesn't continue the previous one gets `initial_len` blocks.
 fn read_ahead(last: &Range<u64>, block: u64, initial_len: u64) -> Range<u64> {
     let len = (2 * (last.end - last.start)).min(AREA_BLOCKS);
     let continues_upward = !last.is_empty() && (last.start + 1..=last.end).contains(&block);

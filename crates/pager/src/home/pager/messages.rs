@@ -1,4 +1,5 @@
-//! The thread of the server for the messages of one process.
+//! The server thread that handles the messages from one local process: creating and removing
+//! mappings, pinning pages, and cleaning up when the process disconnects.
 
 use std::io;
 use std::ops::Range;
@@ -22,15 +23,18 @@ use crate::message::{PagerMessage, PinReply, ProgramMessage, Registration};
 use crate::pins::pin_time;
 use crate::program::{PageTable, Program};
 
-/// Time for which the drop of a mapping waits for the server. That has all stores already.
+/// How long a local program waits for us to confirm an unmap. It can be short, because the
+/// program's stores are already in the segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Interval in which the thread looks for notices of other threads that found no room.
+/// How often we retry sending messages that other threads had to queue because the program's socket
+/// was full.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval in which a new mapping looks whether a move is decided.
+/// How often a new mapping checks whether a pending move of the server to another machine has
+/// completed or been cancelled.
 const MOVE_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Context {
-    /// Serves a process until its connection ends.
+    /// Serves a local process until it disconnects, then cleans up after it.
     pub(super) fn serve(&self, stream: UnixStream) -> io::Result<()> {
         let (program, wanted) = Program::greet(stream)?;
         let local = LocalProgram::new(program)?;
@@ -44,8 +48,10 @@ impl Context {
             return Ok(());
         }
         let served = std::thread::scope(|scope| {
-            // Faults have another thread, because one may wait for the end of a pin. It starts
-            // before a mapping is known: without threads, the program waits and tries again.
+            // Page faults get their own thread, because a fault can wait for the program to unpin a
+            // page, and we must be able to receive that message meanwhile. We start the thread
+            // before accepting any mapping, so if that fails, the program just reconnects and tries
+            // again.
             Builder::new()
                 .name("map-faults".to_owned())
                 .spawn_scoped(scope, || {
@@ -60,7 +66,8 @@ impl Context {
             served
         });
         let mappings = std::mem::take(&mut *local.mappings.lock());
-        // The program of a server that stops goes on, as after a kill.
+        // If the server is shutting down, leave the program's pages and sessions alone. It keeps
+        // running, just as if the server had been killed.
         let is_stopping = self.programs.is_stopping();
         if !is_stopping {
             for mapping in mappings.iter() {
@@ -146,7 +153,9 @@ impl Context {
         Ok(())
     }
 
-    /// Gives a program the file of the segment, with the locks of a new mapping.
+    /// Sends the program a newly opened descriptor for the segment. The descriptor holds file locks
+    /// that record the new mapping's ID and block range, so that a restarted server can discover
+    /// the mapping.
     fn send_segment(
         &self,
         program: &Program,
@@ -173,8 +182,8 @@ impl Context {
         Ok(())
     }
 
-    /// Admits a mapping, or returns the reason against it. One that has pages stays known until its
-    /// program has removed them.
+    /// Checks and registers a program's mapping. Even if we reject it, we keep tracking it until
+    /// the program unmaps it, because it may still have pages from before a server restart.
     fn register(&self, local: &LocalProgram, registration: Registration) -> Result<(), Rejection> {
         let mapping_id = registration.mapping_id;
         if !self.segment.has_mapping(mapping_id).unwrap_or(false) {
@@ -185,7 +194,8 @@ impl Context {
                 .mappings
                 .lock()
                 .add(&local.program, registration, self.segment.k_bytes())?;
-        // Known first: a change of the rules is then seen here, or revokes this mapping.
+        // Add the mapping to the list before checking it. A concurrent policy change is then either
+        // seen by our check, or finds the mapping in the list and revokes it.
         let specs = self.programs.add(Arc::clone(&mapping));
         if self.timers.has_expired(&local.program) {
             mapping.protect(&mapping.blocks);
@@ -201,8 +211,9 @@ impl Context {
         Ok(())
     }
 
-    /// Returns the reason if a mapping is not possible. `specs` is their number if the mapping has
-    /// added one.
+    /// Checks whether a new local mapping is allowed. If no other mapping has the same spec (byte
+    /// range and access rights), `specs` is the resulting number of distinct specs, which is
+    /// limited.
     fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), Rejection> {
         self.await_move()?;
         if self.segment.is_restoring() {
@@ -214,8 +225,9 @@ impl Context {
         self.directory.check(&mapping.registration.spec)
     }
 
-    /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no
-    /// move closes it afterwards.
+    /// If the segment is closed because the server is being moved to another machine, waits for the
+    /// outcome. Succeeds if the segment reopens. No new move can close it after that, because the
+    /// mapping already holds its file lock.
     fn await_move(&self) -> Result<(), Rejection> {
         while self.segment.is_closed_by_move() {
             let has_left = matches!(
@@ -230,8 +242,9 @@ impl Context {
         Ok(())
     }
 
-    /// Brings the blocks of a plain mapping home for good, or returns the reason against the
-    /// mapping.
+    /// Does the extra setup for a *plain* mapping, whose program has no userfaultfd. We can't
+    /// intercept its accesses, so we recall its blocks from remote pagers and keep them on this
+    /// machine as long as the mapping exists. Does nothing for other mappings.
     fn admit_plain(&self, mapping: &PageTable) -> Result<(), Rejection> {
         let PageTable {
             program,
@@ -274,8 +287,8 @@ impl Context {
     fn pin_pages(&self, mapping: &PageTable, pin: u64, blocks: &Range<u64>) -> PinReply {
         let mut blocks = common(blocks, &mapping.blocks);
         let pins = &mapping.program.pins;
-        // Added first: a thread that takes a block back either waits for the pin, or makes the
-        // check fail.
+        // Record the pin before checking that the pages are writable. A thread that is concurrently
+        // write-protecting them then either sees the pin and waits, or makes our check fail.
         let time = pin_time(self.directory.lease());
         pins.add(pin, mapping.base(), blocks.clone(), time);
         let is_writable = |block| {
@@ -295,10 +308,11 @@ impl Context {
         reply
     }
 
-    /// Forgets a mapping whose pages are gone.
+    /// Forgets a mapping after the program has unmapped its pages.
     fn unmap(&self, mapping: &Arc<PageTable>) {
         mapping.program.pins.remove_of_mapping(mapping.base());
-        // No fault is served afterwards.
+        // The page fault thread holds this lock while it serves a fault. Setting the flag under the
+        // lock guarantees that no fault for this mapping is served afterwards.
         let serving = mapping.program.has_overrun.lock();
         mapping.is_gone.store(true, Relaxed);
         drop(serving);
@@ -306,7 +320,8 @@ impl Context {
         self.programs.remove(mapping);
     }
 
-    /// Takes back what a mapping that has ended has exported.
+    /// Takes back write access to the blocks of a mapping that is going away. If the program had no
+    /// userfaultfd, we don't know which blocks it wrote, so we mark them all as modified instead.
     fn take_back(&self, mapping: &PageTable) {
         if mapping.program.is_plain() {
             return self.segment.mark_changed(mapping.blocks.clone());

@@ -248,10 +248,8 @@ impl ServedConnection {
                 return Err(ConnectionEnd::Rejected);
             }
         }
-        match self.input.fill(&mut BusyPollSocket::new(
-            &mut self.stream,
-            self.context.spin,
-        ))? {
+        let mut socket = BusyPollSocket::new(&mut self.stream, self.context.spin);
+        match self.input.fill(&mut socket)? {
             0 if self.context.is_stopping() => Err(ConnectionEnd::Stopping),
             0 => Err(ConnectionEnd::Peer),
             received => {
@@ -328,10 +326,8 @@ impl ServedConnection {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
             return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
         };
-        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED)
-            != 0
-            && !kind.is_data()
-        {
+        let data_flags = flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED;
+        if frame.header.flags & data_flags != 0 && !kind.is_data() {
             let message =
                 "only a data request may have a fencing token, a generation or a retry id";
             self.reject(frame.header, Status::Malformed, message);
@@ -520,10 +516,12 @@ impl ServedConnection {
     }
 
     fn report(&self, error: &io::Error) {
-        let overdue = self.watch.overdue().and_then(RejectionCause::of_overdue);
-        match overdue.or(is_tls(error).then_some(RejectionCause::BadTls)) {
-            Some(cause) => self.context.counters.count_cause(cause),
-            None => tracing::debug!(peer = self.stream.peer(), %error, "connection lost"),
+        if let Some(cause) = self.watch.overdue().and_then(RejectionCause::of_overdue) {
+            self.context.counters.count_cause(cause);
+        } else if is_tls(error) {
+            self.context.counters.count_cause(RejectionCause::BadTls);
+        } else {
+            tracing::debug!(peer = self.stream.peer(), %error, "connection lost");
         }
     }
 }

@@ -61,15 +61,15 @@ impl Activity {
 
     /// Waits for the end of the request with this number, while `may_wait` holds.
     fn wait(&self, request: u64, may_wait: impl Fn() -> bool) {
-        for tries in
-            (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request && may_wait())
-        {
+        let mut tries = 0u64;
+        while self.0.load(Ordering::Acquire) == request && may_wait() {
             // Most requests take microseconds. One that waits for another machine may take seconds.
             if tries < 1000 {
-                std::thread::yield_now()
+                std::thread::yield_now();
             } else {
-                std::thread::sleep(Duration::from_micros(200))
+                std::thread::sleep(Duration::from_micros(200));
             }
+            tries += 1;
         }
     }
 }
@@ -173,9 +173,9 @@ impl Connections {
                 })
                 .collect()
         };
-        running
-            .iter()
-            .for_each(|(activity, request)| activity.wait(*request, &may_wait));
+        for (activity, request) in &running {
+            activity.wait(*request, &may_wait);
+        }
     }
 
     /// Waits until no connection is open. Returns false if there still are some after `timeout`.

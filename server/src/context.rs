@@ -185,11 +185,12 @@ impl ServerContext {
             give_up: mapping.give_up,
             accepts_loss: mapping.accepts_loss,
         };
-        let start_pager = || {
-            Pager::start(&segment, rules, mapping.users.clone(), &options.listeners).map(Arc::new)
+        let pager = if replicas.is_none() {
+            let pager = Pager::start(&segment, rules, mapping.users.clone(), &options.listeners);
+            Some(Arc::new(pager.map_err(StartError::Pager)?))
+        } else {
+            None
         };
-        let pager = replicas.is_none().then(start_pager);
-        let pager = pager.transpose().map_err(StartError::Pager)?;
         let moves = MoveState::new(Arc::clone(&segment));
         let context = MetadataContext {
             moves: Arc::clone(&moves),
@@ -203,10 +204,16 @@ impl ServerContext {
             on_moved: options.on_moved.clone(),
             versions: options.versions,
         };
-        let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
-        // The threads of the replicas would keep the segment open.
-        let metadata =
-            metadata.inspect_err(|_| replicas.iter().for_each(|replicas| replicas.stop()))?;
+        let metadata = match Metadata::start(config, log, context, connector.clone(), spawn) {
+            Ok(metadata) => metadata,
+            Err(error) => {
+                // Otherwise the replica threads would keep the segment open.
+                if let Some(replicas) = &replicas {
+                    replicas.stop();
+                }
+                return Err(error);
+            }
+        };
         let waiters = replicas
             .as_ref()
             .map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
@@ -285,12 +292,11 @@ impl ServerContext {
             return false;
         };
         let states = self.metadata.peers.all();
-        replicas.has_lost_majority(|server| match states.get(server as usize) {
-            _ if server == self.id => !replicas.has_memory(),
-            state => state
-                .copied()
-                .flatten()
-                .is_some_and(|state| !state.has_memory),
+        replicas.has_lost_majority(|server| {
+            if server == self.id {
+                return !replicas.has_memory();
+            }
+            matches!(states.get(server as usize), Some(Some(state)) if !state.has_memory)
         })
     }
 
@@ -298,10 +304,12 @@ impl ServerContext {
     /// the request.
     #[cold]
     fn admit_without_memory(&self, rights: Rights) -> Result<(), RequestError> {
-        let reason = match rights {
-            _ if !self.knows_restore_epoch() => NewMemory::NotJoined,
-            Rights::Client { .. } if self.has_lost_replicas() => NewMemory::NotRebuilt,
-            _ => return Ok(()),
+        let reason = if !self.knows_restore_epoch() {
+            NewMemory::NotJoined
+        } else if matches!(rights, Rights::Client { .. }) && self.has_lost_replicas() {
+            NewMemory::NotRebuilt
+        } else {
+            return Ok(());
         };
         Err(RequestError::new(Status::Unavailable, reason.message()))
     }
@@ -310,9 +318,9 @@ impl ServerContext {
     /// address.
     pub(crate) fn end_mappings_of_removed(&self) {
         // A mapping that remains is rejected when it registers.
-        self.pager
-            .iter()
-            .for_each(|pager| _ = pager.revoke_all("its server was removed"));
+        if let Some(pager) = &self.pager {
+            let _ = pager.revoke_all("its server was removed");
+        }
     }
 
     /// Sleeps until the duration is over or the server stops.
@@ -368,12 +376,11 @@ impl ServerContext {
                 client,
             }));
         }
-        Some(Sides {
+        let sizes = Sides {
             process: self.space.k(),
             client: hello.k,
-        })
-        .filter(Sides::differ)
-        .map(Mismatch::Size)
+        };
+        sizes.differ().then_some(Mismatch::Size(sizes))
     }
 
     /// The values that this server tells as a seed.
@@ -462,24 +469,19 @@ impl ServerContext {
     pub(crate) fn copies(&self) -> u32 {
         self.replicas
             .as_ref()
-            .map_or(1, |replicas| replicas.copies())
+            .map_or(1, |replicas| replicas.count())
     }
 
     /// Placement of the blocks on the servers, also without replicas.
     pub(crate) fn placement(&self) -> ReplicaPlacement {
-        let single = || {
-            ReplicaPlacement::new(
-                ClusterSize {
-                    n: self.space.n(),
-                    step: 0,
-                },
-                1,
-            )
-            .expect("a valid size")
+        if let Some(replicas) = &self.replicas {
+            return replicas.placement();
+        }
+        let size = ClusterSize {
+            n: self.space.n(),
+            step: 0,
         };
-        self.replicas
-            .as_ref()
-            .map_or_else(single, |replicas| replicas.placement())
+        ReplicaPlacement::new(size, 1).expect("a valid size")
     }
 
     /// Number of servers.

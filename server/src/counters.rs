@@ -115,7 +115,7 @@ impl ConnectionCounters {
         self.ops[kind as usize] += 1;
         self.read_bytes += read_bytes as u64;
         self.written_bytes += written_bytes as u64;
-        self.kinds |= 1 << kind as usize;
+        self.kinds |= 1 << (kind as usize);
     }
 }
 
@@ -166,8 +166,9 @@ impl LiveCounters {
 
     /// Counts each request of a burst with the duration of the whole burst.
     pub(crate) fn add_burst(&self, burst: &Burst, duration: Duration, origin: PeerOrigin) {
-        bits(burst.kinds)
-            .for_each(|kind| self.durations[kind].observe(duration, burst.ops[kind].into()));
+        for kind in bits(burst.kinds) {
+            self.durations[kind].observe(duration, burst.ops[kind].into());
+        }
         if duration >= self.slow_from && burst.kinds != 0 {
             self.add_slow(burst, duration, origin);
         }

@@ -197,10 +197,9 @@ impl CutParticipant {
                 .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
             self.recall(Pager::begin_cut)
         })?;
-        control
-            .current
-            .iter_mut()
-            .for_each(|cut| cut.is_prepared = true);
+        if let Some(cut) = &mut control.current {
+            cut.is_prepared = true;
+        }
         self.await_master();
         Ok(CutPrepared {
             epoch: self.segment.epoch(),
@@ -252,7 +251,9 @@ impl CutParticipant {
                 "a restore is running: the memory is incomplete",
             ));
         }
-        reason_if_closed(&self.segment).map_or(Ok(()), Err)?;
+        if let Some(error) = reason_if_closed(&self.segment) {
+            return Err(error);
+        }
         if self.stopping.load(Ordering::Relaxed) {
             return Err(RequestError::new(
                 Status::Stopping,
@@ -267,9 +268,11 @@ impl CutParticipant {
         let Some(pager) = &self.pager else {
             return Ok(());
         };
-        step(pager)
-            .inspect_err(|_| pager.end_cut())
-            .map_err(|error| RequestError::new(Status::Busy, error.to_string()))
+        if let Err(error) = step(pager) {
+            pager.end_cut();
+            return Err(RequestError::new(Status::Busy, error.to_string()));
+        }
+        Ok(())
     }
 
     /// Limits the time for which pagers wait for the next message of the master.
@@ -339,10 +342,9 @@ impl CutParticipant {
         let is_held = self.hold.lock().since.is_some();
         let reason = match (is_quiet, is_held, self.segment.is_restoring()) {
             (true, true, false) => {
-                control
-                    .current
-                    .iter_mut()
-                    .for_each(|cut| self.note_switch(cut));
+                if let Some(cut) = &mut control.current {
+                    self.note_switch(cut);
+                }
                 return Ok(());
             }
             (_, _, true) => "a restore has begun: the memory is incomplete",
@@ -427,7 +429,9 @@ impl CutParticipant {
     /// Ends the cut and counts it. Fails if this server has given the cut up, because that explains
     /// the failure of the copy.
     pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
-        if let (true, Some(reason)) = (request.cut.is_nil(), &request.failure) {
+        if request.cut.is_nil()
+            && let Some(reason) = &request.failure
+        {
             self.counters.failed_outside_cut(reason);
             return Ok(());
         }
@@ -503,7 +507,9 @@ impl CutParticipant {
                 continue;
             }
             let timed_out = std::mem::take(&mut hold.timed_out);
-            if let Some((cut, _)) = hold.cut_ends.filter(|&(_, ends)| timed_out || now >= ends) {
+            if let Some((cut, ends)) = hold.cut_ends
+                && (timed_out || now >= ends)
+            {
                 let reason = if timed_out {
                     self.hold_message()
                 } else {
@@ -516,11 +522,8 @@ impl CutParticipant {
                 .since
                 .map(|since| since + self.hold_max)
                 .or(hold.switch_due);
-            match hold_ends
-                .into_iter()
-                .chain(hold.cut_ends.map(|(_, ends)| ends))
-                .min()
-            {
+            let cut_ends = hold.cut_ends.map(|(_, ends)| ends);
+            match [hold_ends, cut_ends].into_iter().flatten().min() {
                 Some(next) => drop(self.timer.wait_until(&mut hold, next)),
                 None => self.timer.wait(&mut hold),
             }
@@ -587,11 +590,15 @@ impl CutParticipant {
         if let Some(since) = hold.since.take() {
             self.counters.add_hold(since.elapsed());
             self.segment.release(self.segment.held());
-            self.replicas.iter().for_each(|replicas| replicas.resume());
+            if let Some(replicas) = &self.replicas {
+                replicas.resume();
+            }
             self.released.notify_all();
         }
         if hold.switch_due.take().is_some() {
-            self.pager.iter().for_each(|pager| pager.end_cut());
+            if let Some(pager) = &self.pager {
+                pager.end_cut();
+            }
         }
     }
 
@@ -612,7 +619,7 @@ impl Control {
     fn is_drained(&self, connection: u64, id: Uuid) -> bool {
         self.current
             .as_ref()
-            .is_some_and(|cut| (cut.id, cut.connection, cut.is_prepared) == (id, connection, false))
+            .is_some_and(|cut| cut.id == id && cut.connection == connection && !cut.is_prepared)
     }
 
     /// Returns the cut in progress, if it has this id and was begun on this connection.
@@ -715,7 +722,9 @@ mod tests {
         let scratch = Scratch::new();
         let cuts = cuts(&scratch);
         let cut = Uuid::from_u128(1);
-        (0..2).for_each(|_| cuts.drain(MASTER, &CutPrepare { cut }).unwrap());
+        for _ in 0..2 {
+            cuts.drain(MASTER, &CutPrepare { cut }).unwrap();
+        }
         assert_eq!(
             cuts.switch(MASTER, &CutSwitch { cut, epoch: 9 })
                 .unwrap_err()

@@ -237,13 +237,10 @@ pub enum MetadataError {
 }
 
 fn version_remedy(active: u16, versions: VersionRange) -> &'static str {
-    match active > versions.max {
-        true => {
-            "install the release of the other servers, because `mcomp member upgrade` cannot be \
+    if active > versions.max {
+        "install the release of the other servers, because `mcomp member upgrade` cannot be \
              undone"
-        }
-        false => {
-            "run the releases in between on all servers, each followed by `mcomp member upgrade`"
-        }
+    } else {
+        "run the releases in between on all servers, each followed by `mcomp member upgrade`"
     }
 }

@@ -23,8 +23,11 @@ pub(crate) fn describe(config: &Config) -> Launch {
 /// control group.
 fn own_unit() -> Option<String> {
     let main_pid: u32 = std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()?;
+    if main_pid != std::process::id() {
+        return None;
+    }
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    unit_in(&groups).filter(|_| main_pid == std::process::id())
+    unit_in(&groups)
 }
 
 /// The service that a list of control groups names, unless it belongs to the manager of a user.

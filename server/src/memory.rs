@@ -315,9 +315,10 @@ impl Memory {
     }
 
     fn read_vectored(&self, ranges: Ranges<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
-        ranges
-            .iter()
-            .try_for_each(|(addr, len)| self.read(addr, len, out))
+        for (addr, len) in ranges.iter() {
+            self.read(addr, len, out)?;
+        }
+        Ok(())
     }
 
     fn write_vectored(&self, ranges: Ranges<'_>, data: &[u8]) -> Result<(), RequestError> {
@@ -345,16 +346,19 @@ impl Memory {
         operands: &[u8],
         progress: Option<Progress>,
     ) -> Result<(), RequestError> {
-        progress.map_or(Ok(()), |progress| self.check_progress(progress))?;
+        if let Some(progress) = progress {
+            self.check_progress(progress)?;
+        }
         let spans = ranges
             .iter()
             .map(|(addr, len)| self.span(addr, len))
             .collect::<Result<Vec<_>, _>>()?;
         check_elements(accumulation, ranges)?;
-        spans
-            .iter()
-            .try_for_each(|span| self.segment.reject_torn(*span))
-            .map_err(|error| self.unusable(error))?;
+        for span in &spans {
+            self.segment
+                .reject_torn(*span)
+                .map_err(|error| self.unusable(error))?;
+        }
         let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
         self.segment
             .accumulate(&spans, operands, progress, combine)
@@ -371,16 +375,11 @@ impl Memory {
             );
             return Err(RequestError::new(Status::Malformed, message));
         }
-        let lost = || {
-            RequestError::new(
-                Status::ResultLost,
-                "a later accumulation of this session was executed",
-            )
-        };
-        self.segment
-            .finished_parts(progress)
-            .map(drop)
-            .ok_or_else(lost)
+        if self.segment.finished_parts(progress).is_none() {
+            let message = "a later accumulation of this session was executed";
+            return Err(RequestError::new(Status::ResultLost, message));
+        }
+        Ok(())
     }
 
     /// Executes the items of a batch in order. Each is counted here, because a second pass would
@@ -436,16 +435,14 @@ impl Memory {
         changed: &[Span],
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        changed.iter().try_for_each(|part| {
-            Corrections::emit_head(
-                (part.offset() - sent.offset()) as u32,
-                part.len_bytes() as u32,
-                out,
-            );
+        for part in changed {
+            let offset = part.offset() - sent.offset();
+            Corrections::emit_head(offset as u32, part.len_bytes() as u32, out);
             self.segment
                 .read_append(*part, out)
-                .map_err(|error| self.unusable(error))
-        })
+                .map_err(|error| self.unusable(error))?;
+        }
+        Ok(())
     }
 
     /// Converts a range of the cluster into a span of the segment.
@@ -614,9 +611,9 @@ pub(crate) fn payload(request: &Request<'_>) -> (usize, usize) {
 pub(crate) fn count(request: &Request<'_>, counters: &mut ConnectionCounters) {
     if let Request::Batch(batch) = request {
         counters.count(Kind::Batch, 0, 0);
-        batch
-            .requests()
-            .for_each(|item| count_item(&item, counters));
+        for item in batch.requests() {
+            count_item(&item, counters);
+        }
     } else {
         count_item(request, counters);
     }

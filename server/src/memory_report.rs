@@ -51,15 +51,15 @@ impl ServerContext {
             // Another process is the server, so the metadata has recorded its memory.
             (LogStatus::Joined, _)
                 if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
-            (LogStatus::Joined, _) => {
-                let reported = self
-                    .report_memory(false)
-                    .map(|is_lost| self.end_report(is_lost));
-                let log = |error: &RequestError| {
-                    tracing::debug!(reason = error.message, "the memory is not reported yet")
-                };
-                return reported.inspect_err(log).is_ok();
-            }
+            (LogStatus::Joined, _) => match self.report_memory(false) {
+                Ok(is_lost) => {
+                    self.end_report(is_lost);
+                    return true;
+                }
+                Err(error) => {
+                    tracing::debug!(reason = error.message, "the memory is not reported yet");
+                }
+            },
             (LogStatus::New, MemoryState::New) if serves_early => {
                 self.set_memory_state(MemoryState::Accepted)
             }
@@ -101,10 +101,11 @@ impl ServerContext {
         }
         let deadline = Instant::now() + TIMEOUT;
         let mut guard = self.pause.lock();
-        while self.segment.memory_state() == MemoryState::New
-            && !self.is_stopping()
-            && !self.resume.wait_until(&mut guard, deadline).timed_out()
-        {}
+        while self.segment.memory_state() == MemoryState::New && !self.is_stopping() {
+            if self.resume.wait_until(&mut guard, deadline).timed_out() {
+                break;
+            }
+        }
     }
 
     /// Returns whether the memory of this server was lost. `replaces` makes the present memory the

@@ -80,13 +80,16 @@ const MAX_DISKS: usize = 8;
 /// # Errors
 /// [`MetadataError::Elsewhere`].
 pub fn check_log_of(path: &Path, known: Option<PathBuf>) -> Result<(), MetadataError> {
-    match known.filter(|known| !path.exists() && known.is_file()) {
-        Some(found) => Err(MetadataError::Elsewhere {
+    if let Some(found) = known
+        && !path.exists()
+        && found.is_file()
+    {
+        return Err(MetadataError::Elsewhere {
             path: path.to_owned(),
             found,
-        }),
-        None => Ok(()),
+        });
     }
+    Ok(())
 }
 
 /// Whether the log at `path` was ever written. Its server may have it open.
@@ -231,7 +234,7 @@ impl OpenLog {
         let has_run = is_invited || !is_new_memory || segment.memory_state() == MemoryState::Lost;
         // Records that the database does not know are those of an earlier one.
         recovered.is_lost =
-            log_id == 0 && (has_run || recovered.hard_state.term == 0 && was_log_used(&path));
+            log_id == 0 && (has_run || (recovered.hard_state.term == 0 && was_log_used(&path)));
         let address = config.servers()[id as usize].address.to_string();
         if log_id == 0 && !recovered.is_lost {
             check_former_id(config, id, &address)?;
@@ -282,19 +285,17 @@ impl OpenLog {
     /// take over with old memory.
     fn check_no_original(&self, connector: &PeerConnector) -> Result<(), MetadataError> {
         let disk = self.node.peer().disk;
-        let record = self
-            .members()
-            .process(self.id, disk)
-            .map(|(_, record)| &record.location.address);
-        match record.filter(|address| {
-            *address != connector.book.own_address() && connector.has_twin_at(address, disk)
-        }) {
-            Some(address) => Err(MetadataError::Copy {
+        let Some((_, record)) = self.members().process(self.id, disk) else {
+            return Ok(());
+        };
+        let address = &record.location.address;
+        if address != connector.book.own_address() && connector.has_twin_at(address, disk) {
+            return Err(MetadataError::Copy {
                 path: self.store.path().to_owned(),
                 address: address.clone(),
-            }),
-            None => Ok(()),
+            });
         }
+        Ok(())
     }
 
     /// Servers of the cluster as of the last known entry.
@@ -361,7 +362,8 @@ impl Metadata {
             applied: applied_index,
             ..
         } = log;
-        let (space, has_log) = (node.state().space(), node.has_log());
+        let space = node.state().space();
+        let has_log = node.has_log();
         let (events, received) = sync_channel(QUEUE);
         let fences = Arc::<FenceTable>::default();
         let first = u64::from(id) * space.k();
@@ -393,7 +395,7 @@ impl Metadata {
             context,
         );
         let status = driver.status();
-        let (newest, failed_to_catch_up, threads) = Default::default();
+
         let (seeds_run, seeds_wakes) = sync_channel(1);
         let ask_seeds = {
             let status = Arc::clone(&status);
@@ -406,9 +408,9 @@ impl Metadata {
             fences,
             id,
             applied,
-            newest,
-            failed_to_catch_up,
-            threads,
+            newest: Mutex::default(),
+            failed_to_catch_up: Mutex::default(),
+            threads: Mutex::default(),
             seeds_run,
             transport,
             status,
@@ -442,10 +444,8 @@ impl Metadata {
 
     /// Submits a command whose result `reply` sends. Does not wait.
     pub(crate) fn submit(&self, request: CommandRequest, reply: DeferredReply) {
-        let (event, error) = match self
-            .events
-            .try_send(DriverEvent::Command(request, ReplyTarget::Client(reply)))
-        {
+        let event = DriverEvent::Command(request, ReplyTarget::Client(reply));
+        let (event, error) = match self.events.try_send(event) {
             Ok(()) => return,
             Err(TrySendError::Full(event)) => (event, queue_full()),
             Err(TrySendError::Disconnected(event)) => (event, driver_ended()),
@@ -472,12 +472,10 @@ impl Metadata {
         }
     }
 
-    /// Returns a function by which a lazy learner asks the leader for all entries. It does not
-    /// wait.
-    pub(crate) fn hurrier(&self) -> impl Fn() + Send + Sync + use<> {
-        let events = self.events.clone();
+    /// Makes a lazy learner ask the leader for all entries. Does not wait.
+    pub(crate) fn hurry(&self) {
         // With a full queue, the entries come with the leader's next tick.
-        move || drop(events.try_send(DriverEvent::Hurry))
+        let _ = self.events.try_send(DriverEvent::Hurry);
     }
 
     /// Sends the report of health over all links now.
@@ -508,17 +506,14 @@ impl Metadata {
             self.wait_at_most(left(), DriverEvent::Query(query, sender), &result)
         };
         // After the first query, the node has applied what was committed before.
-        match query(Query::Members).and_then(|_| query(Query::Consensus)) {
-            Ok(QueryResult::Consensus(report))
-                if self.fences.wait_for_fences_of(report.applied, left()) =>
-            {
-                true
-            }
-            _ => {
-                *self.failed_to_catch_up.lock() = Some(Instant::now());
-                false
-            }
+        if query(Query::Members).is_ok()
+            && let Ok(QueryResult::Consensus(report)) = query(Query::Consensus)
+            && self.fences.wait_for_fences_of(report.applied, left())
+        {
+            return true;
         }
+        *self.failed_to_catch_up.lock() = Some(Instant::now());
+        false
     }
 
     fn wait<T>(
@@ -559,10 +554,9 @@ impl Metadata {
     /// Takes the addresses in the list of an invitation, and asks the server there.
     pub(crate) fn ask_server_of(&self, list: &MembersReport) {
         self.transport.follow(list);
-        self.seeds_run
-            .lock()
-            .iter()
-            .for_each(|seeds| _ = seeds.try_send(()));
+        if let Some(seeds) = &*self.seeds_run.lock() {
+            let _ = seeds.try_send(());
+        }
     }
 
     /// Waits until the entry at `index` was applied to this server's memory, unless that memory
@@ -610,7 +604,7 @@ impl Metadata {
     /// Asks the leader for the entry at `index`, unless this server has it.
     fn hurry_to(&self, index: u64) {
         if self.fences.known() < index {
-            self.hurrier()();
+            self.hurry();
         }
     }
 
@@ -674,18 +668,15 @@ impl Metadata {
     /// Rejects a message if its sender has opened a newer connection.
     fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), String> {
         let mut newest = self.newest.lock();
-        let disks = || {
-            newest.range(
-                RaftPeer { disk: 0, ..from }..=RaftPeer {
-                    disk: u64::MAX,
-                    ..from
-                },
-            )
+        let first = RaftPeer { disk: 0, ..from };
+        let last = RaftPeer {
+            disk: u64::MAX,
+            ..from
         };
-        let oldest = disks()
-            .min_by_key(|(_, connection)| **connection)
-            .map(|(peer, _)| *peer);
-        if let Some(oldest) = oldest.filter(|_| disks().count() > MAX_DISKS) {
+        let disks = newest.range(first..=last);
+        if disks.clone().count() > MAX_DISKS
+            && let Some((&oldest, _)) = disks.min_by_key(|(_, connection)| **connection)
+        {
             newest.remove(&oldest);
         }
         let last = newest.entry(from).or_default();

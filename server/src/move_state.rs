@@ -88,9 +88,10 @@ impl MoveView {
             is_leaving: member_state == Some(MemberState::Leaving)
                 && members.address(server).is_some(),
         };
-        let source = moving
-            .and_then(|_| members.address(server))
-            .unwrap_or_default();
+        let source = match moving {
+            Some(_) => members.address(server).unwrap_or_default(),
+            None => "",
+        };
         let target = members.target_address(server).unwrap_or_default();
         MoveView {
             log,
@@ -149,22 +150,22 @@ impl MoveState {
 
     /// Takes the view after a batch of entries.
     pub(crate) fn follow(&self, _turn: &Turn<'_>, view: MoveView) {
-        let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
+        let gate = self.segment.move_gate();
+        let mut known = self.known.lock();
         let before = known.move_status.view.log;
         let after = view.log;
         known.move_status.view = view;
-        if after.is_target || after.is_server && !before.is_server {
+        if after.is_target || (after.is_server && !before.is_server) {
             known.move_status.replaced_by = None;
         }
         if before.undecided != after.undecided {
-            known.link.take().iter().for_each(Stream::shutdown);
+            known.close_link();
         }
-        if (LogView {
+        let unchanged = LogView {
             index: after.index,
             ..before
-        }) != after
-            || gate.next_step(&before) != gate.next_step(&after)
-        {
+        };
+        if after != unchanged || gate.next_step(&before) != gate.next_step(&after) {
             self.announce(&mut known);
         }
     }
@@ -196,7 +197,11 @@ impl MoveState {
         known.move_status.replaced_by = None;
         self.announce(&mut known);
         drop(known);
-        tracing::info!(stage = ?gate.stage, attempt = gate.attempt, "the gate of a move has changed");
+        tracing::info!(
+            stage = ?gate.stage,
+            attempt = gate.attempt,
+            "the gate of a move has changed"
+        );
     }
 
     /// Notes that the cluster is ready without this process, and that its server is at `address`.
@@ -218,7 +223,7 @@ impl MoveState {
     pub(crate) fn stop(&self) {
         let mut known = self.known.lock();
         known.is_stopping = true;
-        known.link.take().iter().for_each(Stream::shutdown);
+        known.close_link();
         self.announce(&mut known);
     }
 
@@ -227,7 +232,7 @@ impl MoveState {
         let mut known = self.known.lock();
         known.link = link;
         if known.is_stopping || known.move_status.view.log.undecided != Some(attempt) {
-            known.link.take().iter().for_each(Stream::shutdown);
+            known.close_link();
         }
     }
 
@@ -246,11 +251,12 @@ impl MoveState {
             let mut known = self.known.lock();
             // Clients come to a target only after the switch, however long that took.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
-            let deadline = if is_target {
+            let since = if is_target {
                 Instant::now()
             } else {
                 known.move_status.since
-            } + HOLD;
+            };
+            let deadline = since + HOLD;
             let is_undecided = |known: &mut Known| {
                 self.segment.move_gate().awaits_decision() && !known.is_stopping
             };
@@ -262,13 +268,16 @@ impl MoveState {
 
     /// Rejects a request for the memory if another process may serve it.
     pub(crate) fn check(&self) -> Result<(), RequestError> {
-        let is_other = |log: LogView| log.index > 0 && !log.is_server;
-        let is_stranger = || self.segment.move_gate().stage == Stage::Empty && is_other(self.log());
-        if self.segment.is_closed_by_move() || is_stranger() {
-            Err(moved())
-        } else {
-            Ok(())
+        if self.segment.is_closed_by_move() {
+            return Err(moved());
         }
+        if self.segment.move_gate().stage == Stage::Empty {
+            let log = self.log();
+            if log.index > 0 && !log.is_server {
+                return Err(moved());
+            }
+        }
+        Ok(())
     }
 
     /// Rejects a request for the metadata after the memory has moved away. This process is about to
@@ -293,8 +302,17 @@ impl MoveState {
 
 /// Progress.
 impl MoveState {
-    pub(crate) fn update(&self, attempt: u64, change: impl FnOnce(&mut MoveProgress)) {
-        change(self.known.lock().progress_of(attempt));
+    pub(crate) fn set_phase(&self, attempt: u64, phase: MovePhase) {
+        self.known.lock().progress_of(attempt).phase = phase;
+    }
+
+    /// Sets the reason why the move cannot continue, or clears it with an empty string.
+    pub(crate) fn set_blocker(&self, attempt: u64, blocker: String) {
+        self.known.lock().progress_of(attempt).blocker = blocker;
+    }
+
+    pub(crate) fn add_copied(&self, attempt: u64, bytes: u64) {
+        self.known.lock().progress_of(attempt).copied_bytes += bytes;
     }
 
     /// Notes that a copy of this many bytes begins.
@@ -316,14 +334,15 @@ impl MoveState {
     /// Progress of the undecided attempt, or of the one that has moved the memory from here or to
     /// here.
     pub(crate) fn progress(&self) -> Option<MoveProgress> {
-        let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
+        let gate = self.segment.move_gate();
+        let mut known = self.known.lock();
         let (attempt, phase) = match (gate.stage, known.move_status.view.log.undecided) {
             (Stage::Closed | Stage::Complete, _) => (gate.attempt, Some(MovePhase::Closed)),
             (_, Some(attempt)) => (attempt, None),
             (Stage::Gone, None) => (gate.attempt, Some(MovePhase::Done)),
             (_, None) => {
-                return Some(known.progress.clone())
-                    .filter(|progress| progress.phase == MovePhase::Done);
+                let is_done = known.progress.phase == MovePhase::Done;
+                return is_done.then(|| known.progress.clone());
             }
         };
         let progress = known.progress_of(attempt).clone();
@@ -335,6 +354,13 @@ impl MoveState {
 }
 
 impl Known {
+    fn close_link(&mut self) {
+        if let Some(link) = self.link.take() {
+            link.shutdown();
+        }
+    }
+
+    /// Returns the progress of `attempt`, discarding the progress of any other attempt.
     fn progress_of(&mut self, attempt: u64) -> &mut MoveProgress {
         if self.progress.attempt != attempt {
             self.progress = MoveProgress {

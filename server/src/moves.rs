@@ -44,10 +44,10 @@ impl ServerContext {
             self.end_copy_unless(move_status.view.log.undecided);
             let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
             let step_in = self.take_step(&move_status);
-            let end_in = move_status
-                .replaced_by
-                .as_ref()
-                .and_then(|_| self.end_if_replaced(config, on_moved));
+            let end_in = match move_status.replaced_by {
+                Some(_) => self.end_if_replaced(config, on_moved),
+                None => None,
+            };
             let next = [report_in, step_in, end_in].into_iter().flatten().min();
             self.moves
                 .wait_after(&move_status, next.unwrap_or(IDLE_TIME));
@@ -105,9 +105,8 @@ impl ServerContext {
         if let Err(blocker) = &result {
             tracing::debug!(attempt, blocker, "the move does not continue yet");
         }
-        self.moves.update(attempt, |progress| {
-            progress.blocker = result.err().unwrap_or_default()
-        });
+        self.moves
+            .set_blocker(attempt, result.err().unwrap_or_default());
         Some(RETRY_DELAY)
     }
 
@@ -130,10 +129,10 @@ impl ServerContext {
     fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
         let turn = self.moves.turn();
         let move_status = self.moves.move_status();
-        let address = move_status
-            .replaced_by
-            .as_deref()
-            .filter(|_| !move_status.view.log.is_target)?;
+        let address = move_status.replaced_by.as_deref()?;
+        if move_status.view.log.is_target {
+            return None;
+        }
         match self.segment.move_gate().stage {
             // This process has missed the switch, which is a later entry.
             Stage::Open | Stage::Closed => {
@@ -147,14 +146,16 @@ impl ServerContext {
                 self.moves.note_replaced(address);
                 None
             }
-            Stage::Gone => config
-                .limits()
-                .retry_window
-                .checked_sub(move_status.since.elapsed())
-                .or_else(|| {
-                    on_moved.iter().for_each(|on_moved| on_moved.call(address));
-                    None
-                }),
+            Stage::Gone => {
+                let retry_window = config.limits().retry_window;
+                let left = retry_window.checked_sub(move_status.since.elapsed());
+                if left.is_none()
+                    && let Some(on_moved) = on_moved
+                {
+                    on_moved.call(address);
+                }
+                left
+            }
             Stage::Empty | Stage::Incoming | Stage::Complete => None,
         }
     }

@@ -113,10 +113,21 @@ fn first_address(request: &Request<'_>) -> Option<u64> {
 fn write_lines(path: &Path, file: File, entries: &Receiver<Entry>) {
     let mut next = Some(file);
     while let Some(file) = next {
-        next = write_file(file, entries).unwrap_or_else(|error| {
-            tracing::error!(path = %path.display(), %error, "the operation log cannot be written and ends here");
-            entries.iter().find_map(|entry| if let Entry::Reopened(file) = entry { Some(file) } else { None })
-        });
+        next = match write_file(file, entries) {
+            Ok(next) => next,
+            Err(error) => {
+                tracing::error!(
+                    path = %path.display(),
+                    %error,
+                    "the operation log cannot be written and ends here"
+                );
+                // Discard all lines until the log is reopened.
+                entries.iter().find_map(|entry| match entry {
+                    Entry::Reopened(file) => Some(file),
+                    Entry::Line(_) => None,
+                })
+            }
+        };
     }
 }
 

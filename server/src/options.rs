@@ -159,19 +159,13 @@ pub(crate) fn config_of_members(
              one"
         );
     }
-    let address = |server: u32| {
-        let address = members
-            .address(server)
-            .and_then(|address| address.parse::<HostPort>().ok());
-        Ok((
-            server,
-            address.ok_or_else(|| {
-                CorruptState::Contradiction(format!("server {server} has no valid address"))
-            })?,
-        ))
-    };
-    let added: BTreeMap<u32, HostPort> = (config.n()..servers)
-        .map(address)
-        .collect::<Result<_, CorruptState>>()?;
+    let mut added = BTreeMap::<u32, HostPort>::new();
+    for server in config.n()..servers {
+        let Some(Ok(address)) = members.address(server).map(str::parse) else {
+            let message = format!("server {server} has no valid address");
+            return Err(CorruptState::Contradiction(message));
+        };
+        added.insert(server, address);
+    }
     Ok(config.with_servers(servers.max(id + 1), &added))
 }

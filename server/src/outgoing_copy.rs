@@ -136,7 +136,7 @@ impl OutgoingCopy {
 
 /// A number other than 0 that changes with the state of a block.
 fn version(seq: u64, block_use: BlockUse) -> u64 {
-    seq << 2 | (block_use as u64 + 1)
+    (seq << 2) | (block_use as u64 + 1)
 }
 
 fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRange>) {
@@ -145,17 +145,18 @@ fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRange>) {
         return;
     }
     let is_exclusive = segment.is_exclusive(block);
-    match held.last_mut() {
-        Some(run)
-            if (run.blocks.end, run.pagers, run.is_exclusive) == (block, pagers, is_exclusive) =>
-        {
-            run.blocks.end += 1
-        }
-        _ => held.push(HeldRange {
+    if let Some(last) = held.last_mut()
+        && last.blocks.end == block
+        && last.pagers == pagers
+        && last.is_exclusive == is_exclusive
+    {
+        last.blocks.end += 1;
+    } else {
+        held.push(HeldRange {
             blocks: block..block + 1,
             pagers,
             is_exclusive,
-        }),
+        });
     }
 }
 
@@ -189,7 +190,9 @@ mod tests {
         };
         fill(1, 7);
         fill(2, 0);
-        (0..2).for_each(|block| segment.set_holders(block, 4, false));
+        for block in 0..2 {
+            segment.set_holders(block, 4, false);
+        }
         assert_eq!(pass(&mut copy), (vec![1, 2], 4096, Vec::new()));
         assert_eq!(pass(&mut copy), (Vec::new(), 0, Vec::new()));
         segment.lose(2);

@@ -28,13 +28,13 @@ pub(crate) fn check_file_size(spec: &SegmentSpec) -> Result<(), StartError> {
         probe(spec),
         Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { .. })
     );
-    match needed_bytes > limit_bytes && !exists {
-        true => Err(StartError::FileSize {
+    if needed_bytes > limit_bytes && !exists {
+        return Err(StartError::FileSize {
             needed_bytes,
             limit_bytes,
-        }),
-        false => Ok(()),
+        });
     }
+    Ok(())
 }
 
 /// Returns the maximum number of connections: the configured one, or as many as the process may

@@ -336,9 +336,9 @@ impl Replicas {
                 let ops: Vec<u64> = shard.ops.keys().copied().collect();
                 ops.into_iter().filter_map(|op| shard.cancel(op)).collect()
             };
-            cancelled
-                .into_iter()
-                .for_each(|(op, result)| op.end(result));
+            for (op, result) in cancelled {
+                op.end(result);
+            }
         }
         for thread in self.threads.lock().drain(..) {
             // A thread that panicked has printed the reason.
@@ -385,9 +385,9 @@ impl Replicas {
             self.segment.set_replica_epoch(members.epoch);
         }
         membership.members = members.clone();
-        if std::mem::replace(&mut membership.epoch, members.epoch) == members.epoch
-            && membership.own == own_before
-        {
+        let is_same_epoch = membership.epoch == members.epoch;
+        membership.epoch = members.epoch;
+        if is_same_epoch && membership.own == own_before {
             // Only a record has changed.
             return;
         }
@@ -424,11 +424,6 @@ impl Replicas {
     /// Server with replica number `replica` of the blocks of `home`.
     fn server(&self, home: u32, replica: u8) -> u32 {
         self.placement.server(home, replica.into())
-    }
-
-    /// Number of replicas of each block.
-    pub(crate) fn copies(&self) -> u32 {
-        self.replicas
     }
 
     /// Number of servers.
@@ -532,22 +527,19 @@ impl Replicas {
 impl OutgoingBatch<'_> {
     /// Suspected replicas of the blocks of `home`, except this server's, which has number `me`.
     fn suspected(&mut self, home: u32, me: u8) -> ReplicaSet {
+        if let Some((cached_home, suspected)) = self.suspected
+            && cached_home == home
+        {
+            return suspected;
+        }
         let replicas = self.replicas;
-        let began = self.began;
-        let is_suspected = |replica| {
-            replicas
-                .transport
-                .suspects(replicas.server(home, replica), began)
-        };
-        let known = self.suspected.filter(|(of, _)| *of == home);
-        let (_, suspected) = known.unwrap_or_else(|| {
-            let mut suspected = ReplicaSet::default();
-            let others = (0..replicas.replicas as u8).filter(|replica| *replica != me);
-            others
-                .filter(|replica| is_suspected(*replica))
-                .for_each(|replica| suspected.add(replica));
-            (home, suspected)
-        });
+        let mut suspected = ReplicaSet::default();
+        for replica in (0..replicas.replicas as u8).filter(|replica| *replica != me) {
+            let server = replicas.server(home, replica);
+            if replicas.transport.suspects(server, self.began) {
+                suspected.add(replica);
+            }
+        }
         self.suspected = Some((home, suspected));
         suspected
     }
@@ -567,15 +559,18 @@ impl OutgoingBatch<'_> {
         let frame = self.frames.to(to);
         // The caller holds the lock of a shard, so it must not send a long frame itself.
         if frame.weight() + BlockMessage::MAX > FRAME_BYTES {
-            match frame.refers_to_segment() {
-                true => self.full_frames.push((to, std::mem::take(frame))),
-                false => self
-                    .replicas
-                    .transport
-                    .send_by_thread(to, std::mem::take(frame)),
+            let full = std::mem::take(frame);
+            if full.refers_to_segment() {
+                self.full_frames.push((to, full));
+            } else {
+                self.replicas.transport.send_by_thread(to, full);
             }
         }
-        let shared = contents.filter(|_| self.blocks >= SHARED_BLOCKS);
+        let shared = if self.blocks >= SHARED_BLOCKS {
+            contents
+        } else {
+            None
+        };
         if frame.is_empty() {
             let envelope = self.replicas.envelope_to(to, self.envelope);
             *frame = match shared {
@@ -603,9 +598,9 @@ impl OutgoingBatch<'_> {
 
     /// Sends complete frames. The caller must hold no lock of a shard.
     fn send_full_frames(&mut self) {
-        self.full_frames
-            .drain(..)
-            .for_each(|(to, frame)| self.replicas.transport.send(to, frame));
+        for (to, frame) in self.full_frames.drain(..) {
+            self.replicas.transport.send(to, frame);
+        }
     }
 }
 
@@ -613,14 +608,14 @@ impl Drop for OutgoingBatch<'_> {
     /// Sends everything and delivers the results.
     fn drop(&mut self) {
         self.send_full_frames();
-        self.results
-            .drain(..)
-            .for_each(|(op, result)| op.end(result));
-        self.frames
-            .drain()
-            .for_each(|(to, frame)| self.replicas.transport.send(to, frame));
-        self.lazy_frames
-            .drain()
-            .for_each(|(to, frame)| self.replicas.transport.send_soon(to, frame));
+        for (op, result) in self.results.drain(..) {
+            op.end(result);
+        }
+        for (to, frame) in self.frames.drain() {
+            self.replicas.transport.send(to, frame);
+        }
+        for (to, frame) in self.lazy_frames.drain() {
+            self.replicas.transport.send_soon(to, frame);
+        }
     }
 }

@@ -79,11 +79,11 @@ impl Restores {
     ) -> Result<(), RequestError> {
         // At the first write it would be too late, because other servers have changed their memory
         // by then.
-        let revocable = self
-            .pager
-            .iter()
-            .try_for_each(|pager| pager.check_revocable());
-        revocable.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+        if let Some(pager) = &self.pager
+            && let Err(error) = pager.check_revocable()
+        {
+            return Err(RequestError::new(Status::Busy, error.to_string()));
+        }
         {
             let mut current = self.current.lock();
             if current.is_some_and(|other| other.owner != connection) {
@@ -172,7 +172,9 @@ impl Restores {
                 limits::MAX_SPAN
             ));
         }
-        (start / BLOCK_SIZE..end / BLOCK_SIZE).for_each(|block| self.segment.lose(block));
+        for block in start / BLOCK_SIZE..end / BLOCK_SIZE {
+            self.segment.lose(block);
+        }
         Ok(())
     }
 
@@ -190,7 +192,11 @@ impl Restores {
         }
         self.segment.set_restoring(false);
         *current = None;
-        tracing::info!(restore = %request.restore, restore_epoch = request.restore_epoch, "restore done");
+        tracing::info!(
+            restore = %request.restore,
+            restore_epoch = request.restore_epoch,
+            "restore done"
+        );
         Ok(())
     }
 
@@ -258,16 +264,18 @@ impl Restores {
             None => return reason_if_closed(&self.segment).map_or(Ok(()), Err),
         };
         if is_first_write {
-            self.pager
-                .iter()
-                .try_for_each(|pager| end_mappings(pager))?;
-            self.current
-                .lock()
-                .iter()
-                .for_each(|_| self.segment.set_restoring(true));
+            if let Some(pager) = &self.pager {
+                end_mappings(pager)?;
+            }
+            let current = self.current.lock();
+            if current.is_some() {
+                self.segment.set_restoring(true);
+            }
+            drop(current);
             // The restored bytes must not count as those of the allocations that end now.
-            (0..self.segment.blocks())
-                .for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
+            for block in 0..self.segment.blocks() {
+                self.segment.set_block_use(block, BlockUse::Plain);
+            }
         }
         Ok(())
     }

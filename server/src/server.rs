@@ -123,10 +123,10 @@ impl Server {
             scope,
         );
         let server = listeners.and_then(|listeners| {
-            let http = early_http.map_or_else(
-                || http.as_deref().map(start_http).transpose(),
-                |http| Ok(Some(http)),
-            );
+            let http = match early_http {
+                Some(http) => Ok(Some(http)),
+                None => http.as_deref().map(start_http).transpose(),
+            };
             let http = match http {
                 // Memory without metrics is better than no memory.
                 Err(error) if options.serves_again => {
@@ -188,7 +188,9 @@ impl Server {
         });
         if server.is_err() && is_new {
             // A failed start deletes the segment that it has created. An older one keeps its data.
-            let _ = Arc::into_inner(segment).map(Segment::retire_and_unlink);
+            if let Some(segment) = Arc::into_inner(segment) {
+                let _ = segment.retire_and_unlink();
+            }
         }
         server
     }
@@ -200,7 +202,9 @@ impl Server {
         spawn: SpawnThread,
         http: Option<Http>,
     ) -> io::Result<()> {
-        http.iter().for_each(|http| http.attach(&self.context));
+        if let Some(http) = &http {
+            http.attach(&self.context);
+        }
         self.http = http;
         let context = Arc::clone(&self.context);
         self.threads
@@ -246,13 +250,13 @@ impl Server {
     /// Opens the operation log again, if there is one. After an error, the server keeps the open
     /// file.
     pub fn reopen_op_log(&self) -> Result<(), StartError> {
-        let reopen = |log: &OpLog| {
-            log.reopen().map_err(|source| StartError::OpLog {
-                path: log.path.clone(),
-                source,
-            })
+        let Some(log) = &self.context.oplog else {
+            return Ok(());
         };
-        self.context.oplog.iter().try_for_each(reopen)
+        log.reopen().map_err(|source| StartError::OpLog {
+            path: log.path.clone(),
+            source,
+        })
     }
 
     /// Sets whether the process has rejected the present files of its settings. The server reports
@@ -285,7 +289,9 @@ impl Server {
                 .chain(of_pager)
                 .chain(self.http.iter().map(Http::listener)),
         );
-        self.listeners.iter().for_each(|listener| listener.close());
+        for listener in &self.listeners {
+            listener.close();
+        }
         let deadline = Instant::now() + LAST_HANDSHAKES_TIMEOUT;
         // Each accept thread has a reference to its socket.
         let is_accepting = || {
@@ -309,30 +315,28 @@ impl Server {
         if self.context.stopping.swap(true, Ordering::Relaxed) {
             return true;
         }
-        self.listeners.iter().for_each(|listener| listener.close());
+        for listener in &self.listeners {
+            listener.close();
+        }
         self.context.resume.notify_all();
         self.context.moves.stop();
         self.context.waiters.notify_all();
-        self.context
-            .pager
-            .iter()
-            .for_each(|pager| pager.stop_waiting());
+        if let Some(pager) = &self.context.pager {
+            pager.stop_waiting();
+        }
         self.context.cuts.stop();
-        self.context
-            .replicas
-            .iter()
-            .for_each(|replicas| replicas.stop());
+        if let Some(replicas) = &self.context.replicas {
+            replicas.stop();
+        }
         // Requests that wait for the metadata get an error.
         self.context.metadata.stop();
         self.context.watchdog.finish_reading_all();
-        let has_ended = self
-            .context
-            .connections
-            .wait_until_none(LAST_REPLIES_TIMEOUT)
-            || {
-                self.context.watchdog.shutdown_all();
-                self.context.connections.wait_until_none(STOP_TIMEOUT)
-            };
+        let connections = &self.context.connections;
+        let mut has_ended = connections.wait_until_none(LAST_REPLIES_TIMEOUT);
+        if !has_ended {
+            self.context.watchdog.shutdown_all();
+            has_ended = connections.wait_until_none(STOP_TIMEOUT);
+        }
         for thread in self.threads.drain(..) {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
@@ -343,19 +347,19 @@ impl Server {
         self.listeners.clear();
         // Until now, the endpoint has reported the stop.
         self.http = None;
-        self.context
-            .replicas
-            .iter()
-            .for_each(|replicas| replicas.save_history());
+        if let Some(replicas) = &self.context.replicas {
+            replicas.save_history();
+        }
         if self.context.segment.must_move(&self.context.cluster) {
             // The next server has another file, which the stores of these programs would not reach.
-            self.context
-                .pager
-                .iter()
-                .for_each(|pager| pager.revoke_in_place("the file of its segment was removed"));
+            if let Some(pager) = &self.context.pager {
+                pager.revoke_in_place("the file of its segment was removed");
+            }
         }
         // Until now, requests have needed blocks that programs map.
-        self.context.pager.iter().for_each(|pager| pager.stop());
+        if let Some(pager) = &self.context.pager {
+            pager.stop();
+        }
         if has_ended {
             self.context.segment.mark_clean();
         }
@@ -384,7 +388,8 @@ impl Server {
                 tracing::warn!(path = %segment.path().display(), "the memory has its file again")
             }
             Kept::Saved => {
-                tracing::warn!(path = %saved.path().display(), "the memory is saved for the next start")
+                let path = saved.path().display();
+                tracing::warn!(%path, "the memory is saved for the next start");
             }
         }
         Ok(())
@@ -401,14 +406,12 @@ impl Server {
     /// Sends new requests for replicated memory to other replicas, and completes those in progress.
     /// This comes first in a stop, because their rounds need the connections of the other servers.
     fn drain(&self) {
-        let Some(replicas) = self
-            .context
-            .replicas
-            .as_ref()
-            .filter(|replicas| replicas.begin_drain())
-        else {
+        let Some(replicas) = &self.context.replicas else {
             return;
         };
+        if !replicas.begin_drain() {
+            return;
+        }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.context
             .connections

@@ -111,31 +111,22 @@ impl ServedConnection {
                 }
                 encode(&())
             }
-            Kind::Recover => encode(
-                &self
-                    .context
-                    .metadata
-                    .recover(self.read_control(frame, Role::Admin)?)?,
-            ),
+            Kind::Recover => {
+                let step = self.read_control(frame, Role::Admin)?;
+                encode(&self.context.metadata.recover(step)?)
+            }
             Kind::Mappings => {
                 decode::<()>(self.input.body(frame))?;
-                encode(
-                    &self
-                        .context
-                        .pager
-                        .as_ref()
-                        .map(|pager| pager.report())
-                        .unwrap_or_default(),
-                )
+                let pager = self.context.pager.as_ref();
+                encode(&pager.map(|pager| pager.report()).unwrap_or_default())
             }
             Kind::IsMapped => {
                 let tag = decode(self.input.body(frame))?;
                 let ServerContext { moves, pager, .. } = &*self.context;
                 moves.check_present()?;
-                encode(
-                    &(moves.check().is_err()
-                        || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag))),
-                )
+                let may_be_mapped = moves.check().is_err()
+                    || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag));
+                encode(&may_be_mapped)
             }
             Kind::AcceptLostBlocks => {
                 let () = self.read_control(frame, Role::Admin)?;
@@ -154,23 +145,20 @@ impl ServedConnection {
                 }
                 encode(&self.context.metadata.query(query)?)
             }
-            Kind::MoveCopy => self
-                .context
-                .copy_memory(id, self.read_control(frame, Role::Node)?)?,
+            Kind::MoveCopy => {
+                let request = self.read_control(frame, Role::Node)?;
+                self.context.copy_memory(id, request)?
+            }
             Kind::MoveInvite => {
                 let (cluster, list) = self.read_control(frame, Role::Node)?;
                 encode(&self.context.accept_invitation(cluster, list)?)
             }
             Kind::Await => {
                 let AwaitApplied { index, home } = decode(self.input.body(frame))?;
+                let metadata = &self.context.metadata;
                 match (home, &self.context.replicas) {
-                    (Some(home), Some(replicas)) => {
-                        self.context.metadata.make_ready(replicas, index, home)?
-                    }
-                    _ => self
-                        .context
-                        .metadata
-                        .await_index(index, &self.context.moves)?,
+                    (Some(home), Some(replicas)) => metadata.make_ready(replicas, index, home)?,
+                    _ => metadata.await_index(index, &self.context.moves)?,
                 }
                 encode(&())
             }
@@ -178,17 +166,14 @@ impl ServedConnection {
                 decode::<()>(self.input.body(frame))?;
                 encode(&(restores.revocation_time().as_millis() as u64))
             }
-            Kind::ConfirmIdentity => match self
-                .context
-                .connector
-                .has_token(decode(self.input.body(frame))?)
-            {
-                true => encode(&()),
-                false => {
+            Kind::ConfirmIdentity => {
+                let token = decode(self.input.body(frame))?;
+                if !self.context.connector.has_token(token) {
                     let message = "this server has not opened a connection with this token";
                     return Err(RequestError::new(Status::Denied, message));
                 }
-            },
+                encode(&())
+            }
             _ => {
                 return Err(RequestError::new(
                     Status::UnknownKind,
@@ -355,9 +340,10 @@ impl ServedConnection {
         match &self.context.replicas {
             Some(replicas) => {
                 let body = self.input.body(frame);
-                Envelope::parse(body).map_or(Ok(()), |(envelope, _)| {
-                    self.check_sender(envelope.from).map(drop)
-                })?;
+                // `receive` reports a malformed envelope.
+                if let Ok((envelope, _)) = Envelope::parse(body) {
+                    self.check_sender(envelope.from)?;
+                }
                 replicas.receive(body)
             }
             None => Err(RequestError::new(

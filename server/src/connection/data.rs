@@ -49,21 +49,18 @@ impl ServedConnection {
         if self.context.segment.is_closed() {
             self.context.wait_for_memory_report();
         }
-        let parsed = parse(&header, self.input.body(frame));
-        let (
-            Prefix {
-                fence,
-                generation,
-                retry_id,
-            },
-            request,
-        ) = match parsed {
+        let (prefix, request) = match parse(&header, self.input.body(frame)) {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.reject(header, malformed_status(&error), &error.to_string());
                 return Ok(());
             }
         };
+        let Prefix {
+            fence,
+            generation,
+            retry_id,
+        } = prefix;
         // Replicated blocks store the results themselves, by retry id.
         let is_cached =
             self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
@@ -126,13 +123,13 @@ impl ServedConnection {
             out.truncate(at);
             return Err(ConnectionEnd::Stopping);
         }
-        match is_cached {
-            true if was_executed => {
-                self.replies
-                    .remember(header.request_id, status, &out[at + HEADER_LEN..])
+        if is_cached {
+            if was_executed {
+                let body = &out[at + HEADER_LEN..];
+                self.replies.remember(header.request_id, status, body);
+            } else {
+                self.replies.remember_rejection(header.request_id);
             }
-            true => self.replies.remember_rejection(header.request_id),
-            false => {}
         }
         if was_executed
             && request.modifies()
@@ -204,19 +201,21 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
 /// Of several requests that arrive together, only the first waits in vain.
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
-    context.metadata.hurrier()();
-    let has_arrived = || {
-        context
-            .metadata
-            .fences
-            .wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS)
-    };
-    // Memory that has moved away gets no more entries.
-    if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
-        && !(0..LATE_STEPS).any(|_| context.moves.hold().is_err() || has_arrived())
-        && context.replicas.is_none()
-        && !context.metadata.catch_up(LATE_FENCE_TIMEOUT)
-    {
+    context.metadata.hurry();
+    if late_at.is_some_and(|at| at.elapsed() < FENCE_TIMEOUT) {
+        return;
+    }
+    let fences = &context.metadata.fences;
+    for _ in 0..LATE_STEPS {
+        // Once the memory has moved to another process, no more log entries are applied here.
+        if context.moves.hold().is_err() {
+            return;
+        }
+        if fences.wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS) {
+            return;
+        }
+    }
+    if context.replicas.is_none() && !context.metadata.catch_up(LATE_FENCE_TIMEOUT) {
         *late_at = Some(Instant::now());
     }
 }
@@ -314,9 +313,9 @@ pub(super) fn requester(
             "this server is stopping: try another replica",
         ));
     }
-    retry_id.map_or(Ok(()), |attempt| {
-        replicas.check_retry_id(attempt.id, request)
-    })?;
+    if let Some(attempt) = retry_id {
+        replicas.check_retry_id(attempt.id, request)?;
+    }
     let is_repeated = retry_id.is_some_and(|attempt| attempt.is_repeated);
     let retry_id = retry_id.map_or_else(|| replicas.new_retry_id(), |attempt| attempt.id);
     let of_block = |fence: Fence| BlockFence {
@@ -390,9 +389,8 @@ fn admit_after_decision(
     let held = context.moves.hold();
     guard.activity.begin();
     held.map_err(DataError::NotExecuted)?;
-    context
-        .admit(guard, header, request, rights)
-        .map(|()| rights)
+    context.admit(guard, header, request, rights)?;
+    Ok(rights)
 }
 
 /// Checks a request again with the latest leases. The one that has rejected it may have ended long
@@ -425,9 +423,8 @@ fn admit_after_catching_up(
         }
         *known = fences.known();
     }
-    context
-        .admit(guard, header, request, rights)
-        .map(|()| rights)
+    context.admit(guard, header, request, rights)?;
+    Ok(rights)
 }
 
 /// Maximum length of the reply's body, including the error messages of the request or of batch

@@ -54,14 +54,15 @@ impl ServedConnection {
             return None;
         }
         self.guard.activity.begin();
-        let admitted = self
-            .context
-            .admit(&self.guard, header, request, rights)
-            .ok();
-        let requester = admitted.and_then(|()| requester(rights, retry_id, request, replicas).ok());
-        let Some(prepared) =
-            requester.and_then(|requester| replicas.prepare(request, requester).ok())
-        else {
+        let admitted = self.context.admit(&self.guard, header, request, rights);
+        let prepared = if admitted.is_ok()
+            && let Ok(requester) = requester(rights, retry_id, request, replicas)
+        {
+            replicas.prepare(request, requester).ok()
+        } else {
+            None
+        };
+        let Some(prepared) = prepared else {
             self.guard.activity.end();
             return None;
         };
@@ -92,7 +93,7 @@ impl ServedConnection {
             .context
             .replicas
             .as_ref()
-            .expect("they have prepared the write");
+            .expect("only replicated writes are deferred");
         replicas.begin(prepared, move |result| {
             activity.end();
             let mut is_done = false;
@@ -102,7 +103,7 @@ impl ServedConnection {
                 is_done = true;
                 Ok(())
             });
-            if let Some((received_at, burst)) = timed.filter(|_| is_done) {
+            if is_done && let Some((received_at, burst)) = timed {
                 totals.add_burst(&burst, received_at.elapsed(), origin);
             }
         });

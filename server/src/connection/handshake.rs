@@ -45,11 +45,12 @@ impl ServedConnection {
             self.guard.register_node();
             return Ok(());
         }
-        self.guard.register_client().map_err(|limit| {
+        if let Err(limit) = self.guard.register_client() {
             let message = self.context.reject_connection(&limit.into());
             self.reply_error(request, Status::Busy, &message);
-            ConnectionEnd::Rejected
-        })
+            return Err(ConnectionEnd::Rejected);
+        }
+        Ok(())
     }
 
     /// Receives frames until the peer may have its role. Returns its HELLO, and the header of the
@@ -58,9 +59,13 @@ impl ServedConnection {
         let keyring = self.context.keyring.clone();
         let mut admission = Admission::new(keyring.as_deref());
         loop {
-            let frame = self
-                .handshake_frame()
-                .inspect_err(|end| self.count_leaving(&admission, end))?;
+            let frame = match self.handshake_frame() {
+                Ok(frame) => frame,
+                Err(end) => {
+                    self.count_leaving(&admission, &end);
+                    return Err(end);
+                }
+            };
             let reply = self.context.reply_header(&frame.header, Status::Ok);
             let step = admission.step(&frame.header, self.input.body(&frame), reply);
             match step.map_err(|rejection| self.end_with(frame.header, &rejection))? {

@@ -44,24 +44,15 @@ impl ServedConnection {
 
     /// Takes the messages of a pager, and appends the reply.
     pub(super) fn exchange(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
-        match self
-            .pager_link
-            .as_mut()
-            .map(|link| link.receive(self.input.body(frame)))
-        {
-            Some(Ok(())) => self.emit_to_pager(frame.header),
-            Some(Err(error)) => {
-                Err(self.reject_and_end(frame.header, error.status, &error.message))
-            }
-            None => {
-                self.reject(
-                    frame.header,
-                    Status::Malformed,
-                    "an exchange needs PAGER_ATTACH first",
-                );
-                Ok(())
-            }
+        let Some(link) = &mut self.pager_link else {
+            let message = "an exchange needs PAGER_ATTACH first";
+            self.reject(frame.header, Status::Malformed, message);
+            return Ok(());
+        };
+        if let Err(error) = link.receive(self.input.body(frame)) {
+            return Err(self.reject_and_end(frame.header, error.status, &error.message));
         }
+        self.emit_to_pager(frame.header)
     }
 
     /// Waits for the next request of a pager, and sends it the messages that arise meanwhile.
@@ -119,13 +110,16 @@ impl ServerContext {
         if !pager.has_pagers() {
             return Ok(None);
         }
-        let pin = self
-            .runs_to_pin(request)
-            .map(|runs| pager.pin(runs))
-            .transpose();
-        pin.map_err(|error| {
-            DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string()))
-        })
+        let Some(ranges) = self.runs_to_pin(request) else {
+            return Ok(None);
+        };
+        match pager.pin(ranges) {
+            Ok(pin) => Ok(Some(pin)),
+            Err(error) => {
+                let busy = RequestError::new(Status::Busy, error.to_string());
+                Err(DataError::NotExecuted(busy))
+            }
+        }
     }
 
     /// Whether a pager may have changed a block of a span.
@@ -141,30 +135,25 @@ impl ServerContext {
         let Access { reads, writes } = request.access();
         if let Request::Accumulate(..) = request {
             // The result depends on the old bytes, also in a block that is covered as a whole.
-            return Some(
-                self.runs(writes)
-                    .filter(|run| !run.is_empty())
-                    .map(|run| (run, Need::Write))
-                    .collect(),
-            );
+            let ranges = self.block_ranges(writes).filter(|range| !range.is_empty());
+            return Some(ranges.map(|range| (range, Need::Write)).collect());
         }
-        let mut read = self.runs(reads).flatten();
+        let mut read = self.block_ranges(reads).flatten();
         let is_simple = read
             .next()
             .is_none_or(|block| !self.segment.is_exclusive(block) && !self.segment.is_torn(block))
             && read.next().is_none();
-        (request.modifies() || !is_simple).then(|| {
-            let writes = self
-                .spans(writes)
-                .flat_map(|span| written_runs(span.offset()..span.end()));
-            self.runs(reads)
-                .map(|run| (run, Need::Read))
-                .chain(writes)
-                .collect()
-        })
+        if is_simple && !request.modifies() {
+            return None;
+        }
+        let writes = self
+            .spans(writes)
+            .flat_map(|span| written_runs(span.offset()..span.end()));
+        let reads = self.block_ranges(reads).map(|range| (range, Need::Read));
+        Some(reads.chain(writes).collect())
     }
 
-    fn runs(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {
+    fn block_ranges(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {
         self.spans(ranges).map(blocks)
     }
 

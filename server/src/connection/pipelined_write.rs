@@ -15,7 +15,7 @@ use std::sync::Arc;
 use mcomp_net::{Phase, ReceivedFrame, SocketState, begin_frame};
 use mcomp_wire::{Header, Kind, Request, Status, limits};
 
-use super::data::{Prefix, parse, requester};
+use super::data::{parse, requester};
 use super::{ConnectionEnd, ServedConnection};
 use crate::replica;
 
@@ -99,11 +99,9 @@ impl ServedConnection {
                     len,
                     ops,
                 });
-                self.pipelined
-                    .spare
-                    .pop()
-                    .into_iter()
-                    .for_each(|buffer| self.input.take_back(buffer));
+                if let Some(buffer) = self.pipelined.spare.pop() {
+                    self.input.take_back(buffer);
+                }
             }
             None => {
                 let buffer =
@@ -123,37 +121,27 @@ impl ServedConnection {
         frame: &ReceivedFrame,
         received: &Arc<Vec<u8>>,
     ) -> Option<(replica::StartedOps, usize)> {
-        let replicas = self
-            .context
-            .replicas
-            .as_ref()
-            .filter(|_| self.context.oplog.is_none())?;
-        let (
-            Prefix {
-                fence,
-                generation,
-                retry_id,
-            },
-            request,
-        ) = parse(&frame.header, frame.body_in(received)).ok()?;
+        let replicas = self.context.replicas.as_ref()?;
+        if self.context.oplog.is_some() {
+            return None;
+        }
+        let (prefix, request) = parse(&frame.header, frame.body_in(received)).ok()?;
         let Request::Write { addr, data } = request else {
             return None;
         };
         // A generation or a fencing token that this server has not applied is not waited for here,
         // because the activity already counts as in progress. `data` waits for it.
-        let rights = self.rights(generation, fence);
+        let rights = self.rights(prefix.generation, prefix.fence);
         self.context
             .admit(&self.guard, &frame.header, &request, rights)
             .ok()?;
         // Without a retry id, the write may have to be repeated with another one.
-        let requester = requester(rights, Some(retry_id?), &request, replicas).ok()?;
+        let requester = requester(rights, Some(prefix.retry_id?), &request, replicas).ok()?;
         let at = data.as_ptr().addr() - received.as_ptr().addr();
-        Some((
-            replicas
-                .begin_write(addr, received, at..at + data.len(), requester)
-                .ok()?,
-            data.len(),
-        ))
+        let ops = replicas
+            .begin_write(addr, received, at..at + data.len(), requester)
+            .ok()?;
+        Some((ops, data.len()))
     }
 
     /// Whether writes are in progress and the next request has not arrived.
@@ -191,7 +179,7 @@ impl ServedConnection {
             .context
             .replicas
             .as_ref()
-            .expect("they have begun the write");
+            .expect("only replicated writes are pipelined");
         let result = replicas.end_write(ops);
         if self.pipelined.is_empty() {
             self.guard.activity.end();

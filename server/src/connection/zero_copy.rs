@@ -50,10 +50,8 @@ impl ServedConnection {
         } else {
             0
         };
-        checksum
-            | no_mac
-            | progress
-            | hello.features & (corrections | staging | features::CLUSTER_ID | features::SEED)
+        let offered = corrections | staging | features::CLUSTER_ID | features::SEED;
+        checksum | no_mac | progress | (hello.features & offered)
     }
 
     /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an
@@ -64,21 +62,20 @@ impl ServedConnection {
         request: &Request<'_>,
         rights: Rights,
     ) -> Option<Span> {
-        match *request {
-            Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
-                let span = self
-                    .context
-                    .memory
-                    .span(addr, len)
-                    .ok()
-                    .filter(|span| !self.context.is_exclusive(*span))?;
-                self.context
-                    .admit(&self.guard, header, request, rights)
-                    .ok()
-                    .map(|()| span)
-            }
-            _ => None,
+        let Request::Read { addr, len } = *request else {
+            return None;
+        };
+        if !self.takes_corrections || len < MIN_READ_BYTES {
+            return None;
         }
+        let span = self.context.memory.span(addr, len).ok()?;
+        if self.context.is_exclusive(span) {
+            return None;
+        }
+        self.context
+            .admit(&self.guard, header, request, rights)
+            .ok()?;
+        Some(span)
     }
 
     /// Sends all gathered replies and then `span`, and appends the second part of the reply.

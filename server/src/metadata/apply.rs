@@ -217,13 +217,15 @@ impl Applier {
 
     /// Time at which there is work without a batch.
     fn due(&self) -> Option<Instant> {
-        let retry_at = (!self.pending.is_empty())
-            .then_some(self.retry_at)
-            .or(self.flow.due());
-        retry_at
+        let retry_at = if self.pending.is_empty() {
+            self.flow.due()
+        } else {
+            Some(self.retry_at)
+        };
+        let freed_at = self.freed.as_ref().and_then(FreedBlocks::due);
+        [retry_at, freed_at, self.removal.due()]
             .into_iter()
-            .chain(self.freed.as_ref().and_then(FreedBlocks::due))
-            .chain(self.removal.due())
+            .flatten()
             .min()
     }
 
@@ -231,7 +233,7 @@ impl Applier {
     /// could fall behind for ever.
     fn join_waiting(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
         for _ in 0..QUEUE {
-            let Some(next) = self.batches.try_recv().ok() else {
+            let Ok(next) = self.batches.try_recv() else {
                 break;
             };
             if batch.allocated.is_some() || next.allocated.is_some() || next.log_id != batch.log_id
@@ -263,9 +265,9 @@ impl Applier {
                     .collect()
             }
         };
-        self.replicas
-            .iter()
-            .for_each(|replicas| replicas.follow_log(batch.log_id));
+        if let Some(replicas) = &self.replicas {
+            replicas.follow_log(batch.log_id);
+        }
         self.note_allocations(batch.allocated.as_deref(), &effects, batch.index, applied);
         self.fences
             .apply(batch.index, effects.iter().map(|(_, effect)| effect));
@@ -306,11 +308,10 @@ impl Applier {
         if restore_epoch <= self.segment.restore_epoch() {
             return;
         }
-        // A mapping that remains is revoked again before its memory gets another owner.
-        let _ = self
-            .pager
-            .as_ref()
-            .map(|pager| pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true));
+        if let Some(pager) = &self.pager {
+            // A mapping that remains is revoked again before its memory gets another owner.
+            let _ = pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true);
+        }
         self.segment.raise_restore_epoch(restore_epoch);
     }
 
@@ -332,10 +333,16 @@ impl Applier {
         match (&self.replicas, &self.uses, all) {
             (Some(replicas), _, Some(all)) => replicas.set_allocations(all),
             (Some(replicas), _, None) => {
-                effects_after(0).for_each(|effect| replicas.follow_allocation(effect))
+                for effect in effects_after(0) {
+                    replicas.follow_allocation(effect);
+                }
             }
             (_, Some(uses), Some(all)) if last > applied => uses.set_allocations(all),
-            (_, Some(uses), None) => effects_after(applied).for_each(|effect| uses.follow(effect)),
+            (_, Some(uses), None) => {
+                for effect in effects_after(applied) {
+                    uses.follow(effect);
+                }
+            }
             _ => {}
         }
     }
@@ -349,7 +356,8 @@ impl Applier {
             ..
         } = self;
         let Some(freed) = freed else {
-            return pending.extend(NewOwner::of((index, effect), own));
+            pending.extend(NewOwner::of((index, effect), own));
+            return;
         };
         match effect {
             MemoryEffect::Clear => freed.clear(),
@@ -359,15 +367,17 @@ impl Applier {
                 pending.retain(|range| range.addr < addr || addr + len < range.addr + range.len);
                 freed.free(addr.max(own.start) - own.start..(addr + len).min(own.end) - own.start);
             }
-            _ => pending.extend(NewOwner::of((index, effect), own).map(|range| {
-                let start = range.addr - own.start;
-                let bytes = freed.allocate(start..start + range.len);
-                NewOwner {
-                    addr: own.start + bytes.start,
-                    len: bytes.end - bytes.start,
-                    ..range
+            _ => {
+                if let Some(range) = NewOwner::of((index, effect), own) {
+                    let start = range.addr - own.start;
+                    let bytes = freed.allocate(start..start + range.len);
+                    pending.push_back(NewOwner {
+                        addr: own.start + bytes.start,
+                        len: bytes.end - bytes.start,
+                        ..range
+                    });
                 }
-            })),
+            }
         }
     }
 
@@ -390,27 +400,24 @@ impl Applier {
     /// The effects reach up to entry `last`. An earlier server has applied those up to `applied`,
     /// and their leases may have ended since. So the mappings are checked once after all of them.
     fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
-        let Some(pager) = self.pager.as_ref().filter(|_| last >= applied) else {
+        let Some(pager) = &self.pager else {
             return;
         };
+        if last < applied {
+            return;
+        }
         let reason = "another program has the lease of it";
         let is_rejected = |MappingSpec { bytes, fence, .. }: &MappingSpec| {
-            self.fences
-                .check_mapping(
-                    self.own.start + bytes.start,
-                    bytes.end - bytes.start,
-                    *fence,
-                )
-                .is_err()
+            let addr = self.own.start + bytes.start;
+            let len = bytes.end - bytes.start;
+            self.fences.check_mapping(addr, len, *fence).is_err()
         };
         if self.last.index < applied {
             pager.revoke_known(reason, is_rejected);
         }
         // The leases of a Raft snapshot have no index.
-        for (_, effect) in effects
-            .iter()
-            .filter(|(index, _)| *index > applied || *index == 0 && last > applied)
-        {
+        let is_new = |index: u64| index > applied || (index == 0 && last > applied);
+        for (_, effect) in effects.iter().filter(|(index, _)| is_new(*index)) {
             if let MemoryEffect::Guard {
                 addr,
                 len,
@@ -428,14 +435,18 @@ impl Applier {
     }
 
     fn has_next_batch(&mut self) -> bool {
-        self.next = self.next.take().or_else(|| self.batches.try_recv().ok());
+        if self.next.is_none() {
+            self.next = self.batches.try_recv().ok();
+        }
         self.next.is_some()
     }
 
     /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the
     /// applied index. The leader learns of it if a range has become ready, or if `is_awaited`.
     fn prepare_pending(&mut self, mut is_awaited: bool) {
-        self.freed.iter_mut().for_each(FreedBlocks::zero_poisoned);
+        if let Some(freed) = &mut self.freed {
+            freed.zero_poisoned();
+        }
         let began = Instant::now();
         while began >= self.retry_at
             && let Some(range) = self.pending.front()
@@ -487,10 +498,8 @@ impl Applier {
         let end = addr + len - self.own.start;
         let reason = "it was freed, and has another owner";
         let bytes = addr - self.own.start..end;
-        if let Some(Err(error)) = self
-            .pager
-            .as_ref()
-            .map(|pager| pager.revoke(reason, bytes, |claim| claim.is_allocation))
+        if let Some(pager) = &self.pager
+            && let Err(error) = pager.revoke(reason, bytes, |spec| spec.is_allocation)
         {
             return self.zero_later(&error);
         }
@@ -509,11 +518,8 @@ impl Applier {
             .as_ref()
             .map(|pager| pager.pin(written_runs(bytes.clone()).collect()))
             .transpose()?;
-        self.segment.zero(
-            self.segment
-                .span(bytes.start, bytes.end - bytes.start)
-                .expect("this server's own part"),
-        )?;
+        let span = self.segment.span(bytes.start, bytes.end - bytes.start);
+        self.segment.zero(span.expect("this server's own part"))?;
         Ok(())
     }
 
@@ -574,9 +580,9 @@ mod tests {
     /// Applies batches as a server that has just started.
     fn apply(scratch: &Scratch, batches: Vec<ApplyBatch>) {
         let (mut applier, _) = applier(scratch);
-        batches
-            .into_iter()
-            .for_each(|batch| applier.apply_entries(batch));
+        for batch in batches {
+            applier.apply_entries(batch);
+        }
     }
 
     fn byte(scratch: &Scratch) -> u8 {

@@ -45,7 +45,8 @@ impl BlockUses {
             .map(|bytes| self.own(bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE)));
         let mut allocated: Vec<Range<u64>> = blocks.filter(|blocks| !blocks.is_empty()).collect();
         allocated.sort_unstable_by_key(|blocks| blocks.start);
-        let (mut next, end) = (0, self.segment.blocks());
+        let end = self.segment.blocks();
+        let mut next = 0;
         for blocks in allocated.into_iter().chain(std::iter::once(end..end)) {
             self.free(next..blocks.start);
             next = next.max(blocks.end);
@@ -54,7 +55,9 @@ impl BlockUses {
     }
 
     fn allocate(&self, blocks: Range<u64>) {
-        blocks.for_each(|block| self.segment.set_block_use(block, BlockUse::Allocated));
+        for block in blocks {
+            self.segment.set_block_use(block, BlockUse::Allocated);
+        }
     }
 
     fn free(&self, blocks: Range<u64>) {
@@ -63,14 +66,12 @@ impl BlockUses {
             // A program with such a mapping may store to the block without a change of its flags.
             let mapped = mapped.get_or_insert_with(|| self.pager.mapped_by_address());
             let is_mapped = mapped.iter().any(|blocks| blocks.contains(&block));
-            self.segment.set_block_use(
-                block,
-                if is_mapped {
-                    BlockUse::Plain
-                } else {
-                    BlockUse::Freed
-                },
-            );
+            let block_use = if is_mapped {
+                BlockUse::Plain
+            } else {
+                BlockUse::Freed
+            };
+            self.segment.set_block_use(block, block_use);
         }
     }
 

@@ -66,7 +66,7 @@ pub(super) struct Driver {
     version: VersionWatch,
     /// Size of the cluster at the start of this server, the number of servers with which it began,
     /// and that of its removals.
-    size: (ClusterSize, u32, u16),
+    size: SizeHistory,
     /// Servers to which an attempt to connect has failed.
     refused: HashSet<u32>,
     next_tick_ms: u64,
@@ -239,12 +239,16 @@ impl Driver {
     }
 
     fn update_log_status(&self, is_stuck: bool) {
-        let status = match () {
-            () if is_stuck => LogStatus::Stuck,
-            () if self.node.needs_recovery() => LogStatus::Lost,
-            () if self.node.has_log() => LogStatus::Joined,
-            () if self.seems_new() => LogStatus::New,
-            () => LogStatus::Waiting,
+        let status = if is_stuck {
+            LogStatus::Stuck
+        } else if self.node.needs_recovery() {
+            LogStatus::Lost
+        } else if self.node.has_log() {
+            LogStatus::Joined
+        } else if self.seems_new() {
+            LogStatus::New
+        } else {
+            LogStatus::Waiting
         };
         if self.status.log.swap(status as u8, Ordering::Relaxed) != status as u8 {
             self.transport.states().wake();
@@ -291,8 +295,10 @@ impl Driver {
             }
             if let Err(error) = result {
                 tracing::error!(%error, "this server takes no part in the metadata any more");
-                if matches!(error, MetadataError::Version { .. }) {
-                    self.on_grown.iter().for_each(OnGrown::call);
+                if matches!(error, MetadataError::Version { .. })
+                    && let Some(on_grown) = &self.on_grown
+                {
+                    on_grown.call();
                 }
                 return;
             }
@@ -332,11 +338,10 @@ impl Driver {
             }
             match self.save().and_then(|()| self.process_ready()) {
                 Err(MetadataError::Store { .. } | MetadataError::Folder { .. }) => {}
-                result => {
-                    return Some(
-                        result
-                            .inspect(|()| tracing::info!("the metadata log can be written again")),
-                    );
+                Err(error) => return Some(Err(error)),
+                Ok(()) => {
+                    tracing::info!("the metadata log can be written again");
+                    return Some(Ok(()));
                 }
             }
         }
@@ -401,13 +406,15 @@ impl Driver {
                 let k = self.node.state().space().k();
                 let part = u64::from(server) * k..(u64::from(server) + 1) * k;
                 let effects = self.node.state().new_owners_since(0).into_iter();
+                let ranges = effects.filter_map(|effect| NewOwner::of(effect, &part));
                 // This fails if the receiver has stopped waiting.
-                let _ = sender.try_send(Ok(effects
-                    .filter_map(|effect| NewOwner::of(effect, &part))
-                    .collect()));
+                let _ = sender.try_send(Ok(ranges.collect()));
             }
             DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
-            DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
+            DriverEvent::Recover(step, sender) => {
+                let report = self.recover(step)?;
+                let _ = sender.try_send(report);
+            }
             DriverEvent::Heard { list, is_ready } => {
                 // The leader's messages may be unreadable for this server.
                 if list.version > self.version.versions.max {
@@ -430,7 +437,9 @@ impl Driver {
             }
             DriverEvent::Hurry => self.node.hurry(),
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
-            DriverEvent::Refused(server) => drop(self.refused.insert(server)),
+            DriverEvent::Refused(server) => {
+                self.refused.insert(server);
+            }
             DriverEvent::Query(..) | DriverEvent::Stop => unreachable!("`step` handles these"),
         }
         Ok(())
@@ -448,7 +457,7 @@ impl Driver {
             RecoverStep::Leave {
                 log_number,
                 is_empty,
-            } if log_number <= end.log_number || is_empty && end.index > 0 => {
+            } if log_number <= end.log_number || (is_empty && end.index > 0) => {
                 Err(format!("this server has log {} by now", end.log_number))
             }
             RecoverStep::Leave { log_number, .. } => {
@@ -492,8 +501,10 @@ impl Driver {
             Stage::Gone => Contents::Gone(gate.attempt),
             Stage::Open | Stage::Empty | Stage::Incoming => Contents::Empty,
         };
-        let replicas = self.replicas.as_ref().filter(|_| self.has_memory());
-        let layout = replicas.and_then(|replicas| segment.arrangement(replicas.count()));
+        let layout = match &self.replicas {
+            Some(replicas) if self.has_memory() => segment.arrangement(replicas.count()),
+            _ => None,
+        };
         let (n, step) = layout.map_or((segment.servers(), 0), |layout| (layout.n, layout.step));
         MemoryReport {
             id: Uuid::from_bytes(segment.segment_id()),
@@ -522,18 +533,16 @@ impl Driver {
         if !self.node.may_end(list, is_ready) {
             return self.node.hear_of_log(list.position.log_number);
         }
-        match list.address(self.node.peer().server) {
+        let own = self.node.peer().server;
+        match list.address(own) {
             // The source of a move still has stored replies.
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
-            Some(address) => self
-                .on_moved
-                .iter()
-                .for_each(|on_moved| on_moved.call(address)),
-            None if list
-                .removed
-                .iter()
-                .any(|removed| removed.server == self.node.peer().server) =>
-            {
+            Some(address) => {
+                if let Some(on_moved) = &self.on_moved {
+                    on_moved.call(address);
+                }
+            }
+            None if list.removed.iter().any(|removed| removed.server == own) => {
                 self.leave_removed(list, is_ready);
             }
             None => {}
@@ -550,7 +559,8 @@ impl Driver {
     /// Whether the server of this process was removed since the end of its log. The list names only
     /// the last process of it.
     fn is_id_removed_in(&self, list: &MembersReport) -> bool {
-        let (own, known) = (self.node.peer(), self.node.state().members());
+        let own = self.node.peer();
+        let known = self.node.state().members();
         let mut missed = list
             .removed
             .iter()
@@ -570,11 +580,11 @@ impl Driver {
         // A cluster that waits for a new server at this address cannot become ready.
         let is_added_again = list.address(own.server) == Some(&self.node.location().address);
         let is_member = list.process(own.server, own.disk).is_some();
-        if is_added_again || is_ready && !is_member {
+        if is_added_again || (is_ready && !is_member) {
             let was_there = !is_added_again && self.is_removed_in(self.node.state().members());
-            self.on_removed
-                .iter()
-                .for_each(|on_removed| on_removed.call(was_there));
+            if let Some(on_removed) = &self.on_removed {
+                on_removed.call(was_there);
+            }
         }
     }
 
@@ -598,7 +608,7 @@ impl Driver {
             let location = self.node.location();
             let versions = self.version.versions;
             self.next_describe_ms =
-                now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
+                now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.shape.servers()));
             let command = Command::Describe {
                 server: own.server,
                 disk: own.disk,
@@ -617,23 +627,22 @@ impl Driver {
         for (query, sender) in local {
             // A process without a leader may have heard a newer list than that of its log. That of
             // an invitation is unconfirmed.
-            let may_be_invited = !self.node.has_log() && self.size.0.servers() == 1;
+            let may_be_invited = !self.node.has_log() && self.size.shape.servers() == 1;
             let is_behind =
                 query == Query::LocalMembers && self.node.leader().is_none() && !may_be_invited;
-            let heard = is_behind.then(|| {
-                self.transport
-                    .connector()
-                    .book
-                    .newer_than(self.node.state().members())
-            });
-            let _ = sender.try_send(Ok(heard
-                .flatten()
-                .map_or_else(|| self.node.query(&query), QueryResult::Members)));
+            let book = &self.transport.connector().book;
+            let result =
+                if is_behind && let Some(list) = book.newer_than(self.node.state().members()) {
+                    QueryResult::Members(list)
+                } else {
+                    self.node.query(&query)
+                };
+            let _ = sender.try_send(Ok(result));
         }
         if self.node.is_log_lost_everywhere() {
-            shared
-                .into_iter()
-                .for_each(|(_, sender)| drop(sender.try_send(Err(log_is_lost()))));
+            for (_, sender) in shared {
+                let _ = sender.try_send(Err(log_is_lost()));
+            }
         } else if !shared.is_empty() {
             let read = self.pending.add_queries(shared, boot_time_ms());
             self.node.read(read);
@@ -663,7 +672,8 @@ impl Driver {
                 "the metadata has a leader"
             );
         }
-        let has_changed = std::mem::replace(&mut self.leader, leader) != leader;
+        let has_changed = leader != self.leader;
+        self.leader = leader;
         if self.status.summary().member_state == Some(MemberState::Present)
             && self.node.member_state() == Some(MemberState::Leaving)
         {
@@ -686,30 +696,26 @@ impl Driver {
         }
         let resends_all = std::mem::take(&mut self.must_resend) || has_new_leader;
         let (commands, reads) = self.pending.due_for_resend(now_ms, resends_all);
-        commands
-            .into_iter()
-            .for_each(|command| self.submit(command));
-        reads.into_iter().for_each(|read| self.node.read(read));
+        for command in commands {
+            self.submit(command);
+        }
+        for read in reads {
+            self.node.read(read);
+        }
     }
 
-    fn update_roster(
-        &self,
-        ConsensusReport {
+    fn update_roster(&self, report: ConsensusReport) {
+        let ConsensusReport {
             voters, learners, ..
-        }: ConsensusReport,
-    ) {
-        let (list, votes) = (
-            self.node.state().members(),
-            self.node.voters().voters.contains(&self.node.peer()),
-        );
+        } = report;
+        let list = self.node.state().members();
+        let votes = self.node.voters().voters.contains(&self.node.peer());
         let mut roster = self.status.roster.lock();
-        let known = (
-            roster.list.position,
-            &roster.voters,
-            &roster.learners,
-            roster.votes,
-        );
-        if known != (list.position, &voters, &learners, votes) {
+        let is_current = roster.list.position == list.position
+            && roster.voters == voters
+            && roster.learners == learners
+            && roster.votes == votes;
+        if !is_current {
             if self.node.has_log() {
                 let mut processes: Vec<_> = list.processes().collect();
                 processes.sort_by_key(|(server, ..)| !voters.contains(server));
@@ -748,8 +754,10 @@ impl Driver {
         }
         // The next start must find the new size on disk. Otherwise it would be followed by another
         // one.
-        if cluster_size(self.node.state().members()) != self.size {
-            self.on_grown.iter().for_each(OnGrown::call);
+        if cluster_size(self.node.state().members()) != self.size
+            && let Some(on_grown) = &self.on_grown
+        {
+            on_grown.call();
         }
         self.transport.link(self.node.links());
         Ok(())
@@ -875,17 +883,18 @@ impl Driver {
         if cluster_size(members) != self.size {
             // The placement of the blocks has changed, and maybe this server's part of the memory.
             // The next start takes both from the log.
-            return tracing::info!(
+            tracing::info!(
                 servers = members.shape.servers(),
                 step = members.shape.step,
                 "the cluster has a new size"
             );
+            return;
         }
         self.transport.follow(members);
         // This must not wait for the applier, which may itself wait for replicas.
-        self.replicas
-            .iter()
-            .for_each(|replicas| replicas.set_members(members));
+        if let Some(replicas) = &self.replicas {
+            replicas.set_members(members);
+        }
         // This fails if the applier has ended, because the server is stopping.
         let _ = self.batches.send(batch);
     }
@@ -927,8 +936,20 @@ fn ended_generations(effects: &[(u64, MemoryEffect)]) -> HashSet<u64> {
     effects.iter().filter_map(ended).collect()
 }
 
-fn cluster_size(members: &MembersReport) -> (ClusterSize, u32, u16) {
-    (members.shape, members.first_servers, members.removals)
+/// The cluster's size and how it came about. The server must restart when any of this changes.
+#[derive(PartialEq, Eq)]
+struct SizeHistory {
+    shape: ClusterSize,
+    first_servers: u32,
+    removals: u16,
+}
+
+fn cluster_size(members: &MembersReport) -> SizeHistory {
+    SizeHistory {
+        shape: members.shape,
+        first_servers: members.first_servers,
+        removals: members.removals,
+    }
 }
 
 /// Milliseconds since the machine was started, including the time in which it was suspended.

@@ -148,22 +148,17 @@ impl FenceTable {
             );
             return Err(RequestError::new(Status::Fenced, message));
         }
-        match request
-            .access()
-            .writes
-            .iter()
-            .find_map(|(addr, len)| table.find_conflict(addr, len, fence))
-        {
-            None => Ok(()),
-            Some((addr, range)) => {
+        for (addr, len) in request.access().writes.iter() {
+            if let Some((addr, range)) = table.find_conflict(addr, len, fence) {
                 let message = format!(
                     "the {} bytes at {addr} are under lease {}: write with its fence, or wait \
                      until it has ended",
                     range.len, range.fence.id
                 );
-                Err(RequestError::new(Status::Fenced, message))
+                return Err(RequestError::new(Status::Fenced, message));
             }
         }
+        Ok(())
     }
 
     /// Whether the lease or lock of a token is known to have ended.
@@ -237,7 +232,9 @@ impl FenceTable {
         let mut effects = effects.peekable();
         if effects.peek().is_some() {
             let mut table = self.table.write();
-            effects.for_each(|effect| table.apply(effect));
+            for effect in effects {
+                table.apply(effect);
+            }
             self.ranges.store(table.ranges.len(), Ordering::SeqCst);
         }
         self.known.store(index, Ordering::SeqCst);
@@ -269,8 +266,12 @@ impl FenceTable {
 impl Fences {
     fn apply(&mut self, effect: &MemoryEffect) {
         match *effect {
-            MemoryEffect::Begin(generation) => drop(self.generations.insert(generation)),
-            MemoryEffect::End { generation, .. } => drop(self.generations.remove(&generation)),
+            MemoryEffect::Begin(generation) => {
+                self.generations.insert(generation);
+            }
+            MemoryEffect::End { generation, .. } => {
+                self.generations.remove(&generation);
+            }
             MemoryEffect::Free { .. } | MemoryEffect::Zero { .. } | MemoryEffect::Seal { .. } => {}
             MemoryEffect::Guard {
                 addr,
@@ -288,8 +289,12 @@ impl Fences {
                     self.leases.remove(&range.fence.id);
                 }
             }
-            MemoryEffect::Hold(fence) => drop(self.locks.insert(fence)),
-            MemoryEffect::LetGo(fence) => drop(self.locks.remove(&fence)),
+            MemoryEffect::Hold(fence) => {
+                self.locks.insert(fence);
+            }
+            MemoryEffect::LetGo(fence) => {
+                self.locks.remove(&fence);
+            }
             MemoryEffect::Clear => *self = Fences::default(),
         }
     }
@@ -310,7 +315,8 @@ impl Fences {
         let before = self.ranges.range(..addr).next_back();
         let mut near = before.into_iter().chain(self.ranges.range(addr..end));
         let conflict = near.find(|(at, range)| {
-            **at + range.len > addr && **at < end && !range.shared && fence != Some(range.fence)
+            let overlaps = **at + range.len > addr && **at < end;
+            overlaps && !range.shared && fence != Some(range.fence)
         });
         conflict.map(|(at, range)| (*at, *range))
     }

@@ -98,9 +98,10 @@ impl FreedBlocks {
         // A pager may have announced its mappings meanwhile.
         self.forget_others();
         poisoned.retain(|block| self.watched.contains(block));
-        for run in poisoned.chunk_by(|block, next| block + 1 == *next) {
-            if let Err(error) = self.zero(run[0]..run[0] + run.len() as u64) {
-                return tracing::warn!(%error, "poisoned blocks in freed memory cannot be zeroed yet");
+        for range in poisoned.chunk_by(|block, next| block + 1 == *next) {
+            if let Err(error) = self.zero(range[0]..range[0] + range.len() as u64) {
+                tracing::warn!(%error, "poisoned blocks in freed memory cannot be zeroed yet");
+                return;
             }
         }
         if poisoned.len() == STEP_BLOCKS && !self.watched.contains(&poisoned[0]) {
@@ -120,29 +121,29 @@ impl FreedBlocks {
     /// the zeros. Returns `false` if there are no blocks, and while a pager has not announced its
     /// mappings to this server. The blocks are in their order.
     fn end_mappings(&self, blocks: &[u64]) -> bool {
-        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else {
+        let Some(first) = blocks.first() else {
             return false;
         };
+        let last = blocks[blocks.len() - 1];
         let has_one = |mapped: Range<u64>| {
             blocks
                 .get(blocks.partition_point(|block| *block < mapped.start))
                 .is_some_and(|block| *block < mapped.end)
         };
         self.pager
-            .revoke_lazily("it was freed", &(*first..last + 1), |claim| {
-                claim.is_allocation && has_one(claim.blocks())
+            .revoke_lazily("it was freed", &(*first..last + 1), |spec| {
+                spec.is_allocation && has_one(spec.blocks())
             })
     }
 
     fn zero(&mut self, blocks: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let bytes = blocks.start * BLOCK_SIZE..blocks.end * BLOCK_SIZE;
         let _pin = self.pager.pin(vec![(blocks.clone(), Need::Overwrite)])?;
-        self.segment.zero(
-            self.segment
-                .span(bytes.start, bytes.end - bytes.start)
-                .expect("blocks of the segment"),
-        )?;
-        blocks.for_each(|block| _ = self.watched.remove(&block));
+        let span = self.segment.span(bytes.start, bytes.end - bytes.start);
+        self.segment.zero(span.expect("blocks of the segment"))?;
+        for block in blocks {
+            self.watched.remove(&block);
+        }
         Ok(())
     }
 }

@@ -127,18 +127,17 @@ impl PeerStates {
     pub(crate) fn report(&self) -> Vec<PeerMessage> {
         let known = self.known.lock();
         let own = known.heard.get(self.own as usize).and_then(|own| own.state);
-        let list = known.links.leads.then(|| {
+        let mut messages = Vec::new();
+        messages.extend(own.map(PeerMessage::Alive));
+        if known.links.leads {
             let states = (0..).zip(known.states(self.own).map(Option::flatten));
             let unwell = states.filter(|(_, state)| *state != Some(WHOLE)).collect();
-            PeerMessage::Unwell {
+            messages.push(PeerMessage::Unwell {
                 servers: known.heard.len() as u32,
                 unwell,
-            }
-        });
-        own.map(PeerMessage::Alive)
-            .into_iter()
-            .chain(list)
-            .collect()
+            });
+        }
+        messages
     }
 
     /// Time between two reports to a server.
@@ -148,13 +147,12 @@ impl PeerStates {
 
     /// Records a message of another server, with its state if the message has one.
     pub(super) fn heard_from(&self, server: u32, state: Option<PeerState>) {
+        if server == self.own {
+            return;
+        }
         let mut known = self.known.lock();
         let before = known.first_hand(server);
-        let Some(heard) = known
-            .heard
-            .get_mut(server as usize)
-            .filter(|_| server != self.own)
-        else {
+        let Some(heard) = known.heard.get_mut(server as usize) else {
             return;
         };
         heard.at = Some(Instant::now());
@@ -178,10 +176,9 @@ impl PeerStates {
         }
         let mut states = vec![Some(WHOLE); known.heard.len().min(servers as usize)];
         for &(server, state) in unwell {
-            states
-                .get_mut(server as usize)
-                .into_iter()
-                .for_each(|place| *place = state);
+            if let Some(place) = states.get_mut(server as usize) {
+                *place = state;
+            }
         }
         let list = Some((from, states));
         let had_list = known.recent_list().is_some();
@@ -252,38 +249,33 @@ impl Known {
         let sender = self.recent_list().map(|(sender, _)| *sender);
         let has_list =
             sender.is_some() && (self.links.leader.is_none() || self.links.leader == sender);
-        (0..self.heard.len() as u32).map(move |server| match () {
-            () if server == own => Some(self.heard[own as usize].state),
-            // The first report of a leader may have come before this server knew its record.
-            () if self.links.leader == Some(server)
-                && has_list
-                && self.heard[server as usize].state.is_none() =>
-            {
+        (0..self.heard.len() as u32).map(move |server| {
+            let heard = self.heard[server as usize].state;
+            if server == own {
+                Some(heard)
+            } else if self.links.leader == Some(server) && has_list && heard.is_none() {
+                // The first report of a leader may have come before this server knew its record.
                 Some(self.listed(server))
-            }
-            () if self.links.watched.contains(&server) || sender == Some(server) => {
+            } else if self.links.watched.contains(&server) || sender == Some(server) {
                 Some(self.first_hand(server))
+            } else if has_list {
+                Some(self.listed(server))
+            } else {
+                self.first_hand(server).map(Some)
             }
-            () if has_list => Some(self.listed(server)),
-            () => self.first_hand(server).map(Some),
         })
     }
 
     /// The state of a server whose messages arrive.
     fn first_hand(&self, server: u32) -> Option<PeerState> {
         let heard = self.heard.get(server as usize)?;
-        heard.state.filter(|_| {
-            heard
-                .at
-                .is_some_and(|at| at.elapsed() < self.pace(server).gone_after)
-        })
+        let is_recent = heard.at?.elapsed() < self.pace(server).gone_after;
+        if is_recent { heard.state } else { None }
     }
 
     fn recent_list(&self) -> Option<&(u32, Vec<Option<PeerState>>)> {
-        self.list.as_ref().filter(|_| {
-            self.listed_at
-                .is_some_and(|at| at.elapsed() < OF_LEARNERS.gone_after)
-        })
+        let is_recent = self.listed_at?.elapsed() < OF_LEARNERS.gone_after;
+        if is_recent { self.list.as_ref() } else { None }
     }
 
     /// The state of a server in the recent list.

@@ -184,12 +184,10 @@ impl PendingRequests {
         read: u64,
         result_of: impl Fn(&Query) -> QueryResult,
     ) {
-        for (query, sender) in self
-            .queries
-            .remove(&read)
-            .into_iter()
-            .flat_map(|pending| pending.queries)
-        {
+        let Some(pending) = self.queries.remove(&read) else {
+            return;
+        };
+        for (query, sender) in pending.queries {
             let _ = sender.try_send(Ok(result_of(&query)));
         }
     }
@@ -288,7 +286,8 @@ impl AppliedTracker {
         };
         let mut state = self.state.lock();
         if !state.is_ready(&waiting) {
-            return state.waiting.push(waiting);
+            state.waiting.push(waiting);
+            return;
         }
         drop(state);
         waiting.send_ready();
@@ -302,19 +301,25 @@ impl AppliedTracker {
             *last = index.max(*last);
             state.take(|state, waiting| state.is_ready(waiting))
         };
-        ready.into_iter().for_each(WaitingReply::send_ready);
+        for waiting in ready {
+            waiting.send_ready();
+        }
     }
 
     /// Sends the replies whose allocation may have ended, without the claim that its memory is
     /// ready. A server that starts from a Raft snapshot does not zero such memory, and still
     /// reports the entry as applied.
     pub(super) fn stop_waiting_for(&self, has_ended: impl Fn(u64) -> bool) {
-        let ended = self.state.lock().take(|_, waiting| {
-            matches!(&waiting.reply.result, CommandResult::Allocation(allocation) if has_ended(allocation.generation))
-        });
-        ended
-            .into_iter()
-            .for_each(|WaitingReply { reply, target, .. }| target.reply(Ok(reply)));
+        let ended = self
+            .state
+            .lock()
+            .take(|_, waiting| match &waiting.reply.result {
+                CommandResult::Allocation(allocation) => has_ended(allocation.generation),
+                _ => false,
+            });
+        for WaitingReply { reply, target, .. } in ended {
+            target.reply(Ok(reply));
+        }
     }
 
     /// Sends the replies that have waited too long. They are unchanged, so the client sends AWAIT.
@@ -362,8 +367,8 @@ impl WaitingReply {
             target,
             ..
         } = self;
-        if let (Some(_), CommandResult::Allocation(allocation)) =
-            (servers.memory, &mut reply.result)
+        if servers.memory.is_some()
+            && let CommandResult::Allocation(allocation) = &mut reply.result
         {
             allocation.ready_at = 0;
         }

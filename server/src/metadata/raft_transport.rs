@@ -148,12 +148,8 @@ impl RaftTransport {
             state.ending.push((sender, thread));
         }
         for (server, address) in &wanted {
-            if !state
-                .senders
-                .iter()
-                .chain(&state.ending)
-                .any(|(sender, _)| sender.leads_to(*server, address))
-            {
+            let mut existing = state.senders.iter().chain(&state.ending);
+            if !existing.any(|(sender, _)| sender.leads_to(*server, address)) {
                 self.start_sender(state, *server, address);
             }
         }
@@ -176,7 +172,7 @@ impl RaftTransport {
             Ok(thread) => state.senders.push((sender, thread)),
             // The next step of the driver causes another attempt.
             Err(error) => {
-                tracing::error!(%error, peer = server, "cannot start a thread that sends to a server")
+                tracing::error!(%error, peer = server, "cannot start a Raft sender thread")
             }
         }
     }
@@ -233,7 +229,9 @@ impl RaftTransport {
         let mut all = std::mem::take(&mut state.senders);
         all.append(&mut state.ending);
         drop(state);
-        all.iter().for_each(|(sender, _)| sender.stop());
+        for (sender, _) in &all {
+            sender.stop();
+        }
         for (_, thread) in all {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
@@ -324,9 +322,8 @@ impl PeerSender {
             .send(DriverEvent::Connected(self.address.clone(), peer));
         let mut frames = Vec::new();
         let mut next_alive = Instant::now();
-        while let Some(messages) = self
-            .next(&mut next_alive)
-            .filter(|_| self.context.connector.disk() == own_disk)
+        while let Some(messages) = self.next(&mut next_alive)
+            && self.context.connector.disk() == own_disk
         {
             if let Err(error) = self.send(&mut connection, &mut frames, messages) {
                 tracing::debug!(?peer, %error, "connection for the metadata lost");

@@ -169,13 +169,8 @@ impl RemovalChecker {
 
     /// The first block that a program maps by plain addresses. It may store there at any time.
     fn first_mapped(&self) -> Option<u64> {
-        let first = self
-            .pager
-            .as_ref()?
-            .mapped_by_address()
-            .iter()
-            .map(|blocks| blocks.start)
-            .min()?;
+        let mapped = self.pager.as_ref()?.mapped_by_address();
+        let first = mapped.iter().map(|blocks| blocks.start).min()?;
         Some(u64::from(self.id) * self.segment.blocks() + first)
     }
 

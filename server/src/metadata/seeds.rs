@@ -49,22 +49,22 @@ pub(super) fn run(
         });
         true
     };
-    let runs = |_: &&(u32, String)| wakes.try_recv() != Err(TryRecvError::Disconnected);
+    let is_stopping = || wakes.try_recv() == Err(TryRecvError::Disconnected);
     if has_log {
         // More servers than there are voters, because all of those may have an old log.
         let seeds = connector.book.seeds(connector.disk());
-        seeds
-            .iter()
-            .take(MAX_ASKED)
-            .take_while(runs)
-            .for_each(|seed| _ = hear(seed));
+        for seed in seeds.iter().take(MAX_ASKED) {
+            if is_stopping() {
+                break;
+            }
+            hear(seed);
+        }
     }
     let _ = driver.send(DriverEvent::SeedsAsked);
     let mut delay = FIRST_DELAY;
     let mut next = 0;
-    while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL))
-        != Err(RecvTimeoutError::Disconnected)
-    {
+    while wakes.recv_timeout(delay) != Err(RecvTimeoutError::Disconnected) {
+        delay = INTERVAL;
         let summary = status.summary();
         if connector.has_met_stray_founder() && summary.leads {
             invite_founder(connector, &status.roster().list);
@@ -76,28 +76,23 @@ pub(super) fn run(
         let most = MAX_ASKED
             .div_ceil(patience(seeds.len() as u32) as usize)
             .min(seeds.len());
-        let mut round = seeds
-            .iter()
-            .cycle()
-            .skip(next)
-            .take(most)
-            .take_while(runs)
-            .inspect(|_| next += 1);
-        // Most servers that a leader asks first may be its own followers in an old log.
-        if summary.leads {
-            round.for_each(|seed| _ = hear(seed));
-        } else {
-            round.any(hear);
+        for seed in seeds.iter().cycle().skip(next).take(most) {
+            if is_stopping() {
+                break;
+            }
+            next += 1;
+            let has_replied = hear(seed);
+            // Most servers that a leader asks first may be its own followers in an old log.
+            if has_replied && !summary.leads {
+                break;
+            }
         }
-        if !summary.has_log {
-            // After a recovery, this is the founder. All other seeds may have an old list.
-            connector
-                .book
-                .kept()
-                .iter()
-                .take(1)
-                .take_while(runs)
-                .for_each(|seed| _ = hear(seed));
+        // After a recovery, this is the founder. All other seeds may have an old list.
+        if !summary.has_log
+            && let Some(seed) = connector.book.kept().first()
+            && !is_stopping()
+        {
+            hear(seed);
         }
         next %= seeds.len().max(1);
     }
@@ -119,7 +114,7 @@ fn needs_list(summary: &MetadataSummary) -> bool {
         summary.member_state,
         Some(MemberState::Present | MemberState::Target)
     );
-    summary.leader.is_none() || !is_member || summary.leads && !summary.is_ready
+    summary.leader.is_none() || !is_member || (summary.leads && !summary.is_ready)
 }
 
 /// The list of a server that has one, and whether the cluster is ready according to that server.

@@ -77,7 +77,7 @@ impl Drop for OpenDatabase {
             Ok(())
         };
         if let Err(error) = catch_panic(close) {
-            tracing::warn!(%error, "the log of the metadata was not closed: the next start checks it");
+            tracing::warn!(%error, "cannot close the metadata log: the next start will check it");
         }
     }
 }
@@ -93,10 +93,10 @@ impl LogStore {
         })?;
         // A new file gets its name when it is complete. So a server that is killed before begins
         // again.
-        let is_new = path.metadata().map_or_else(
-            |error| error.kind() == io::ErrorKind::NotFound,
-            |file| file.len() == 0,
-        );
+        let is_new = match path.metadata() {
+            Ok(file) => file.len() == 0,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
         let unfinished = path.with_extension("new");
         let unusable = |source| MetadataError::Folder {
             path: path.to_owned(),
@@ -169,7 +169,9 @@ impl LogStore {
             let mut tables = Tables::open(&transaction)?;
             let found = tables.rest.get(FORMAT)?.map(|found| found.value().to_vec());
             match found {
-                None => drop(tables.rest.insert(FORMAT, FORMAT_VERSION)?),
+                None => {
+                    tables.rest.insert(FORMAT, FORMAT_VERSION)?;
+                }
                 Some(found) if found == FORMAT_VERSION => {}
                 Some(found) => {
                     let message = format!(
@@ -184,7 +186,9 @@ impl LogStore {
                 .map(|found| control::decode::<u64>(found.value()));
             match lap.transpose() {
                 Ok(None) => {}
-                Ok(Some(lap)) => drop(tables.add_all(decode_records(&records, lap), None)?),
+                Ok(Some(lap)) => {
+                    tables.add_all(decode_records(&records, lap), None)?;
+                }
                 Err(error) => return Ok(Err(error.into())),
             }
             tables.begin_lap()?
@@ -293,7 +297,10 @@ impl Drop for LogStore {
         if !self.wal.is_empty()
             && let Err(error) = self.checkpoint(None)
         {
-            tracing::warn!(%error, "the next start has to read the write-ahead log of the metadata");
+            tracing::warn!(
+                %error,
+                "the next start has to read the write-ahead log of the metadata"
+            );
         }
     }
 }
@@ -575,7 +582,9 @@ mod tests {
                 })
                 .unwrap();
         };
-        (1..=20).for_each(|index| write(&mut store, index));
+        for index in 1..=20 {
+            write(&mut store, index);
+        }
         copy(&path, &whole, &BOTH);
         assert_eq!(indices(&whole).len(), 20);
         copy(&path, &alone, &BOTH[..1]);
@@ -657,10 +666,14 @@ mod tests {
             voters: Voters::default(),
             data: vec![],
         };
-        (1..=9).for_each(|index| write(&mut store, index, 1));
+        for index in 1..=9 {
+            write(&mut store, index, 1);
+        }
         store.checkpoint(None).unwrap();
         // Another leader replaces the entries from 8 on, and then all up to 9 are dropped.
-        (8..=12).for_each(|index| write(&mut store, index, 2));
+        for index in 8..=12 {
+            write(&mut store, index, 2);
+        }
         assert_eq!(store.wal.read_lap().unwrap().1, 5);
         store
             .write(&PersistBatch {
@@ -717,11 +730,9 @@ mod tests {
             for _ in 0..rng.usize(1..4) {
                 let at = used[rng.usize(..used.len())];
                 let len = rng.usize(1..200);
-                damaged
-                    .iter_mut()
-                    .skip(at)
-                    .take(len)
-                    .for_each(|byte| *byte = rng.u8(..));
+                for byte in damaged.iter_mut().skip(at).take(len) {
+                    *byte = rng.u8(..);
+                }
             }
             std::fs::write(&path, &damaged).unwrap();
             let _ = std::fs::remove_file(path.with_extension("journal"));

@@ -45,10 +45,15 @@ impl VersionWatch {
         if active == 0 {
             return Ok(());
         }
-        if std::mem::replace(&mut self.noted, active) != active
-            && let Err(error) = wal::set_version(&path.with_extension("journal"), active)
+        let has_changed = self.noted != active;
+        self.noted = active;
+        if has_changed && let Err(error) = wal::set_version(&path.with_extension("journal"), active)
         {
-            tracing::warn!(%error, active, "the cluster version was not noted: the next start takes it from the log");
+            tracing::warn!(
+                %error,
+                active,
+                "cannot record the cluster version: the next start will read it from the log"
+            );
         }
         check(active, self.versions)
     }

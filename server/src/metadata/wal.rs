@@ -105,7 +105,7 @@ impl WriteAheadLog {
             return Ok(false);
         }
         self.file.write_all_at(&bytes, self.offset)?;
-        self.number = self.number + 1;
+        self.number += 1;
         self.offset = end;
         Ok(true)
     }
@@ -172,8 +172,6 @@ pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
 /// Whether a record was ever written to this file.
 pub(super) fn has_records(path: &Path) -> bool {
     let mut head = [0; 16];
-    File::open(path)
-        .and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES))
-        .is_ok()
-        && head != [0; 16]
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES));
+    read.is_ok() && head != [0; 16]
 }

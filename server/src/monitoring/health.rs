@@ -161,10 +161,10 @@ impl ServerContext {
                 remedy,
             );
         }
-        if matches!(log, LogStatus::New | LogStatus::Waiting)
-            || driver.has_leader()
-                && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
-        {
+        let lacks_log = matches!(log, LogStatus::New | LogStatus::Waiting);
+        let is_behind_leader = driver.has_leader()
+            && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded());
+        if lacks_log || is_behind_leader {
             let text = "this server does not have all entries of the metadata log yet";
             add(
                 ProblemKind::LogBehind,
@@ -265,29 +265,33 @@ impl ServerContext {
         };
         let remedy = || Remedy::RenewCertificate(self.launch.supervision(), std::process::id());
         let now = SystemTime::now();
-        expiry_at(now)
-            .map(|text| Problem::new(ProblemKind::Certificate, text, remedy()))
-            .or_else(|| {
-                let text = "the certificate of this server expires within 14 days";
-                expiry_at(now + EXPIRY_NOTICE)
-                    .map(|_| Problem::new(ProblemKind::CertificateExpires, text, remedy()))
-            })
+        if let Some(text) = expiry_at(now) {
+            return Some(Problem::new(ProblemKind::Certificate, text, remedy()));
+        }
+        if expiry_at(now + EXPIRY_NOTICE).is_some() {
+            let text = "the certificate of this server expires within 14 days";
+            return Some(Problem::new(
+                ProblemKind::CertificateExpires,
+                text,
+                remedy(),
+            ));
+        }
+        None
     }
 
     fn rejected_reload(&self) -> Option<Problem> {
-        let text = || {
-            format!(
-                "server {} has rejected a reload, and its next start would use those files",
-                self.id
-            )
-        };
+        if !self.has_rejected_reload.load(Ordering::Relaxed) {
+            return None;
+        }
+        let text = format!(
+            "server {} has rejected a reload, and its next start would use those files",
+            self.id
+        );
         let remedy = Remedy::Plain(
             "see its log for the reason; put the files from before back, or correct them and \
              reload again",
         );
-        self.has_rejected_reload
-            .load(Ordering::Relaxed)
-            .then(|| Problem::new(ProblemKind::ReloadRejected, text(), remedy))
+        Some(Problem::new(ProblemKind::ReloadRejected, text, remedy))
     }
 
     fn unresponsive_program(&self) -> Option<Problem> {

@@ -63,21 +63,20 @@ fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
 
 /// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
 fn readiness(problems: &[Problem]) -> HttpResponse {
-    let (status, first) = match is_ready(problems) {
-        true => (
+    let (status, first_line) = if is_ready(problems) {
+        (
             200,
             "ready: this server and all others have their memory and metadata",
-        ),
-        false => (503, "not ready"),
-    };
-    let lines = problems.iter().map(|problem| {
-        format!(
-            "\n{}: {}",
-            problem.kind.word(),
-            printable::line(&problem.to_string())
         )
-    });
-    HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
+    } else {
+        (503, "not ready")
+    };
+    let mut body = first_line.to_owned();
+    for problem in problems {
+        let text = problem.to_string();
+        body += &format!("\n{}: {}", problem.kind.word(), printable::line(&text));
+    }
+    HttpResponse::text(status, &body)
 }
 
 #[cfg(test)]

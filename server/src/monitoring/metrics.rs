@@ -110,7 +110,8 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
         let homes = (0..placement.shape().n).filter(|home| copies(*home) < minimum);
         homes.count() as u64 * (context.space.k() / BLOCK_SIZE)
     };
-    let (short, unusable) = (blocks_below(replicas), blocks_below(replicas / 2 + 1));
+    let short = blocks_below(replicas);
+    let unusable = blocks_below(replicas / 2 + 1);
     page.gauge(
         "blocks_short_of_copies",
         "Blocks of the cluster that lack a copy",

@@ -91,7 +91,8 @@ impl PagerHealth {
 }
 
 fn expired_writer(pager: &PagerReport) -> Problem {
-    let (machine, held) = (&pager.machine, poisoned_blocks(pager.poisoned_blocks));
+    let machine = &pager.machine;
+    let held = poisoned_blocks(pager.poisoned_blocks);
     let quiet_s = pager.quiet_ms / 1000;
     let left_s = pager.expel_in_ms.div_ceil(1000);
     let text = format!(

@@ -24,12 +24,12 @@ impl ServerContext {
         let log = move_status.view.log;
         let is_alone =
             log.is_server && self.servers() == 1 && self.segment.move_gate().stage == Stage::Open;
-        let is_waiting = || {
-            self.moves
-                .progress()
-                .is_some_and(|progress| progress.phase == MovePhase::Waiting)
-        };
-        log.undecided.filter(|_| is_alone && is_waiting())
+        let attempt = log.undecided?;
+        if is_alone && self.moves.progress()?.phase == MovePhase::Waiting {
+            Some(attempt)
+        } else {
+            None
+        }
     }
 
     /// Sends the id of the cluster and its list of servers to the process at `target`.
@@ -77,7 +77,9 @@ impl ServerContext {
         };
         let _turn = self.moves.turn();
         let state = self.segment.memory_state();
-        if let Some(on_invited) = self.on_invited.as_ref().filter(|_| is_unused()) {
+        if let Some(on_invited) = &self.on_invited
+            && is_unused()
+        {
             self.segment.set_memory_state(MemoryState::New);
             self.connections.wait_for_requests(0);
             if is_unused() {

@@ -31,29 +31,27 @@ impl ServerContext {
                 .map(|blocks| encode(&blocks));
         }
         let mut outgoing = self.outgoing.lock();
-        let copy = outgoing
+        let Some(copy) = outgoing
             .as_mut()
-            .filter(|copy| copy.connection == connection);
-        let copy = copy.ok_or_else(|| {
-            RequestError::new(
-                Status::NotFound,
-                "no copy is in progress on this connection",
-            )
-        })?;
+            .filter(|copy| copy.connection == connection)
+        else {
+            let message = "no copy is in progress on this connection";
+            return Err(RequestError::new(Status::NotFound, message));
+        };
         match (request, copy.pass) {
             (CopyRequest::Next, Pass::Early | Pass::Last) => self.next_part(copy),
             (CopyRequest::Close, Pass::Early) if copy.is_between_passes() => {
                 let closed = self.close(copy);
                 let blocker = closed.clone().err().unwrap_or_default();
-                self.moves
-                    .update(copy.attempt, |progress| progress.blocker = blocker);
+                self.moves.set_blocker(copy.attempt, blocker);
                 closed.map(|()| Vec::new()).map_err(busy)
             }
-            (CopyRequest::Finish, Pass::Ended) => Ok(encode(
-                &self
+            (CopyRequest::Finish, Pass::Ended) => {
+                let words = self
                     .progress_records
-                    .while_unchanged(|| self.segment.inherited_words()),
-            )),
+                    .while_unchanged(|| self.segment.inherited_words());
+                Ok(encode(&words))
+            }
             _ => Err(RequestError::new(
                 Status::Malformed,
                 format!("{request:?} is out of order in this copy"),
@@ -71,8 +69,7 @@ impl ServerContext {
             return;
         };
         if self.moves.log().undecided == Some(copy.attempt) {
-            self.moves
-                .update(copy.attempt, |progress| progress.phase = MovePhase::Waiting);
+            self.moves.set_phase(copy.attempt, MovePhase::Waiting);
         }
     }
 
@@ -129,19 +126,19 @@ impl ServerContext {
         let part = copy.next_part(&self.segment, &mut bytes);
         let part =
             part.map_err(|block| busy(format!("a program may still store to block {block}")))?;
-        self.moves.update(copy.attempt, |progress| {
-            progress.copied_bytes += part.blocks.len() as u64 * BLOCK_SIZE
-        });
+        self.moves
+            .add_copied(copy.attempt, part.blocks.len() as u64 * BLOCK_SIZE);
         Ok([encode(&part), bytes].concat())
     }
 
     /// Lets the next pass repeat the blocks that plain mappings may have changed. Returns whether
     /// there are any.
     fn forget_plain_blocks(&self, copy: &mut OutgoingCopy) -> bool {
-        self.own_pager()
-            .take_plain_blocks()
-            .map(|blocks| copy.forget(blocks))
-            .is_some()
+        let Some(blocks) = self.own_pager().take_plain_blocks() else {
+            return false;
+        };
+        copy.forget(blocks);
+        true
     }
 
     /// Closes the memory for the last pass. After an error it is open.
@@ -168,8 +165,11 @@ impl ServerContext {
             }
             // A mapping takes its file lock and then checks the gate. So this sees each mapping
             // that was admitted.
-            self.check_in_place()
-                .inspect_err(|_| self.moves.set_gate(&turn, open))
+            let checked = self.check_in_place();
+            if checked.is_err() {
+                self.moves.set_gate(&turn, open);
+            }
+            checked
         })?;
         drop(turn);
         self.quiesce(copy.connection);

@@ -42,10 +42,10 @@ impl ServerContext {
         self.moves.watch_link(attempt, Some(link.stream().handle()));
         let received = self.receive_over(&mut link, attempt);
         self.moves.watch_link(attempt, None);
-        received.inspect_err(|_| {
-            self.moves
-                .update(attempt, |progress| progress.phase = MovePhase::Waiting)
-        })
+        if received.is_err() {
+            self.moves.set_phase(attempt, MovePhase::Waiting);
+        }
+        received
     }
 
     /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of
@@ -160,14 +160,14 @@ impl ServerContext {
             if has_shrunk && began.elapsed() > SHORT_PASS {
                 continue;
             }
-            let blocker = match has_leader {
-                true => self.ask_to_close(link)?,
-                false => Some("the metadata has no leader that could decide the move".to_owned()),
+            let blocker = if has_leader {
+                self.ask_to_close(link)?
+            } else {
+                Some("the metadata has no leader that could decide the move".to_owned())
             };
-            self.moves.update(attempt, |progress| {
-                progress.blocker = blocker.clone().unwrap_or_default()
-            });
-            if blocker.is_none() {
+            let has_closed = blocker.is_none();
+            self.moves.set_blocker(attempt, blocker.unwrap_or_default());
+            if has_closed {
                 return Ok(());
             }
             self.pause(BLOCKER_DELAY);
@@ -189,18 +189,17 @@ impl ServerContext {
 
     /// Receives one pass, and returns the number of its blocks.
     fn copy_pass(&self, link: &mut Connection, attempt: u64) -> Result<u64, CallError> {
-        let (request, mut remaining, mut copied) =
-            (encode(&CopyRequest::Next), 0..self.segment.blocks(), 0);
+        let request = encode(&CopyRequest::Next);
+        let mut remaining = 0..self.segment.blocks();
+        let mut copied = 0;
         while !remaining.is_empty() {
             let (_, body) = link.call_raw(Kind::MoveCopy, &request)?;
             let (part, bytes) = CopyPart::parse(body, remaining.clone())?;
             self.store_part(&part, bytes);
             let blocks = part.blocks.len() as u64;
-            self.moves.update(attempt, |progress| {
-                progress.copied_bytes += blocks * BLOCK_SIZE
-            });
+            self.moves.add_copied(attempt, blocks * BLOCK_SIZE);
             remaining.start = part.scanned.end;
-            copied = copied + blocks;
+            copied += blocks;
         }
         Ok(copied)
     }
@@ -244,9 +243,9 @@ impl ServerContext {
             is_exclusive,
         } in &part.held
         {
-            blocks
-                .clone()
-                .for_each(|block| self.segment.set_holders(block, *pagers, *is_exclusive));
+            for block in blocks.clone() {
+                self.segment.set_holders(block, *pagers, *is_exclusive);
+            }
         }
     }
 }

@@ -91,9 +91,8 @@ impl AddressBook {
 
     /// The known list, if it is newer than this one.
     pub(crate) fn newer_than(&self, list: &MembersReport) -> Option<MembersReport> {
-        Some(&self.known.lock().list)
-            .filter(|known| known.position > list.position)
-            .cloned()
+        let known = self.known.lock();
+        (known.list.position > list.position).then(|| known.list.clone())
     }
 
     /// Sets the kept seeds. Returns their text for the segment: a line for each, as many as fit.
@@ -101,14 +100,12 @@ impl AddressBook {
         let mut kept = Vec::new();
         let mut text = String::new();
         for seed in seeds {
-            let line = format!("{} {}\n", seed.0, seed.1);
-            let is_own = seed.0 == self.own && seed.1 == self.own_address;
-            let is_valid = seed.0 < limits::MAX_SERVERS && seed.1.parse::<HostPort>().is_ok();
-            if is_valid
-                && !is_own
-                && !kept.contains(&seed)
-                && text.len() + line.len() <= SEEDS_MAX_BYTES
-            {
+            let (server, address) = &seed;
+            let line = format!("{server} {address}\n");
+            let is_own = *server == self.own && *address == self.own_address;
+            let is_valid = *server < limits::MAX_SERVERS && address.parse::<HostPort>().is_ok();
+            let fits = text.len() + line.len() <= SEEDS_MAX_BYTES;
+            if is_valid && fits && !is_own && !kept.contains(&seed) {
                 text += &line;
                 kept.push(seed);
             }
@@ -188,10 +185,10 @@ impl AddressBook {
     /// seed's address.
     pub(crate) fn other_seed(&self, server: u32, address: &str) -> Option<OtherSeed> {
         let known = self.known.lock();
-        let seed = known
-            .seeds
-            .get(server as usize)
-            .filter(|seed| *seed != address && server != self.own)?;
+        let seed = known.seeds.get(server as usize)?;
+        if seed == address || server == self.own {
+            return None;
+        }
         let records = || known.list.processes().filter(|(id, ..)| *id == server);
         let (_, _, record) =
             records().find(|(_, member_state, _)| *member_state == MemberState::Present)?;
@@ -233,7 +230,8 @@ impl AddressBook {
         let mut known = self.known.lock();
         let seed = known.seeds.get_mut(claim.server as usize)?;
         let address = listed.unwrap_or_else(|| seed.clone());
-        if std::mem::replace(seed, address.clone()) != address {
+        if *seed != address {
+            seed.clone_from(&address);
             known.tried.remove(&claim.server);
         }
         Some(address)

@@ -155,11 +155,12 @@ impl PeerConnector {
         let seeded = identify(&seed.address)
             .ok()
             .filter(|(_, disk)| Some(*disk) == wanted);
-        self.book.note_seed(
-            peer,
-            address,
-            (seeded.is_some() || recorded.is_ok()).then_some(seeded.is_some()),
-        );
+        let is_same = match (&seeded, &recorded) {
+            (Some(_), _) => Some(true),
+            (None, Ok(_)) => Some(false),
+            (None, Err(_)) => None,
+        };
+        self.book.note_seed(peer, address, is_same);
         seeded.map_or(recorded, Ok)
     }
 
@@ -178,9 +179,11 @@ impl PeerConnector {
             token: self.token,
             disk: self.disk(),
         };
-        let disk = connection
-            .call(Kind::Identify, &claim)
-            .inspect_err(|_| self.note_stray(peer))?;
+        let reply = connection.call(Kind::Identify, &claim);
+        if reply.is_err() {
+            self.note_stray(peer);
+        }
+        let disk = reply?;
         connection
             .set_request_timeout(timeout)
             .map_err(CallError::from)?;
@@ -200,23 +203,19 @@ impl PeerConnector {
     /// with this claim.
     pub(crate) fn confirms(&self, claim: &Identify, addresses: &[String]) -> bool {
         let confirms = |address: &String| self.confirms_at(address, claim.server, claim.token);
-        addresses.iter().any(confirms)
-            || self
-                .book
-                .renew_seed(claim)
-                .filter(|seed| !addresses.contains(seed))
-                .as_ref()
-                .is_some_and(confirms)
+        if addresses.iter().any(confirms) {
+            return true;
+        }
+        let seed = self.book.renew_seed(claim);
+        seed.is_some_and(|seed| !addresses.contains(&seed) && confirms(&seed))
     }
 
     /// Asks the process of `server` at `address` whether it has this token.
     pub(crate) fn confirms_at(&self, address: &str, server: u32, token: Uuid) -> bool {
-        let connection = self.open(address, server, CONFIRM_TIMEOUT);
-        connection.is_ok_and(|mut connection| {
-            connection
-                .call(Kind::ConfirmIdentity, &token)
-                .is_ok_and(|()| true)
-        })
+        let Ok(mut connection) = self.open(address, server, CONFIRM_TIMEOUT) else {
+            return false;
+        };
+        matches!(connection.call(Kind::ConfirmIdentity, &token), Ok(()))
     }
 
     /// Whether the process at `address` is this server too: its log has `disk` at its address. Call
@@ -226,7 +225,10 @@ impl PeerConnector {
             return false;
         };
         let mut query = |query: Query| connection.call(Kind::Query, &query).ok();
-        let has_log = matches!(query(Query::Consensus), Some(QueryResult::Consensus(report)) if report.applied > 0);
+        let has_log = match query(Query::Consensus) {
+            Some(QueryResult::Consensus(report)) => report.applied > 0,
+            _ => false,
+        };
         let Some(QueryResult::Members(list)) = query(Query::LocalMembers) else {
             return false;
         };
@@ -351,7 +353,11 @@ impl PeerConnector {
                 "it belongs to another cluster named {:?}",
                 self.hello.cluster
             );
-            tracing::warn!(peer, %endpoint, "a server of another cluster with the same name and secret: compare mcomp.cfg");
+            tracing::warn!(
+                peer,
+                %endpoint,
+                "a server of another cluster with the same name and secret: compare mcomp.cfg"
+            );
             return Err(ConnectError::Rejected {
                 endpoint,
                 status: Status::WrongCluster,

@@ -52,8 +52,11 @@ pub(super) struct FencedOp {
 /// is as in [`FencedOp`]. Numbers of another log are older: a new log begins only when the earlier
 /// one is lost. A server without a log knows no owner.
 pub(super) fn is_known(known: Option<u64>, generation: u64) -> bool {
-    let is_newer = |known| generation != known && has_reached(generation, known);
-    known.is_none_or(|known| generation == 0 || known > 0 && !is_newer(known))
+    let Some(known) = known else {
+        return true;
+    };
+    let has_newer_owner = generation != known && has_reached(generation, known);
+    generation == 0 || (known > 0 && !has_newer_owner)
 }
 
 /// Operation inside one block.
@@ -155,12 +158,12 @@ const LOG_SHIFT: u32 = 48;
 
 /// Number of an entry or a fencing token as blocks store it.
 pub(super) fn log_number(number: u64, log_id: u64) -> u64 {
-    number | log_id << LOG_SHIFT
+    number | (log_id << LOG_SHIFT)
 }
 
 /// Whether a stored number is at least as high as another one of the same log.
 pub(super) fn has_reached(number: u64, other: u64) -> bool {
-    number >> LOG_SHIFT == other >> LOG_SHIFT && number >= other
+    (number >> LOG_SHIFT) == (other >> LOG_SHIFT) && number >= other
 }
 
 impl BlockContents {
@@ -263,9 +266,9 @@ impl Object for BlockContents {
             Op::Whole(_) => {}
             Op::Patch { within, bytes: new } => bytes[*within..][..new.len()].copy_from_slice(new),
             Op::Patches(patches) => {
-                patches
-                    .iter()
-                    .for_each(|(within, new)| bytes[*within..][..new.len()].copy_from_slice(new));
+                for (within, new) in patches {
+                    bytes[*within..][..new.len()].copy_from_slice(new);
+                }
             }
             Op::Accumulate(parts) => parts.apply(bytes),
             Op::Touch => {}

@@ -365,11 +365,10 @@ impl Replicas {
             let ops = some.iter().map(|parts| (parts[0].block, BlockOp::Read));
             for (result, parts) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
                 let contents = contents_of(result, requester)?;
-                if !parts
-                    .iter()
-                    .all(|part| visit(&contents.bytes[part.within..part.within + part.len]))
-                {
-                    return Ok(());
+                for part in *parts {
+                    if !visit(&contents.bytes[part.within..part.within + part.len]) {
+                        return Ok(());
+                    }
                 }
             }
         }
@@ -388,12 +387,8 @@ impl Replicas {
         self.for_each_part(&self.parts(addr, data.len() as u64)?, requester, |bytes| {
             let expected = &data[at..at + bytes.len()];
             if bytes != expected {
-                first = (at
-                    + bytes
-                        .iter()
-                        .zip(expected)
-                        .take_while(|(a, b)| a == b)
-                        .count()) as u64;
+                let equal = bytes.iter().zip(expected).take_while(|(a, b)| a == b);
+                first = (at + equal.count()) as u64;
                 return false;
             }
             at += bytes.len();
@@ -483,10 +478,10 @@ impl Replicas {
             if !is_one_round(&request) {
                 self.run_group(&mut group, requester, &mut message_bytes, out);
                 emit_item(&request, &mut message_bytes, out, |out| {
-                    match group.is_rejected {
-                        true => Err(unavailable()),
-                        false => self.execute(&request, requester, check_item, out),
+                    if group.is_rejected {
+                        return Err(unavailable());
                     }
+                    self.execute(&request, requester, check_item, out)
                 });
                 continue;
             }
@@ -551,13 +546,10 @@ impl Replicas {
         let membership = self.membership.read();
         let head = out.len();
         ReadReplicaReply::emit(membership.epoch, parts.iter().map(|_| 0), out);
-        for (
-            index,
-            BlockPart {
+        for (index, part) in parts.into_iter().enumerate() {
+            let BlockPart {
                 block, within, len, ..
-            },
-        ) in parts.into_iter().enumerate()
-        {
+            } = part;
             let Some(me) = self.replica_of(self.id, block) else {
                 return Err(unavailable());
             };
@@ -612,16 +604,20 @@ impl<'a> ItemGroup<'a> {
     }
 
     fn push(&mut self, request: Request<'a>, ops: Result<Vec<(u64, BlockOp)>, RequestError>) {
-        let range = ops.map(|ops| {
-            self.blocks.extend(
-                ops.iter()
-                    .map(|(block, op)| (*block, matches!(op, BlockOp::Write(..)))),
-            );
-            let range = self.ops.len()..self.ops.len() + ops.len();
-            self.ops.extend(ops);
-            range
-        });
-        self.items.push((request, range));
+        let ops = match ops {
+            Ok(ops) => ops,
+            Err(error) => {
+                self.items.push((request, Err(error)));
+                return;
+            }
+        };
+        let blocks = ops
+            .iter()
+            .map(|(block, op)| (*block, matches!(op, BlockOp::Write(..))));
+        self.blocks.extend(blocks);
+        let range = self.ops.len()..self.ops.len() + ops.len();
+        self.ops.extend(ops);
+        self.items.push((request, Ok(range)));
     }
 }
 
@@ -720,7 +716,7 @@ fn emit_result(
     for result in results {
         let part = left.min(BLOCK_LEN - within);
         out.extend_from_slice(&contents_of(result, requester)?.bytes[within..within + part]);
-        left = left - part;
+        left -= part;
         within = 0;
     }
     Ok(())
@@ -785,7 +781,10 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
             BlockOpResult::Written(BlockOpReply {
                 is_fenced: true, ..
             }) => is_fenced = true,
-            BlockOpResult::Written(reply) => (last, is_written) = (Some(*reply), true),
+            BlockOpResult::Written(reply) => {
+                last = Some(*reply);
+                is_written = true;
+            }
             BlockOpResult::Unknown => is_unknown = true,
             BlockOpResult::NotApplied | BlockOpResult::Read(_) => is_missing = true,
             BlockOpResult::Behind => is_behind = true,
@@ -798,7 +797,8 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
             "stale fence: a later holder has used this block",
         ));
     }
-    if is_unknown || is_written && (is_fenced || is_missing || is_behind || clock.is_some()) {
+    let has_failed_block = is_fenced || is_missing || is_behind || clock.is_some();
+    if is_unknown || (is_written && has_failed_block) {
         let message =
             "no majority of the replicas replied in time: the write may or may not have happened";
         return Err(RequestError {
@@ -806,12 +806,16 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
             ..RequestError::new(Status::Unknown, message)
         });
     }
-    match clock {
-        _ if is_behind => Err(behind()),
-        _ if is_missing => Err(RequestError {
+    if is_behind {
+        return Err(behind());
+    }
+    if is_missing {
+        return Err(RequestError {
             clock,
             ..unavailable()
-        }),
+        });
+    }
+    match clock {
         Some(clock) => Err(retry_expired(clock)),
         None => Ok(last),
     }

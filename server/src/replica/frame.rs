@@ -122,7 +122,7 @@ impl OutgoingFrame {
             return connection.finish_frame(&mut self.bytes, 0, header);
         }
         let mut parts = Vec::with_capacity(2 * self.shared.len() + 1);
-        self.parts().for_each(|part| parts.push(part));
+        self.for_each_part(|part| parts.push(part));
         parts[0] = &parts[0][HEADER_LEN..];
         let (header, mac) = connection.finish_parts(header, &parts);
         self.bytes[..HEADER_LEN].copy_from_slice(&header.emit());
@@ -130,14 +130,14 @@ impl OutgoingFrame {
     }
 
     /// All bytes in order.
-    fn parts(&self) -> impl Iterator<Item = &[u8]> {
-        let last = self.shared.last().map_or(0, |(at, _)| *at);
+    fn for_each_part<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         let mut from = 0;
-        let shared = self.shared.iter().flat_map(move |(at, contents)| {
-            let before = &self.bytes[std::mem::replace(&mut from, *at)..*at];
-            [before, &contents[..]]
-        });
-        shared.chain([&self.bytes[last..]])
+        for (at, contents) in &self.shared {
+            visit(&self.bytes[from..*at]);
+            visit(&contents[..]);
+            from = *at;
+        }
+        visit(&self.bytes[from..]);
     }
 }
 
@@ -168,11 +168,9 @@ pub(super) fn with_slices<T>(
         _ => {
             let mut slices =
                 Vec::with_capacity(frames.iter().map(|frame| 2 * frame.shared.len() + 1).sum());
-            frames.iter().for_each(|frame| {
-                frame
-                    .parts()
-                    .for_each(|part| slices.push(IoSlice::new(part)))
-            });
+            for frame in frames {
+                frame.for_each_part(|part| slices.push(IoSlice::new(part)));
+            }
             send(&mut slices)
         }
     }

@@ -91,12 +91,12 @@ impl History {
             let recalled = self.search_pages(block, search, usize::MAX);
             let gap = search.gap();
             // A forged step may lead back to a gap.
-            let is_earlier = last_gap.replace(gap).is_none_or(|last| gap < last);
-            let shortcut = self
-                .shortcuts
-                .get(&(block, gap))
-                .filter(|_| recalled == Recalled::Unknown && is_earlier);
-            let Some(shortcut) = shortcut else {
+            let is_earlier = last_gap.is_none_or(|last| gap < last);
+            last_gap = Some(gap);
+            if recalled != Recalled::Unknown || !is_earlier {
+                return recalled;
+            }
+            let Some(shortcut) = self.shortcuts.get(&(block, gap)) else {
                 return recalled;
             };
             if let Some(recalled) = search.skip(shortcut) {
@@ -140,9 +140,11 @@ impl History {
         self.open.clear();
         while self
             .full
-            .pop_front_if(|page| page.strong_count() == 0)
-            .is_some()
-        {}
+            .front()
+            .is_some_and(|page| page.strong_count() == 0)
+        {
+            self.full.pop_front();
+        }
     }
 }
 

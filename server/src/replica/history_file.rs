@@ -27,15 +27,19 @@ const MAX_BYTES: usize = MAX_PAGES * PAGE_SIZE * (STEP_LEN + OpResult::LEN);
 impl Replicas {
     /// Writes the history to its file. The server must have stopped.
     pub(crate) fn save_history(&self) {
-        self.shards
-            .iter()
-            .for_each(|shard| shard.lock().history.close_page());
+        for shard in &self.shards {
+            shard.lock().history.close_page();
+        }
         let pages = Vec::from(std::mem::take(&mut *self.full_pages.lock()));
         let path = &self.history_path;
         if !pages.is_empty()
             && let Err(error) = write(path, &self.head_of_history(), &pages)
         {
-            tracing::warn!(path = %path.display(), %error, "the results of the last operations were not saved");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "the results of the last operations were not saved"
+            );
         }
     }
 
@@ -60,7 +64,11 @@ impl Replicas {
                 }
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the results of the last operations are lost")
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "the results of the last operations are lost"
+                );
             }
         }
         // A file that remains does no harm, because its steps stay true.
@@ -77,8 +85,9 @@ fn write(path: &Path, head: &[u8], pages: &[Arc<Page>]) -> io::Result<()> {
     let mut hasher = crc32fast::Hasher::new();
     let mut bytes = head.to_vec();
     for page in pages {
-        page.proposals()
-            .for_each(|(block, proposal)| emit_step(block, &proposal, &mut bytes));
+        for (block, proposal) in page.proposals() {
+            emit_step(block, &proposal, &mut bytes);
+        }
         hasher.update(&bytes);
         file.write_all(&bytes)?;
         bytes.clear();
@@ -123,9 +132,9 @@ fn emit_step(block: u64, proposal: &Proposal<&[(OpId, BlockOpReply)]>, out: &mut
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.push(origin.added);
-    results
-        .iter()
-        .for_each(|(id, reply)| out.extend_from_slice(&packed(*id, *reply)));
+    for (id, reply) in results {
+        out.extend_from_slice(&packed(*id, *reply));
+    }
 }
 
 /// Takes the first step from `bytes`. Returns `None` unless there is a valid one.
@@ -139,19 +148,17 @@ fn parse_step<'a>(
     let (numbers, _) = head.as_chunks();
     let [block, ballot, parent, expired_parts, floor] =
         std::array::from_fn(|index| u64::from_le_bytes(numbers[index]));
-    let added = Some(head[STEP_LEN - 1]).filter(|added| usize::from(*added) <= RESULTS)?;
-    let (results, rest) = rest.split_at_checked(usize::from(added) * OpResult::LEN)?;
+    let added = usize::from(head[STEP_LEN - 1]);
+    if added > RESULTS {
+        return None;
+    }
+    let (results, rest) = rest.split_at_checked(added * OpResult::LEN)?;
     *bytes = rest;
-    Some((
-        block,
-        from_step(
-            Ballot::from_bits(ballot),
-            &BlockStep {
-                parent,
-                expired_parts,
-                floor,
-                results,
-            },
-        ),
-    ))
+    let step = BlockStep {
+        parent,
+        expired_parts,
+        floor,
+        results,
+    };
+    Some((block, from_step(Ballot::from_bits(ballot), &step)))
 }

@@ -118,7 +118,9 @@ mod tests {
         assert_eq!(neighbour.heartbeat_interval(), IN_ROUNDS.heartbeat);
         assert!(!neighbour.is_suspected(at(5500)) && neighbour.is_suspected(at(5501)));
 
-        (0..=QUIET_HEARTBEATS).for_each(|_| neighbour.sent_heartbeat());
+        for _ in 0..=QUIET_HEARTBEATS {
+            neighbour.sent_heartbeat();
+        }
         assert_eq!(neighbour.heartbeat_interval(), IDLE.heartbeat);
         assert!(neighbour.sent_message(|| at(9000)));
         assert!(

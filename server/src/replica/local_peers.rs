@@ -40,29 +40,26 @@ impl LocalPeers {
         members: &MembersReport,
         is_wanted: impl Fn(u32) -> bool,
     ) {
-        let others = members
-            .members
-            .iter()
-            .filter(|(_, member)| member.memory.as_bytes() != &own.segment_id());
-        let opened =
-            others
-                .filter(|(server, _)| is_wanted(**server))
-                .filter_map(|(server, member)| {
-                    // The memory of a retired file may continue in a new one.
-                    let known = self
-                        .segment(*server)
-                        .filter(|known| known.state() != SegmentState::Retired);
-                    if let Some(known) =
-                        known.filter(|known| &known.segment_id() == member.memory.as_bytes())
-                    {
-                        return Some((*server, known));
-                    }
-                    let reader = SegmentReader::open(cluster, *server).ok()?;
-                    let is_current = member.memory.as_bytes() == &reader.segment_id();
-                    let is_compatible = reader.blocks() == own.blocks() && reader.has_registers();
-                    (is_current && is_compatible).then(|| (*server, Arc::new(reader)))
-                });
-        let opened = opened.collect();
+        let mut opened = BTreeMap::new();
+        for (&server, member) in &members.members {
+            let segment_id = member.memory.as_bytes();
+            if segment_id == &own.segment_id() || !is_wanted(server) {
+                continue;
+            }
+            // The memory of a retired file may continue in a new one.
+            if let Some(known) = self.segment(server)
+                && known.state() != SegmentState::Retired
+                && &known.segment_id() == segment_id
+            {
+                opened.insert(server, known);
+            } else if let Ok(reader) = SegmentReader::open(cluster, server) {
+                let is_current = &reader.segment_id() == segment_id;
+                let is_compatible = reader.blocks() == own.blocks() && reader.has_registers();
+                if is_current && is_compatible {
+                    opened.insert(server, Arc::new(reader));
+                }
+            }
+        }
         let closed_without_the_lock = std::mem::replace(&mut *self.segments.write(), opened);
         drop(closed_without_the_lock);
     }

@@ -128,12 +128,8 @@ impl Replica for LocalReplica<'_> {
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Register<BlockContents>) {
         // The place may still have a block of a server that was removed.
-        if accepted
-            .max(promised)
-            .max(self.promised())
-            .max(self.accepted())
-            > Ballot::ZERO
-        {
+        let ballots = [accepted, promised, self.promised(), self.accepted()];
+        if ballots.iter().any(|ballot| *ballot > Ballot::ZERO) {
             self.accept(accepted, promised, &value);
         }
         self.segment.mark_rebuilt(self.block);

@@ -119,13 +119,16 @@ impl Replicas {
                 None => return false,
             }
         }
-        ranges[done..].iter().all(|range| {
-            let mut left = Some(range.len);
-            while let Some(len @ 1..) = left {
-                left = self.prepare_step(&NewOwner { len, ..*range });
+        for range in &ranges[done..] {
+            let mut len = range.len;
+            while len > 0 {
+                match self.prepare_step(&NewOwner { len, ..*range }) {
+                    Some(left) => len = left,
+                    None => return false,
+                }
             }
-            left.is_some()
-        })
+        }
+        true
     }
 
     /// Whether a range was prepared for its entry. Returns `None` if no majority replied in time.

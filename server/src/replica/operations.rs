@@ -191,7 +191,9 @@ impl PendingOp {
                 drop(state);
                 then(results);
             }
-            None => drop(self.request.done.notify_all()),
+            None => {
+                self.request.done.notify_all();
+            }
         }
     }
 }
@@ -366,7 +368,10 @@ impl Replicas {
         out: &mut OutgoingBatch<'_>,
         step: impl FnOnce(&mut Coordinator<BlockContents>, &mut LocalReplica<'_>),
     ) {
-        let (Some(home), Some(me)) = (self.home(block), self.replica_of(self.id, block)) else {
+        let Some(home) = self.home(block) else {
+            return;
+        };
+        let Some(me) = self.replica_of(self.id, block) else {
             return;
         };
         let Shard {
@@ -399,10 +404,9 @@ impl Replicas {
         let suspected = out.suspected(home, me);
         coordinator.suspect(suspected);
         step(coordinator, &mut replica);
-        replica
-            .gaps
-            .iter()
-            .for_each(|gap| self.request_shortcut(home, block, *gap, out));
+        for gap in &replica.gaps {
+            self.request_shortcut(home, block, *gap, out);
+        }
         for action in coordinator.take_effects() {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
@@ -440,11 +444,12 @@ impl Replicas {
                     }
                 }
                 CoordinatorAction::BackOff => {
-                    let delay = Duration::from_micros(fastrand::u64(if me == 0 {
+                    let range_us = if me == 0 {
                         HOME_BACK_OFF_US
                     } else {
                         BACK_OFF_US
-                    }));
+                    };
+                    let delay = Duration::from_micros(fastrand::u64(range_us));
                     self.timer
                         .set(Instant::now() + delay, block, WakeReason::BackOff);
                 }
@@ -525,15 +530,11 @@ impl Shard {
             .coordinators
             .get_mut(&op.block)
             .map(|coordinator| coordinator.cancel(id));
-        let is_unknown = outcome == Some(CancelOutcome::Unknown);
-        Some((
-            op,
-            if is_unknown {
-                BlockOpResult::Unknown
-            } else {
-                BlockOpResult::NotApplied
-            },
-        ))
+        let result = match outcome {
+            Some(CancelOutcome::Unknown) => BlockOpResult::Unknown,
+            _ => BlockOpResult::NotApplied,
+        };
+        Some((op, result))
     }
 }
 

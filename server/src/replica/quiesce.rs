@@ -131,12 +131,11 @@ impl Replicas {
                 && membership.held.is_none()
             {
                 let mut out = self.outgoing(&membership);
-                messages
-                    .flatten()
-                    .filter(|message| message.word.changes_replica())
-                    .for_each(|message| {
+                for message in messages.flatten() {
+                    if message.word.changes_replica() {
                         self.handle(&membership, &envelope, &message, &mut out);
-                    });
+                    }
+                }
             }
         }
     }
@@ -144,13 +143,9 @@ impl Replicas {
     /// Waits while a cut quiesces this server, at most until the deadline.
     pub(super) fn wait_for_resume(&self, deadline: Instant) {
         let mut is_closed = self.gate.is_closed.lock();
-        while *is_closed
-            && !self
-                .gate
-                .opened
-                .wait_until(&mut is_closed, deadline)
-                .timed_out()
-        {}
+        self.gate
+            .opened
+            .wait_while_until(&mut is_closed, |is_closed| *is_closed, deadline);
     }
 
     /// Defers the messages of a frame that may change this replica, if their sender has not
@@ -194,11 +189,7 @@ impl Replicas {
                 .digest_range(first)
                 .map(|block| (block, BlockOp::Read))
                 .collect();
-            if !self
-                .run(reads, EARLY_RANGE_TIMEOUT)
-                .iter()
-                .all(|result| matches!(result, BlockOpResult::Read(_)))
-            {
+            if !were_all_read(&self.run(reads, EARLY_RANGE_TIMEOUT)) {
                 return;
             }
         }
@@ -233,10 +224,7 @@ impl Replicas {
                 .collect();
             let left = deadline.saturating_duration_since(Instant::now());
             let results = self.run_quiesced(reads, left);
-            if !results
-                .iter()
-                .all(|result| matches!(result, BlockOpResult::Read(_)))
-            {
+            if !were_all_read(&results) {
                 return Err(RequestError::new(
                     Status::CutAborted,
                     "no majority of the replicas replied in time",
@@ -259,8 +247,10 @@ impl Replicas {
             drop(digests);
             let mut out = self.outgoing(&membership);
             for &first in firsts {
-                let (Some(home), Some(me)) = (self.home(first), self.replica_of(self.id, first))
-                else {
+                let Some(home) = self.home(first) else {
+                    continue;
+                };
+                let Some(me) = self.replica_of(self.id, first) else {
                     continue;
                 };
                 for replica in (0..self.replicas as u8).filter(|replica| *replica != me) {
@@ -330,7 +320,7 @@ impl Replicas {
                 return None;
             }
             let mixed = (digest ^ replica.accepted().to_bits()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            digest = mixed ^ mixed >> 29;
+            digest = mixed ^ (mixed >> 29);
         }
         Some(digest)
     }
@@ -344,4 +334,10 @@ impl Replicas {
             self.gate.digest_received.notify_all();
         }
     }
+}
+
+fn were_all_read(results: &[BlockOpResult]) -> bool {
+    results
+        .iter()
+        .all(|result| matches!(result, BlockOpResult::Read(_)))
 }

@@ -71,7 +71,8 @@ impl Replicas {
                 self.report_received_copies(metadata);
             }
             loop {
-                let (members, now) = (self.membership.read().members.clone(), Instant::now());
+                let members = self.membership.read().members.clone();
+                let now = Instant::now();
                 let is_alive = |server| {
                     self.transport.is_neighbour(server) && !self.transport.suspects(server, now)
                 };
@@ -360,11 +361,7 @@ impl Replicas {
     fn sleep(&self, duration: Duration) {
         let mut progress = self.progress.lock();
         let deadline = Instant::now() + duration;
-        while !self.is_stopping()
-            && !self
-                .progressed
-                .wait_until(&mut progress, deadline)
-                .timed_out()
-        {}
+        self.progressed
+            .wait_while_until(&mut progress, |_| !self.is_stopping(), deadline);
     }
 }

@@ -43,27 +43,25 @@ pub(super) fn layout_of(members: &MembersReport, parts: [u8; 5]) -> ReplicaLayou
 /// epoch than the log.
 pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members: &MembersReport) {
     let mut after = layout_of(members, ReplicaLayout::FIRST_PARTS);
-    let Some(before) = segment
-        .arrangement(replicas)
-        .filter(|_| segment.life() != ReplicaState::Unknown)
-    else {
-        return segment.set_arrangement(after);
+    let before = match segment.arrangement(replicas) {
+        Some(before) if segment.life() != ReplicaState::Unknown => before,
+        _ => return segment.set_arrangement(after),
     };
     let age = |layout: ReplicaLayout| (layout.removals, layout.n, layout.step);
     let placement =
         |ReplicaLayout { n, step, .. }| ReplicaPlacement::new(ClusterSize { n, step }, replicas);
-    let (Some(old), Some(new), true) = (
-        placement(before),
-        placement(after),
-        age(before) < age(after),
-    ) else {
+    if age(before) >= age(after) {
+        return;
+    }
+    let Some((old, new)) = placement(before).zip(placement(after)) else {
         return;
     };
     let kept: Vec<Option<u32>> = (0..replicas)
         .map(|replica| kept_replica(id, replica, [old, new], after.removals - before.removals))
         .collect();
     let mut free = (0..replicas).filter(|replica| !kept.contains(&Some(*replica)));
-    let (part_blocks, mut changed) = (segment.blocks() / u64::from(replicas), Vec::new());
+    let part_blocks = segment.blocks() / u64::from(replicas);
+    let mut changed = Vec::new();
     for (replica, kept) in (0..).zip(&kept) {
         let former = kept
             .or_else(|| free.next())
@@ -123,13 +121,15 @@ fn kept_replica(
 fn prepare(segment: &Segment, changed: &[ChangedPart], first_new_home: u32) {
     let needs_rebuild = |part: &ChangedPart| part.home.is_some_and(|home| home < first_new_home);
     if segment.life() == ReplicaState::Complete && changed.iter().any(needs_rebuild) {
-        (0..segment.blocks()).for_each(|block| segment.mark_rebuilt(block));
+        for block in 0..segment.blocks() {
+            segment.mark_rebuilt(block);
+        }
         segment.set_life(ReplicaState::Rebuilding);
     }
     for part in changed {
-        part.blocks
-            .clone()
-            .for_each(|block| segment.mark_missing(block));
+        for block in part.blocks.clone() {
+            segment.mark_missing(block);
+        }
         if needs_rebuild(part) {
             // The rebuild overwrites the old blocks. Meanwhile the server votes on its other ones.
             continue;
@@ -137,14 +137,14 @@ fn prepare(segment: &Segment, changed: &[ChangedPart], first_new_home: u32) {
         if part.was_used {
             // The blocks are zeroed even if they are unused for now. So the last step of the
             // growth, which all servers make at the same time, only has to mark blocks.
-            part.blocks.clone().for_each(|block| {
-                segment.set_register(block, &[0; BLOCK_LEN], &[0; REGISTER_BYTES])
-            });
+            for block in part.blocks.clone() {
+                segment.set_register(block, &[0; BLOCK_LEN], &[0; REGISTER_BYTES]);
+            }
         }
         if part.home.is_some() {
-            part.blocks
-                .clone()
-                .for_each(|block| segment.mark_rebuilt(block));
+            for block in part.blocks.clone() {
+                segment.mark_rebuilt(block);
+            }
         }
     }
 }
@@ -223,7 +223,9 @@ mod tests {
         let segment = scratch.segment();
         relocate(&segment, 3, 0, 3);
         segment.set_life(ReplicaState::Complete);
-        (0..3).for_each(|replica| fill(&segment, replica, 1 + replica as u8));
+        for replica in 0..3 {
+            fill(&segment, replica, 1 + replica as u8);
+        }
         segment
     }
 
@@ -287,7 +289,9 @@ mod tests {
         let segment = scratch.segment();
         relocate(&segment, 4, 0, 4);
         segment.set_life(ReplicaState::Complete);
-        (0..3).for_each(|replica| fill(&segment, replica, 1 + replica as u8));
+        for replica in 0..3 {
+            fill(&segment, replica, 1 + replica as u8);
+        }
         segment
     }
 

@@ -187,10 +187,10 @@ impl ReplicaTransport {
         is_stopping: impl Fn() -> bool,
     ) -> bool {
         servers.iter().all(|server| {
-            let reply = self
-                .sender(*server)
-                .filter(|_| !is_stopping())
-                .and_then(ReplicaSender::ask_status);
+            if is_stopping() {
+                return false;
+            }
+            let reply = self.sender(*server).and_then(ReplicaSender::ask_status);
             reply.is_some_and(|(_, status)| status.state == ServerStatus::SERVING)
         })
     }
@@ -322,7 +322,8 @@ impl ReplicaSender {
         queue.bytes += frame.len();
         queue.lazy.push(frame);
         self.note_message();
-        if !std::mem::replace(&mut queue.lazy_is_timed, true) {
+        if !queue.lazy_is_timed {
+            queue.lazy_is_timed = true;
             drop(queue);
             self.changed.notify_one();
         }
@@ -456,7 +457,7 @@ impl ReplicaSender {
             let mut queue = self.queue.lock();
             let next_heartbeat = last_heartbeat + self.liveness.heartbeat_interval();
             let has_work =
-                queue.blocked.is_some() || queue.idle.is_some() && !queue.frames.is_empty();
+                queue.blocked.is_some() || (queue.idle.is_some() && !queue.frames.is_empty());
             if queue.is_connected && !has_work && !queue.is_stopped {
                 let lazy_until = Instant::now() + LAZY_DELAY;
                 let wake_at = if queue.lazy_is_timed {
@@ -606,7 +607,9 @@ mod tests {
         };
         let frame = || OutgoingFrame::new(&envelope, 0);
         let sent = || sender.queue.lock().idle.as_ref().map(|state| state.number);
-        (0..3).for_each(|_| sender.push_lazy(frame()));
+        for _ in 0..3 {
+            sender.push_lazy(frame());
+        }
         assert_eq!(sent(), Some(0));
         sender.push(frame());
         assert_eq!(sent(), Some(4));

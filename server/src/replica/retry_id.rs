@@ -174,10 +174,10 @@ impl Replicas {
             return Ok(());
         }
         if let Request::Batch(batch) = request {
-            let mut items = batch.requests().enumerate();
-            return items.try_for_each(|(index, item)| {
-                self.check_not_expired(&item, requester.of_item(index))
-            });
+            for (index, item) in batch.requests().enumerate() {
+                self.check_not_expired(&item, requester.of_item(index))?;
+            }
+            return Ok(());
         }
         let writes = request.access().writes;
         let blocks = writes
@@ -198,10 +198,8 @@ impl Replicas {
     fn stored_blocks(&self, addr: u64, len: u64) -> impl Iterator<Item = (u64, u64)> {
         let blocks = addr / BLOCK_SIZE..addr.saturating_add(len).div_ceil(BLOCK_SIZE);
         blocks.map_while(|block| {
-            Some((
-                block,
-                self.segment_block(self.replica_of(self.id, block)?, block),
-            ))
+            let replica = self.replica_of(self.id, block)?;
+            Some((block, self.segment_block(replica, block)))
         })
     }
 

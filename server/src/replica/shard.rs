@@ -61,9 +61,9 @@ impl PreparedBlocks {
     /// Removes all blocks. The caller must have exclusive access to the membership, so that no
     /// shard is in use.
     pub(super) fn clear(&self) {
-        self.0
-            .iter()
-            .for_each(|word| word.store(0, Ordering::Relaxed));
+        for word in &self.0 {
+            word.store(0, Ordering::Relaxed);
+        }
     }
 
     fn bit(&self, block: u64) -> (&AtomicU64, u64) {
@@ -89,9 +89,9 @@ impl Hasher for IdHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes
-            .iter()
-            .for_each(|byte| self.write_u64(u64::from(*byte)));
+        for byte in bytes {
+            self.write_u64(u64::from(*byte));
+        }
     }
 
     fn finish(&self) -> u64 {
@@ -106,9 +106,9 @@ mod tests {
     #[test]
     fn a_prepared_block_is_taken_once() {
         let prepared = PreparedBlocks::new(130);
-        [0, 63, 64, 129]
-            .into_iter()
-            .for_each(|block| prepared.insert(block));
+        for block in [0, 63, 64, 129] {
+            prepared.insert(block);
+        }
         assert_eq!(
             [0, 1, 129, 129].map(|block| prepared.take(block)),
             [true, false, true, false]

@@ -36,7 +36,7 @@ impl AllocatedBlocks {
     }
 
     fn contains(&self, block: u64) -> bool {
-        self.0[(block / 64) as usize] >> (block % 64) & 1 == 1
+        (self.0[(block / 64) as usize] >> (block % 64)) & 1 == 1
     }
 }
 
@@ -44,10 +44,12 @@ impl Replicas {
     /// Takes the addresses of all allocated memory.
     pub(crate) fn set_allocations(&self, ranges: &[Range<u64>]) {
         let mut allocated = AllocatedBlocks::new(self.segment.blocks());
-        let blocks = ranges.iter().flat_map(|range| {
-            self.stored(range.start / BLOCK_SIZE..range.end.div_ceil(BLOCK_SIZE))
-        });
-        blocks.for_each(|block| allocated.set(block, true));
+        for range in ranges {
+            let blocks = range.start / BLOCK_SIZE..range.end.div_ceil(BLOCK_SIZE);
+            for block in self.stored(blocks) {
+                allocated.set(block, true);
+            }
+        }
         *self.allocated.write() = allocated;
     }
 
@@ -63,8 +65,9 @@ impl Replicas {
             _ => return,
         };
         let mut allocated = self.allocated.write();
-        self.stored(blocks)
-            .for_each(|block| allocated.set(block, is_allocated));
+        for block in self.stored(blocks) {
+            allocated.set(block, is_allocated);
+        }
     }
 
     /// Whether an allocation has a byte of a block of which this server has a replica.

@@ -159,10 +159,8 @@ impl DeferredReply {
         // The socket had room when the encoder was lent, and nothing was sent since. In any case
         // this thread must not wait for the peer. An error of the socket is left to the
         // connection's thread, which also gets it.
-        if self
-            .stream
-            .write_now(&[IoSlice::new(&out)])
-            .is_ok_and(|sent| sent < out.len())
+        if let Ok(sent) = self.stream.write_now(&[IoSlice::new(&out)])
+            && sent < out.len()
         {
             self.counters.count_cause(RejectionCause::WriteTimeout);
             self.stream.shutdown();

@@ -108,7 +108,10 @@ impl ProgressRecords {
         }
         match table.sessions.get_mut(&session) {
             Some(entry) if is_same_client(entry.origin, origin) => {
-                entry.left_at.take().ok_or(InUse)?;
+                if entry.left_at.is_none() {
+                    return Err(InUse);
+                }
+                entry.left_at = None;
                 self.segment.set_progress_left_at(entry.record, 0);
                 Ok(Some(entry.record))
             }
@@ -260,8 +263,10 @@ fn encode(origin: PeerOrigin) -> u128 {
 }
 
 fn decode(bits: u128) -> PeerOrigin {
-    let address = |_| PeerOrigin::address(Ipv6Addr::from_bits(bits).into());
-    u32::try_from(bits ^ USER_PREFIX).map_or_else(address, PeerOrigin::User)
+    match u32::try_from(bits ^ USER_PREFIX) {
+        Ok(id) => PeerOrigin::User(id),
+        Err(_) => PeerOrigin::address(Ipv6Addr::from_bits(bits).into()),
+    }
 }
 
 #[cfg(test)]

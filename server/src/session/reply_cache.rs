@@ -248,10 +248,9 @@ impl ReplyCaches {
             SessionSlot::Served(_) => None,
         };
         let mut by_origin: HashMap<PeerOrigin, usize> = HashMap::new();
-        table
-            .iter()
-            .filter_map(waiting)
-            .for_each(|(origin, ..)| *by_origin.entry(origin).or_default() += 1);
+        for (origin, ..) in table.iter().filter_map(waiting) {
+            *by_origin.entry(origin).or_default() += 1;
+        }
         if by_origin.values().sum::<usize>() < MAX_WAITING {
             return;
         }
@@ -305,7 +304,9 @@ mod tests {
     fn a_full_window_is_stored() {
         let mut replies = ReplyCache::default();
         let window = limits::MAX_IN_FLIGHT as u64;
-        (1..=window + 1).for_each(|id| replies.remember(id, Status::Ok, &id.to_le_bytes()));
+        for id in 1..=window + 1 {
+            replies.remember(id, Status::Ok, &id.to_le_bytes());
+        }
         assert_eq!(replies.find(1), Some(None));
         assert!((2..=window + 1).all(|id| replies.find(id).unwrap().is_some()));
     }
@@ -314,13 +315,17 @@ mod tests {
     fn large_replies_share_one_limit() {
         let mut replies = ReplyCache::default();
         let half = vec![7; limits::MAX_REMEMBERED_BYTES / 2];
-        (1..=3).for_each(|id| replies.remember(id, Status::Ok, &half));
+        for id in 1..=3 {
+            replies.remember(id, Status::Ok, &half);
+        }
         let bytes = |id| replies.find(id).unwrap().unwrap().body.bytes();
         assert_eq!(
             (bytes(1), bytes(2), bytes(3)),
             (None, Some(&half[..]), Some(&half[..]))
         );
-        (4..=200).for_each(|id| replies.remember(id, Status::Ok, b""));
+        for id in 4..=200 {
+            replies.remember(id, Status::Ok, b"");
+        }
         assert_eq!(replies.large_bytes, 0, "they left with the window");
     }
 

@@ -11,7 +11,6 @@ use mcomp_moves::Step;
 
 use super::{Applier, ApplyBatch};
 use crate::metadata::DriverEvent;
-use crate::metadata::freed::FreedBlocks;
 
 /// Time after which the applier asks for the whole state again. A driver with a full queue or a
 /// full disk drops the request.
@@ -42,11 +41,9 @@ impl Applier {
     pub(super) fn take_batch(&mut self, mut batch: ApplyBatch) {
         let moves = Arc::clone(&self.moves);
         let turn = moves.turn();
-        batch
-            .moves
-            .take()
-            .into_iter()
-            .for_each(|view| moves.follow(&turn, view));
+        if let Some(view) = batch.moves.take() {
+            moves.follow(&turn, view);
+        }
         let has_all = self.flow == Flow::Applying || batch.whole.is_some();
         match moves.next_step() {
             Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&turn, gate),
@@ -91,7 +88,9 @@ impl Applier {
     /// Drops all work. Asks for the whole state if the memory can continue with it.
     fn skip(&mut self) {
         self.pending.clear();
-        self.freed.iter_mut().for_each(FreedBlocks::clear);
+        if let Some(freed) = &mut self.freed {
+            freed.clear();
+        }
         if !self.moves.may_apply() && !matches!(self.moves.next_step(), Some(Step::Set(_))) {
             self.flow = Flow::Skipping;
         } else if self.flow.due().is_none_or(|due| due <= Instant::now()) {

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_pager::{NotReturned, Pager};
-use mcomp_shm::{Mutant, Segment, ShmError, mutant};
+use mcomp_shm::{Segment, ShmError, mutant};
 use mcomp_wire::Status;
 use mcomp_wire::control::{
     CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
@@ -149,9 +149,7 @@ impl CutParticipant {
 
     #[cold]
     fn wait(&self) {
-        if mutant::active() == Mutant::ColourOnly {
-            return;
-        }
+        mutant!(ColourOnly, return);
         let mut hold = self.hold.lock();
         while let Some(since) = hold.since {
             // The timer ends an overdue hold. So does each waiting thread, because a starved timer

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_meta::MemoryEffect;
-use mcomp_shm::{Mutant, mutant};
+use mcomp_shm::mutant;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::{Generation, Request, Status};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -99,11 +99,10 @@ impl FenceTable {
                 "this server has not applied that allocation yet: try again",
             ));
         }
-        if self.table.read().generations.contains(&generation)
-            || mutant::active() == Mutant::UncheckedGeneration
-        {
+        if self.table.read().generations.contains(&generation) {
             return Ok(());
         }
+        mutant!(UncheckedGeneration, return Ok(()));
         let message = "the allocation was freed, replaced, moved or shrunk after it was opened: \
                        open it again";
         Err(RequestError::new(Status::NotFound, message))

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use mcomp_quorum::Replica;
-use mcomp_shm::{Mutant, mutant};
+use mcomp_shm::mutant;
 use mcomp_wire::Status;
 use mcomp_wire::replica::{BlockMessage, DIGEST_BLOCKS, Envelope, ReplicaMessage};
 use parking_lot::{Condvar, Mutex};
@@ -66,9 +66,7 @@ impl Replicas {
     /// and returns false.
     pub(crate) fn quiesce(&self, epoch: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        if mutant::active() == Mutant::ColourOnly {
-            return true;
-        }
+        mutant!(ColourOnly, return true);
         *self.gate.is_closed.lock() = true;
         let mut busy: Vec<u64> = {
             let mut membership = self.membership.write();
@@ -174,9 +172,7 @@ impl Replicas {
     /// This server may have missed many writes, and a cut must not wait for all of them. Failures
     /// are left to the cut.
     pub(crate) fn sync_before_cut(&self, is_cancelled: impl Fn() -> bool) {
-        if mutant::active() == Mutant::Unsettled {
-            return;
-        }
+        mutant!(Unsettled, return);
         let deadline = Instant::now() + EARLY_SYNC_TIMEOUT;
         let homes = (0..self.replicas).filter_map(|replica| self.placement.home(self.id, replica));
         let firsts: Vec<u64> = homes.flat_map(|home| self.digest_ranges(home)).collect();
@@ -202,9 +198,7 @@ impl Replicas {
         timeout: Duration,
     ) -> Result<(), RequestError> {
         let deadline = Instant::now() + timeout;
-        if mutant::active() == Mutant::Unsettled {
-            return Ok(());
-        }
+        mutant!(Unsettled, return Ok(()));
         let mut firsts = Vec::new();
         for &home in homes {
             if self.placement.replica_of(self.id, home).is_none() {

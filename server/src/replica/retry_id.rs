@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use mcomp_quorum::{OpId, Recalled, Replica};
-use mcomp_shm::{Mutant, mutant};
+use mcomp_shm::mutant;
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{BLOCK_SIZE, Request, Status, limits};
 
@@ -77,7 +77,8 @@ impl Requester {
     /// not know the entry, the allocation may have ended, and the bytes may be those of the next
     /// owner.
     pub(super) fn may_read(self, zeroed_for: u64) -> bool {
-        !self.is_owned || is_known(self.known, zeroed_for) || mutant::active() == Mutant::LateRead
+        mutant!(LateRead, return true);
+        !self.is_owned || is_known(self.known, zeroed_for)
     }
 
     /// Makes the operation of this request on one of its blocks.

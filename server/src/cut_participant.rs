@@ -37,6 +37,11 @@ use crate::restore::reason_if_closed;
 /// memory wait meanwhile.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A cut cannot be interrupted right now, because one of its steps is executing.
+#[derive(Debug, thiserror::Error)]
+#[error("a snapshot is being prepared")]
+pub(crate) struct CutBusy;
+
 /// Cuts of a server, one at a time.
 #[derive(Debug)]
 pub(crate) struct CutParticipant {
@@ -457,15 +462,12 @@ impl CutParticipant {
 
     /// Ends the cut in progress, and calls `close` before another one can begin. Fails during a
     /// step of a cut, which may take long.
-    pub(crate) fn interrupt(
+    pub(crate) fn interrupt<E: From<CutBusy>>(
         &self,
         reason: &str,
-        close: impl FnOnce() -> Result<(), String>,
-    ) -> Result<(), String> {
-        let mut control = self
-            .control
-            .try_lock()
-            .ok_or("a snapshot is being prepared")?;
+        close: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut control = self.control.try_lock().ok_or(CutBusy)?;
         self.end_current(&mut control, reason);
         close()
     }

@@ -637,7 +637,7 @@ impl Metadata {
         let bytes = std::mem::take(&mut inbox.bytes);
         let message = PeerMessage::decode(&bytes, from, self.id)
             .map_err(|error| malformed(error.to_string()))?;
-        self.check_newest(from, connection).map_err(malformed)?;
+        self.check_newest(from, connection)?;
         // Another process with the same server id has neither the health nor the memory of the
         // server.
         let is_present = self.transport.is_present(from);
@@ -666,7 +666,7 @@ impl Metadata {
     }
 
     /// Rejects a message if its sender has opened a newer connection.
-    fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), String> {
+    fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), RequestError> {
         let mut newest = self.newest.lock();
         let first = RaftPeer { disk: 0, ..from };
         let last = RaftPeer {
@@ -681,7 +681,8 @@ impl Metadata {
         }
         let last = newest.entry(from).or_default();
         if connection < *last {
-            return Err("the same server has opened a newer connection".to_owned());
+            let message = "the same server has opened a newer connection";
+            return Err(RequestError::new(Status::Malformed, message));
         }
         *last = connection;
         Ok(())

@@ -7,6 +7,7 @@
 //!
 //! The same thread reports new memory (`memory_report`), so a report never meets a copy.
 
+mod blocker;
 mod invitation;
 mod source;
 mod target;
@@ -22,6 +23,8 @@ use mcomp_wire::moves::MoveProgress;
 use crate::context::ServerContext;
 use crate::move_state::MoveStatus;
 use crate::options::OnMoved;
+
+use blocker::Blocker;
 
 /// Time for which a source stays closed before it proposes to cancel the move.
 const CLOSED_MAX: Duration = Duration::from_secs(2);
@@ -103,14 +106,13 @@ impl ServerContext {
             ),
         };
         if let Err(blocker) = &result {
-            tracing::debug!(attempt, blocker, "the move does not continue yet");
+            tracing::debug!(attempt, %blocker, "the move does not continue yet");
         }
-        self.moves
-            .set_blocker(attempt, result.err().unwrap_or_default());
+        self.moves.set_blocker(attempt, blocker::text_of(&result));
         Some(RETRY_DELAY)
     }
 
-    fn propose_decision(&self, attempt: u64, switches: bool) -> Result<(), String> {
+    fn propose_decision(&self, attempt: u64, switches: bool) -> Result<(), Blocker> {
         let command = Command::DecideMove {
             server: self.id,
             attempt,
@@ -119,7 +121,7 @@ impl ServerContext {
         self.metadata
             .command(CommandRequest::without_session(command))
             .map(drop)
-            .map_err(|error| error.message)
+            .map_err(Blocker::NotDecided)
     }
 
     /// Ends a source that has returned stored replies for `limits.retry_window`. Returns the time
@@ -170,26 +172,15 @@ impl ServerContext {
     }
 
     /// Fails if a program maps the segment in place.
-    fn check_in_place(&self) -> Result<(), String> {
-        let in_place = self.own_pager().in_place();
-        let pids: Vec<String> = in_place
-            .iter()
-            .filter(|pid| **pid != 0)
-            .map(u32::to_string)
-            .collect();
-        let subject = match pids.as_slice() {
-            [] if in_place.is_empty() => return Ok(()),
-            [] => format!(
-                "a process that `fuser {}` lists maps",
-                self.segment.path().display()
-            ),
-            [pid] => format!("process {pid} maps"),
-            pids => format!("processes {} map", pids.join(", ")),
-        };
-        Err(format!(
-            "{subject} the memory in place on machine {}",
-            mcomp_pager::host_name()
-        ))
+    fn check_in_place(&self) -> Result<(), Blocker> {
+        let pids = self.own_pager().in_place();
+        if pids.is_empty() {
+            return Ok(());
+        }
+        Err(Blocker::MappedInPlace {
+            pids,
+            segment: self.segment.path().to_owned(),
+        })
     }
 
     fn own_pager(&self) -> &Pager {

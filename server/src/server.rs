@@ -164,7 +164,9 @@ impl Server {
                     {
                         return Err(reason.message);
                     }
-                    fences.check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
+                    fences
+                        .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
+                        .map_err(|error| error.to_string())
                 });
             }
             let pool = ThreadPool::new(spawn);

@@ -24,6 +24,15 @@ use uuid::Uuid;
 use crate::connections::ConnectionGuard;
 use crate::memory::RequestError;
 
+/// Why a program is not allowed to map a range.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MappingFenced {
+    #[error("the lease or lock of its fence has ended")]
+    StaleToken,
+    #[error("the {len} bytes at {addr} are leased: map them with that fence")]
+    Leased { addr: u64, len: u64 },
+}
+
 /// Generations and fencing tokens that this server has applied.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable {
@@ -177,19 +186,19 @@ impl FenceTable {
         addr: u64,
         len: u64,
         fence: Option<Fence>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MappingFenced> {
         // A server that has just started knows no fence yet. The mapping ends when it learns of
         // another lease.
         if fence.is_some_and(|fence| self.has_ended(fence)) {
-            return Err("the lease or lock of its fence has ended".to_owned());
+            return Err(MappingFenced::StaleToken);
         }
         let table = self.table.read();
         match table.find_conflict(addr, len, fence) {
             None => Ok(()),
-            Some((addr, range)) => Err(format!(
-                "the {} bytes at {addr} are leased: map them with that fence",
-                range.len
-            )),
+            Some((addr, range)) => Err(MappingFenced::Leased {
+                addr,
+                len: range.len,
+            }),
         }
     }
 

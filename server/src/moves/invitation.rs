@@ -14,6 +14,7 @@ use mcomp_wire::members::ServerRecord;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::moves::MovePhase;
 
+use super::blocker::Blocker;
 use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::move_state::MoveStatus;
@@ -33,12 +34,15 @@ impl ServerContext {
     }
 
     /// Sends the id of the cluster and its list of servers to the process at `target`.
-    pub(super) fn invite(&self, target: &str) -> Result<(), String> {
+    pub(super) fn invite(&self, target: &str) -> Result<(), Blocker> {
         let Ok(QueryResult::Members(list)) = self.metadata.query(Query::LocalMembers) else {
             return Ok(());
         };
         let sent = self.connector.invite(target, self.id, &list);
-        sent.map_err(|error| format!("the process at {target} does not become the target: {error}"))
+        sent.map_err(|error| Blocker::InvitationRejected {
+            target: target.to_owned(),
+            error,
+        })
     }
 
     /// Takes the invitation of the cluster with this id and this list.

@@ -10,6 +10,7 @@ use mcomp_wire::moves::{CopyRequest, MovePhase};
 use mcomp_wire::{BLOCK_SIZE, Status};
 use uuid::Uuid;
 
+use super::blocker::{self, Blocker};
 use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::outgoing_copy::{OutgoingCopy, Pass};
@@ -42,8 +43,8 @@ impl ServerContext {
             (CopyRequest::Next, Pass::Early | Pass::Last) => self.next_part(copy),
             (CopyRequest::Close, Pass::Early) if copy.is_between_passes() => {
                 let closed = self.close(copy);
-                let blocker = closed.clone().err().unwrap_or_default();
-                self.moves.set_blocker(copy.attempt, blocker);
+                self.moves
+                    .set_blocker(copy.attempt, blocker::text_of(&closed));
                 closed.map(|()| Vec::new()).map_err(busy)
             }
             (CopyRequest::Finish, Pass::Ended) => {
@@ -102,18 +103,14 @@ impl ServerContext {
     }
 
     /// The gate with which this process would close now.
-    fn closed_gate(&self, attempt: u64) -> Result<Gate, String> {
+    fn closed_gate(&self, attempt: u64) -> Result<Gate, Blocker> {
         let gate = self
             .segment
             .move_gate()
             .closed_for(attempt, &self.moves.log());
-        let gate = gate
-            .ok_or_else(|| format!("this process is not the open source of attempt {attempt}"))?;
+        let gate = gate.ok_or(Blocker::NotTheSource { attempt })?;
         if self.segment.is_closed() {
-            return Err(format!(
-                "server {} does not serve its memory: see `mcomp health`",
-                self.id
-            ));
+            return Err(Blocker::NotServing { server: self.id });
         }
         Ok(gate)
     }
@@ -124,8 +121,7 @@ impl ServerContext {
         }
         let mut bytes = Vec::new();
         let part = copy.next_part(&self.segment, &mut bytes);
-        let part =
-            part.map_err(|block| busy(format!("a program may still store to block {block}")))?;
+        let part = part.map_err(|block| busy(Blocker::StillWritable { block }))?;
         self.moves
             .add_copied(copy.attempt, part.blocks.len() as u64 * BLOCK_SIZE);
         Ok([encode(&part), bytes].concat())
@@ -142,13 +138,10 @@ impl ServerContext {
     }
 
     /// Closes the memory for the last pass. After an error it is open.
-    fn close(&self, copy: &mut OutgoingCopy) -> Result<(), String> {
+    fn close(&self, copy: &mut OutgoingCopy) -> Result<(), Blocker> {
         self.check_in_place()?;
         if self.forget_plain_blocks(copy) {
-            return Err(
-                "a mapping without userfaultfd has ended, so its blocks are copied again"
-                    .to_owned(),
-            );
+            return Err(Blocker::PlainMappingEnded);
         }
         // A pager keeps the blocks that it does not return, or fetches again. The target inherits
         // their holders.
@@ -156,12 +149,12 @@ impl ServerContext {
         let turn = self
             .moves
             .turn_within(TURN_TIMEOUT)
-            .ok_or("the server is zeroing memory for a new owner")?;
+            .ok_or(Blocker::Zeroing)?;
         let open = self.segment.move_gate();
         let closed = self.closed_gate(copy.attempt)?;
         self.cuts.interrupt("the server is being moved", || {
             if !self.moves.close(&turn, closed) {
-                return Err("a restore has begun".to_owned());
+                return Err(Blocker::Restoring);
             }
             // A mapping takes its file lock and then checks the gate. So this sees each mapping
             // that was admitted.
@@ -179,6 +172,6 @@ impl ServerContext {
     }
 }
 
-fn busy(message: String) -> RequestError {
-    RequestError::new(Status::Busy, message)
+fn busy(blocker: Blocker) -> RequestError {
+    RequestError::new(Status::Busy, blocker.to_string())
 }

@@ -14,6 +14,7 @@ use mcomp_wire::control::encode;
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRange, MovePhase};
 use mcomp_wire::{BLOCK_SIZE, Kind, Status};
 
+use super::blocker::{self, Blocker};
 use crate::context::ServerContext;
 use crate::move_state::Turn;
 
@@ -30,15 +31,13 @@ const BLOCKER_DELAY: Duration = Duration::from_millis(200);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ServerContext {
-    /// Copies the memory from the process at `source`, and marks it as complete. The error is a
-    /// sentence.
-    pub(super) fn receive_memory(&self, attempt: u64, source: &str) -> Result<(), String> {
+    /// Copies the memory from the process at `source`, and marks it as complete.
+    pub(super) fn receive_memory(&self, attempt: u64, source: &str) -> Result<(), Blocker> {
         let opened = self
             .connector
             .with_checksums()
             .open(source, self.id, CONNECT_TIMEOUT);
-        let mut link =
-            opened.map_err(|error| format!("the target cannot reach the source: {error}"))?;
+        let mut link = opened.map_err(Blocker::SourceUnreachable)?;
         self.moves.watch_link(attempt, Some(link.stream().handle()));
         let received = self.receive_over(&mut link, attempt);
         self.moves.watch_link(attempt, None);
@@ -50,7 +49,7 @@ impl ServerContext {
 
     /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of
     /// the server is lost.
-    pub(super) fn discard_memory(&self) -> Result<(), String> {
+    pub(super) fn discard_memory(&self) -> Result<(), Blocker> {
         let turn = self.moves.turn();
         let attempt = self.segment.move_gate().attempt;
         if self.moves.next_step() == Some(Step::Discard) {
@@ -66,33 +65,29 @@ impl ServerContext {
         Ok(())
     }
 
-    fn receive_over(&self, link: &mut Connection, attempt: u64) -> Result<(), String> {
+    fn receive_over(&self, link: &mut Connection, attempt: u64) -> Result<(), Blocker> {
         link.set_request_timeout(REQUEST_TIMEOUT)
-            .map_err(|error| failed(error.into()))?;
+            .map_err(CallError::from)?;
         let begin = CopyRequest::Begin {
             attempt,
             token: self.connector.token(),
         };
-        let written: u64 = link.call(Kind::MoveCopy, &begin).map_err(failed)?;
+        let written: u64 = link.call(Kind::MoveCopy, &begin)?;
         // Only now, because the source has shown that the memory of this process is not the only
         // one.
         self.empty_memory(&self.turn_of(attempt)?, attempt)?;
         self.moves
             .note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
-        self.copy_until_closed(link, attempt).map_err(failed)?;
-        self.copy_pass(link, attempt).map_err(failed)?;
-        let words: Vec<u64> = link
-            .call(Kind::MoveCopy, &CopyRequest::Finish)
-            .map_err(failed)?;
+        self.copy_until_closed(link, attempt)?;
+        self.copy_pass(link, attempt)?;
+        let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish)?;
         // A restart trusts the applied index in the words, so the log on this disk must have those
         // entries.
         if !self.metadata.catch_up(CONNECT_TIMEOUT) {
-            return Err("the metadata has no leader that could decide the move".to_owned());
+            return Err(Blocker::NoLeader);
         }
         let turn = self.turn_of(attempt)?;
-        self.segment
-            .inherit(&words)
-            .map_err(|error| error.to_string())?;
+        self.segment.inherit(&words).map_err(Blocker::Inherit)?;
         self.progress_records.reload(remote_ip(link));
         self.own_pager().reload_pagers();
         self.segment.set_life(ReplicaState::Complete);
@@ -109,16 +104,16 @@ impl ServerContext {
     }
 
     /// Takes the turn, if this process must still receive the memory in this attempt.
-    fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, String> {
+    fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, Blocker> {
         let turn = self.moves.turn();
-        let is_current = self.moves.next_step() == Some(Step::Receive(attempt));
-        is_current
-            .then_some(turn)
-            .ok_or_else(|| format!("attempt {attempt} is decided"))
+        if self.moves.next_step() != Some(Step::Receive(attempt)) {
+            return Err(Blocker::AlreadyDecided { attempt });
+        }
+        Ok(turn)
     }
 
     /// Closes the memory, ends all of its uses, and makes it like that of a new segment.
-    fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), String> {
+    fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), Blocker> {
         self.cuts
             .interrupt("the memory is replaced by a move", || {
                 self.moves.set_gate(
@@ -134,7 +129,7 @@ impl ServerContext {
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         while self.progress_records.has_users() {
             if Instant::now() >= deadline || self.is_stopping() {
-                return Err("clients are still connected to the target".to_owned());
+                return Err(Blocker::ClientsConnected);
             }
             self.watchdog.finish_reading_all();
             self.pause(Duration::from_millis(20));
@@ -160,29 +155,28 @@ impl ServerContext {
             if has_shrunk && began.elapsed() > SHORT_PASS {
                 continue;
             }
-            let blocker = if has_leader {
+            let closed = if has_leader {
                 self.ask_to_close(link)?
             } else {
-                Some("the metadata has no leader that could decide the move".to_owned())
+                Err(Blocker::NoLeader)
             };
-            let has_closed = blocker.is_none();
-            self.moves.set_blocker(attempt, blocker.unwrap_or_default());
-            if has_closed {
+            self.moves.set_blocker(attempt, blocker::text_of(&closed));
+            if closed.is_ok() {
                 return Ok(());
             }
             self.pause(BLOCKER_DELAY);
         }
     }
 
-    /// Returns the reason if the source stays open.
-    fn ask_to_close(&self, link: &mut Connection) -> Result<Option<String>, CallError> {
+    /// Asks the source to close its memory. The inner error says why the source stays open.
+    fn ask_to_close(&self, link: &mut Connection) -> Result<Result<(), Blocker>, CallError> {
         self.moves.note_pause();
         match link.call(Kind::MoveCopy, &CopyRequest::Close) {
-            Ok(()) => Ok(None),
+            Ok(()) => Ok(Ok(())),
             Err(CallError::Rejected {
                 status: Status::Busy,
                 message,
-            }) => Ok(Some(message)),
+            }) => Ok(Err(Blocker::AtSource(message))),
             Err(error) => Err(error),
         }
     }
@@ -248,10 +242,6 @@ impl ServerContext {
             }
         }
     }
-}
-
-fn failed(error: CallError) -> String {
-    format!("the copy from the source has failed, and begins again: {error}")
 }
 
 /// Address of the other end, if that is on another machine.

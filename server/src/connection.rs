@@ -98,7 +98,7 @@ pub(crate) struct ServedConnection {
     received_at: Option<Instant>,
     role: Role,
     /// Whether the peer accepts large reads in two parts.
-    takes_corrections: bool,
+    accepts_corrections: bool,
     /// Whether the peer may have a staging buffer.
     may_stage: bool,
     /// Boxed, because few connections have one.
@@ -145,7 +145,7 @@ impl ServedConnection {
             replies_to_data: false,
             received_at: None,
             role: Role::Client,
-            takes_corrections: false,
+            accepts_corrections: false,
             may_stage: false,
             staging: None,
             listed: 0,
@@ -535,14 +535,12 @@ impl Drop for ServedConnection {
         if let Some(id) = self.session_id {
             // First, because the next connection of the session waits only for the replies.
             if self.progress_record.is_some() {
-                self.context
-                    .progress_records
-                    .give_back(id, self.said_goodbye);
+                self.context.progress_records.release(id, self.said_goodbye);
             }
             let replies = std::mem::take(&mut self.replies);
             self.context
                 .reply_caches
-                .give_back(id, replies, self.guard.origin, self.said_goodbye);
+                .release(id, replies, self.guard.origin, self.said_goodbye);
         }
         self.stream.shutdown();
         if self.role == Role::Node {

@@ -654,7 +654,7 @@ impl Metadata {
                 self.applied.set_applied(from.server, index)
             }
             PeerMessage::Unwell { servers, unwell } => {
-                self.peers.take_list(from.server, servers, &unwell)
+                self.peers.receive_list(from.server, servers, &unwell)
             }
             PeerMessage::Alive(_) | PeerMessage::Applied(_) => {}
             message => self

@@ -52,13 +52,13 @@ pub(crate) struct MoveState {
     /// emptied.
     turn: Mutex<()>,
     /// Taken last.
-    known: Mutex<Known>,
+    known: Mutex<TrackedMove>,
     /// Signalled with each new version, and at the stop.
     changed: Condvar,
 }
 
 #[derive(Debug)]
-struct Known {
+struct TrackedMove {
     move_status: MoveStatus,
     progress: MoveProgress,
     /// Time at which the target has asked for the close.
@@ -109,7 +109,7 @@ impl MoveState {
             replaced_by: None,
             version: 0,
         };
-        let known = Known {
+        let known = TrackedMove {
             move_status,
             progress: MoveProgress::default(),
             paused_at: None,
@@ -213,8 +213,9 @@ impl MoveState {
 
     /// Waits until the situation is newer than `seen`, at most for `timeout`.
     pub(crate) fn wait_after(&self, seen: &MoveStatus, timeout: Duration) {
-        let is_same =
-            |known: &mut Known| known.move_status.version == seen.version && !known.is_stopping;
+        let is_same = |known: &mut TrackedMove| {
+            known.move_status.version == seen.version && !known.is_stopping
+        };
         self.changed
             .wait_while_for(&mut self.known.lock(), is_same, timeout);
     }
@@ -236,7 +237,7 @@ impl MoveState {
         }
     }
 
-    fn announce(&self, known: &mut Known) {
+    fn announce(&self, known: &mut TrackedMove) {
         known.move_status.version += 1;
         self.changed.notify_all();
     }
@@ -257,7 +258,7 @@ impl MoveState {
                 known.move_status.since
             };
             let deadline = since + HOLD;
-            let is_undecided = |known: &mut Known| {
+            let is_undecided = |known: &mut TrackedMove| {
                 self.segment.move_gate().awaits_decision() && !known.is_stopping
             };
             self.changed
@@ -353,7 +354,7 @@ impl MoveState {
     }
 }
 
-impl Known {
+impl TrackedMove {
     fn close_link(&mut self) {
         if let Some(link) = self.link.take() {
             link.shutdown();

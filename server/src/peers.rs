@@ -2,5 +2,5 @@
 //! to wait for them.
 
 pub(crate) mod address_book;
-pub(crate) mod patience;
+pub(crate) mod backoff;
 pub(crate) mod peer_connect;

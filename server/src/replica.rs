@@ -109,7 +109,7 @@ const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + MAC_LEN;
 /// Number of shards, each with a lock.
 const SHARDS: u64 = 64;
 /// Adjacent blocks in one shard. The state of the next block is then near that of the last one.
-const SHARD_RUN: u64 = 8;
+const SHARD_STRIPE_BLOCKS: u64 = 8;
 /// Maximum number of idle coordinators that a shard keeps for reuse, with their allocations.
 const IDLE_COORDINATORS: usize = 16;
 
@@ -159,8 +159,8 @@ pub(crate) struct Replicas {
     progressed: Condvar,
     /// Number of rebuilt blocks. Relaxed: it is a count.
     rebuilt: AtomicU64,
-    /// See [`Replicas::give_up_lost_blocks`]. Relaxed: requests for blocks are repeated.
-    has_given_up: AtomicBool,
+    /// See [`Replicas::abandon_lost_blocks`]. Relaxed: requests for blocks are repeated.
+    has_abandoned_lost_blocks: AtomicBool,
     gate: quiesce::QuiesceGate,
     /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in
     /// [`crate::connections::Activity`].
@@ -279,7 +279,7 @@ impl Replicas {
             progress: Mutex::default(),
             progressed: Condvar::new(),
             rebuilt: AtomicU64::new(0),
-            has_given_up: AtomicBool::new(false),
+            has_abandoned_lost_blocks: AtomicBool::new(false),
             gate: quiesce::QuiesceGate::default(),
             is_draining: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
@@ -480,7 +480,7 @@ impl Replicas {
     }
 
     fn shard(&self, block: u64) -> &Mutex<Shard> {
-        &self.shards[(block / SHARD_RUN % SHARDS) as usize]
+        &self.shards[(block / SHARD_STRIPE_BLOCKS % SHARDS) as usize]
     }
 
     fn envelope(&self, membership: &Membership) -> Envelope {

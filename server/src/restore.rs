@@ -38,11 +38,11 @@ pub(crate) struct Restores {
     pager: Option<Arc<Pager>>,
     /// Guards the restore in progress. Taken alone. A request that meets the closed gate takes it
     /// during its execution, so no thread may hold it while it waits for requests.
-    current: Mutex<Option<Current>>,
+    current: Mutex<Option<RunningRestore>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Current {
+struct RunningRestore {
     restore: Uuid,
     /// The restoring connection.
     owner: u64,
@@ -93,7 +93,7 @@ impl Restores {
                 ));
             }
             self.check_epoch(restore_epoch)?;
-            *current = Some(Current {
+            *current = Some(RunningRestore {
                 restore: request.restore,
                 owner: connection,
             });
@@ -153,7 +153,7 @@ impl Restores {
     }
 
     /// Makes the blocks of a span lost. The restore has written their saved bytes.
-    pub(crate) fn mark(&self, connection: u64, span: Span) -> Result<(), RequestError> {
+    pub(crate) fn poison(&self, connection: u64, span: Span) -> Result<(), RequestError> {
         let invalid = |message: &str| Err(RequestError::new(Status::Invalid, message));
         if self.pager.is_none() {
             return invalid("replicated blocks cannot be poisoned");
@@ -285,7 +285,7 @@ impl Restores {
     pub(crate) fn connection_closed(&self, connection: u64) {
         let mut current = self.current.lock();
         match *current {
-            Some(Current { owner, .. })
+            Some(RunningRestore { owner, .. })
                 if owner == connection && self.segment.is_closed_unchanged() =>
             {
                 self.reopen(&mut current);
@@ -293,7 +293,7 @@ impl Restores {
                     "a restore was interrupted before it wrote anything: the memory is open again"
                 );
             }
-            Some(Current { owner, .. }) if owner == connection => {
+            Some(RunningRestore { owner, .. }) if owner == connection => {
                 *current = None;
                 tracing::warn!(
                     "a restore was interrupted: the memory stays closed until a restore is \
@@ -304,7 +304,7 @@ impl Restores {
         }
     }
 
-    fn reopen(&self, current: &mut Option<Current>) {
+    fn reopen(&self, current: &mut Option<RunningRestore>) {
         debug_assert!(self.segment.is_closed_unchanged(), "{current:?}");
         self.segment.set_restoring(false);
         *current = None;
@@ -350,10 +350,10 @@ fn end_mappings(pager: &Pager) -> Result<(), RequestError> {
 
 /// Returns the restore in progress, if it has this id and was begun on `connection`.
 fn find(
-    current: &Option<Current>,
+    current: &Option<RunningRestore>,
     connection: u64,
     restore: Uuid,
-) -> Result<Current, RequestError> {
+) -> Result<RunningRestore, RequestError> {
     let own = current.filter(|current| (current.restore, current.owner) == (restore, connection));
     let message = || format!("restore {restore} is not in progress on this connection");
     own.ok_or_else(|| RequestError::new(Status::Malformed, message()))

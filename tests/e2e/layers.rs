@@ -310,7 +310,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "monitoring",
         "activity metrics pager_health | health http",
     ),
-    ("server", "peers", "address_book patience | peer_connect"),
+    ("server", "peers", "address_book backoff | peer_connect"),
     (
         "server",
         "session",

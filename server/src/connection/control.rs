@@ -92,7 +92,7 @@ impl ServedConnection {
             Kind::RestorePoison => {
                 let RestorePoison { restore, addr, len } = self.read_control(frame, Role::Admin)?;
                 restores.check(id, restore)?;
-                encode(&restores.mark(id, self.context.memory.span(addr, len)?)?)
+                encode(&restores.poison(id, self.context.memory.span(addr, len)?)?)
             }
             Kind::RestoreEnd => {
                 let request: RestoreEnd = self.read_control(frame, Role::Admin)?;
@@ -106,7 +106,7 @@ impl ServedConnection {
             Kind::AcceptLoss => {
                 let () = self.read_control(frame, Role::Admin)?;
                 match &self.context.replicas {
-                    Some(replicas) if restores.has_written(id) => replicas.give_up_lost_blocks(),
+                    Some(replicas) if restores.has_written(id) => replicas.abandon_lost_blocks(),
                     _ => self.context.accept_loss()?,
                 }
                 encode(&())

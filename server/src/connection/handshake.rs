@@ -32,7 +32,7 @@ impl ServedConnection {
             self.input.omit_macs();
         }
         self.encoder.checksum = welcome.features & features::CHECKSUM != 0;
-        self.takes_corrections = welcome.features & features::CORRECTIONS != 0;
+        self.accepts_corrections = welcome.features & features::CORRECTIONS != 0;
         self.may_stage = welcome.features & features::STAGING != 0;
         self.watch.enter(Phase::Idle);
         self.flush()

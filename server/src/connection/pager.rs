@@ -110,7 +110,7 @@ impl ServerContext {
         if !pager.has_pagers() {
             return Ok(None);
         }
-        let Some(ranges) = self.runs_to_pin(request) else {
+        let Some(ranges) = self.ranges_to_pin(request) else {
             return Ok(None);
         };
         match pager.pin(ranges) {
@@ -131,7 +131,7 @@ impl ServerContext {
     /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the
     /// block leaves meanwhile.
     #[cold]
-    fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
+    fn ranges_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
         if let Request::Accumulate(..) = request {
             // The result depends on the old bytes, also in a block that is covered as a whole.

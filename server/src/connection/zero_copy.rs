@@ -65,7 +65,7 @@ impl ServedConnection {
         let Request::Read { addr, len } = *request else {
             return None;
         };
-        if !self.takes_corrections || len < MIN_READ_BYTES {
+        if !self.accepts_corrections || len < MIN_READ_BYTES {
             return None;
         }
         let span = self.context.memory.span(addr, len).ok()?;

@@ -122,7 +122,7 @@ pub(super) struct Applier {
     uses: Option<BlockUses>,
     removal: RemovalChecker,
     moves: Arc<MoveState>,
-    flow: closed::Flow,
+    mode: closed::ApplyMode,
     events: SyncSender<DriverEvent>,
 }
 
@@ -182,7 +182,7 @@ impl Applier {
                 .and_then(|pager| BlockUses::new(&context.segment, pager)),
             removal: RemovalChecker::new(id, context, events.clone()),
             moves: Arc::clone(&context.moves),
-            flow: closed::Flow::Applying,
+            mode: closed::ApplyMode::Applying,
             events,
         };
         (applier, sender)
@@ -204,7 +204,7 @@ impl Applier {
             match batch {
                 Ok(batch) => {
                     let batch = self.join_waiting(batch);
-                    self.take_batch(batch);
+                    self.handle_batch(batch);
                 }
                 Err(RecvTimeoutError::Timeout) => self.continue_work(),
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -218,7 +218,7 @@ impl Applier {
     /// Time at which there is work without a batch.
     fn due(&self) -> Option<Instant> {
         let retry_at = if self.pending.is_empty() {
-            self.flow.due()
+            self.mode.due()
         } else {
             Some(self.retry_at)
         };

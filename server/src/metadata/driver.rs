@@ -31,7 +31,7 @@ use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
 use crate::options::{OnGrown, OnMoved, OnRemoved};
-use crate::peers::patience::patience;
+use crate::peers::backoff::interval_factor;
 use crate::replica::{NewOwner, Replicas};
 
 /// Delay between attempts to write to a disk that reports errors.
@@ -608,7 +608,7 @@ impl Driver {
             let location = self.node.location();
             let versions = self.version.versions;
             self.next_describe_ms =
-                now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.shape.servers()));
+                now_ms + DESCRIBE_DELAY_MS * u64::from(interval_factor(self.size.shape.servers()));
             let command = Command::Describe {
                 server: own.server,
                 disk: own.disk,
@@ -677,7 +677,7 @@ impl Driver {
         if self.status.summary().member_state == Some(MemberState::Present)
             && self.node.member_state() == Some(MemberState::Leaving)
         {
-            self.pending.give_up();
+            self.pending.time_out_all();
         }
         let counts = self.node.state().counts();
         *self.status.summary.lock() = MetadataSummary {

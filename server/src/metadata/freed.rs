@@ -48,7 +48,7 @@ impl FreedBlocks {
             return;
         }
         let whole = bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE;
-        for block in whole.filter(|block| has_overrun(&self.segment, *block)) {
+        for block in whole.filter(|block| may_be_poisoned(&self.segment, *block)) {
             self.watched.insert(block);
             self.next_look = Instant::now();
         }
@@ -113,7 +113,7 @@ impl FreedBlocks {
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
         self.watched.retain(|block| {
-            has_overrun(&self.segment, *block) && !used.iter().any(|used| used.contains(block))
+            may_be_poisoned(&self.segment, *block) && !used.iter().any(|used| used.contains(block))
         });
     }
 
@@ -148,8 +148,8 @@ impl FreedBlocks {
     }
 }
 
-/// Whether a block has a mark, or gets one if its pager falls silent. The flags are read in this
-/// order, because the mark is set first when a pager is given up.
-fn has_overrun(segment: &Segment, block: u64) -> bool {
+/// Whether a block is poisoned, or will be if its pager's lease expires. The flags must be read in
+/// this order, because expelling a pager poisons the block before it clears the exclusive flag.
+fn may_be_poisoned(segment: &Segment, block: u64) -> bool {
     segment.is_exclusive(block) || segment.is_torn(block)
 }

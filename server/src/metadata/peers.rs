@@ -33,15 +33,15 @@ const WHOLE: PeerState = PeerState {
 pub(crate) struct PeerStates {
     own: u32,
     /// Taken last.
-    known: Mutex<Known>,
-    /// Signalled when [`Known::has_changed`] is set.
+    known: Mutex<PeerTable>,
+    /// Signalled when [`PeerTable::has_changed`] is set.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct PeerTable {
     /// By server id. The entry of this server has the state that it reports.
-    heard: Vec<Heard>,
+    heard: Vec<LastHeard>,
     /// The sender of the last list, and the state of each server according to it.
     list: Option<(u32, Vec<Option<PeerState>>)>,
     /// Time at which it has arrived.
@@ -53,7 +53,7 @@ struct Known {
 
 /// Time of the last message of a server, and the last state that it has sent.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct LastHeard {
     at: Option<Instant>,
     state: Option<PeerState>,
     /// Whether the last attempt to connect to it failed because of a secret or a certificate.
@@ -62,9 +62,9 @@ struct Heard {
 
 impl PeerStates {
     pub(super) fn new(own: u32, n: u32) -> PeerStates {
-        let known = Mutex::new(Known {
-            heard: vec![Heard::default(); n as usize],
-            ..Known::default()
+        let known = Mutex::new(PeerTable {
+            heard: vec![LastHeard::default(); n as usize],
+            ..PeerTable::default()
         });
         PeerStates {
             own,
@@ -164,7 +164,12 @@ impl PeerStates {
 
     /// Takes the list of a leader that knows so many `servers`. An earlier leader cannot replace
     /// that of the present one.
-    pub(super) fn take_list(&self, from: u32, servers: u32, unwell: &[(u32, Option<PeerState>)]) {
+    pub(super) fn receive_list(
+        &self,
+        from: u32,
+        servers: u32,
+        unwell: &[(u32, Option<PeerState>)],
+    ) {
         let mut known = self.known.lock();
         let is_leader = |server| known.links.leader == Some(server);
         if !is_leader(from)
@@ -236,13 +241,13 @@ impl PeerStates {
         known.has_changed = false;
     }
 
-    fn signal(&self, known: &mut Known) {
+    fn signal(&self, known: &mut PeerTable) {
         known.has_changed = true;
         self.changed.notify_all();
     }
 }
 
-impl Known {
+impl PeerTable {
     /// For each server: `None` if it is unknown, `Some(None)` if it is gone, and otherwise its
     /// state.
     fn states(&self, own: u32) -> impl Iterator<Item = Option<Option<PeerState>>> {
@@ -321,8 +326,8 @@ mod tests {
             "there is no list yet"
         );
 
-        states.take_list(0, 5, &[(2, None), (3, Some(REBUILDING)), (u32::MAX, None)]);
-        states.take_list(1, u32::MAX, &[]);
+        states.receive_list(0, 5, &[(2, None), (3, Some(REBUILDING)), (u32::MAX, None)]);
+        states.receive_list(1, u32::MAX, &[]);
         assert_eq!(
             states.all()[..4],
             [Some(WHOLE), Some(WHOLE), None, Some(REBUILDING)]
@@ -341,7 +346,7 @@ mod tests {
         let states = PeerStates::new(1, 4);
         states.set_own(WHOLE);
         states.follow(&following(Some(0)));
-        states.take_list(0, 4, &[(3, None)]);
+        states.receive_list(0, 4, &[(3, None)]);
         states.follow(&Links {
             watched: (0..4).collect(),
             leader: Some(1),

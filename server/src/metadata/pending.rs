@@ -16,7 +16,7 @@ use mcomp_meta::{CommandError, CommandKey};
 use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, Query, QueryResult};
 use parking_lot::Mutex;
 
-use crate::peers::patience::patience;
+use crate::peers::backoff::interval_factor;
 use crate::session::deferred_reply::{DeferredReply, TIMEOUT};
 
 /// Time after which a command without a result is submitted again. In a large cluster, it doubles
@@ -105,7 +105,7 @@ impl Submitted {
             let factor = if is_forced {
                 1
             } else {
-                patience(servers).min(2 * self.factor)
+                interval_factor(servers).min(2 * self.factor)
             };
             *self = Submitted {
                 at_ms: now_ms,
@@ -193,7 +193,7 @@ impl PendingRequests {
     }
 
     /// Sends the timeout reply to all receivers, so that their clients ask another process.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn time_out_all(&mut self) {
         *self = PendingRequests {
             last_read: self.last_read,
             ..PendingRequests::new(self.servers)

@@ -37,11 +37,11 @@ pub(super) struct RemovalChecker {
     replicas: Option<Arc<Replicas>>,
     pager: Option<Arc<Pager>>,
     events: SyncSender<DriverEvent>,
-    search: Option<Search>,
+    search: Option<WrittenBlockSearch>,
 }
 
 /// The search for a written block.
-struct Search {
+struct WrittenBlockSearch {
     /// Membership epoch of the check.
     epoch: u64,
     /// Blocks of the address space that are not searched yet.
@@ -111,7 +111,7 @@ impl RemovalChecker {
                 self.close_gate(log_id, index);
             }
             let found = found.or_else(|| self.first_mapped());
-            self.search = Some(Search {
+            self.search = Some(WrittenBlockSearch {
                 epoch: check.epoch,
                 left,
                 found,
@@ -174,7 +174,7 @@ impl RemovalChecker {
         Some(u64::from(self.id) * self.segment.blocks() + first)
     }
 
-    fn report(&self, search: &Search) {
+    fn report(&self, search: &WrittenBlockSearch) {
         let written = search.found.map(|block| block * BLOCK_SIZE);
         let command = Command::RemovalChecked {
             server: self.id,

@@ -16,7 +16,7 @@ use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
 use super::DriverEvent;
 use super::driver::{DriverStatus, MetadataSummary};
-use crate::peers::patience::patience;
+use crate::peers::backoff::interval_factor;
 use crate::peers::peer_connect::PeerConnector;
 
 /// Delay after the start, in which most servers find their leader.
@@ -74,7 +74,7 @@ pub(super) fn run(
         }
         let seeds = connector.book.seeds(connector.disk());
         let most = MAX_ASKED
-            .div_ceil(patience(seeds.len() as u32) as usize)
+            .div_ceil(interval_factor(seeds.len() as u32) as usize)
             .min(seeds.len());
         for seed in seeds.iter().cycle().skip(next).take(most) {
             if is_stopping() {

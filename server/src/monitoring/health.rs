@@ -21,7 +21,7 @@ use mcomp_wire::{Problem, ProblemKind, Remedy, is_ready};
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
 use crate::monitoring::pager_health::PagerHealth;
-use crate::peers::patience::patience;
+use crate::peers::backoff::interval_factor;
 
 /// Interval at which a server that is not ready looks for changes. It is also the least time
 /// between two reports of a change.
@@ -500,7 +500,7 @@ impl ServerContext {
     }
 
     fn poll_interval(&self) -> Duration {
-        POLL_INTERVAL * patience(self.servers())
+        POLL_INTERVAL * interval_factor(self.servers())
     }
 
     /// Reads from the leader once after each time without one. The reply shows that this server has

@@ -140,12 +140,12 @@ mod tests {
     fn the_endpoint_ends_without_waiting_for_clients() {
         for round in 0..20 {
             let (http, address) = start();
-            let silent: Vec<_> = (0..round % 8)
+            let idle: Vec<_> = (0..round % 8)
                 .map(|_| TcpStream::connect(&address).unwrap())
                 .collect();
             drop(http);
             TcpStream::connect(&address).expect_err("the port is closed");
-            drop(silent);
+            drop(idle);
         }
     }
 }

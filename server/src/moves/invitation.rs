@@ -70,11 +70,11 @@ impl ServerContext {
                 "its mcomp.cfg must list one server without replicas, at the address of the move";
             return Err(RequestError::new(Status::WrongCluster, message));
         }
-        self.give_up_cluster()
+        self.abandon_cluster()
     }
 
     /// Closes the memory of a cluster that was never used, and asks for a new start without it.
-    fn give_up_cluster(&self) -> Result<(), RequestError> {
+    fn abandon_cluster(&self) -> Result<(), RequestError> {
         let is_unused = || {
             let counts = self.metadata.status.summary().counts;
             self.segment.bytes_used() == 0 && counts.allocations == 0 && counts.sessions == 0

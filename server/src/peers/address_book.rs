@@ -27,11 +27,11 @@ pub(crate) struct AddressBook {
     /// Path of mcomp.cfg.
     path: PathBuf,
     /// Taken last.
-    known: Mutex<Known>,
+    known: Mutex<KnownAddresses>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownAddresses {
     /// The addresses in mcomp.cfg, by server id.
     seeds: Vec<String>,
     /// The newest list, from this server's log or from a seed.
@@ -60,10 +60,10 @@ impl AddressBook {
     pub(crate) fn new(config: &Config, own: u32, kept: &str) -> AddressBook {
         let seeds = seeds_of(config);
         let own_address = seeds.get(own as usize).cloned().unwrap_or_default();
-        let known = Mutex::new(Known {
+        let known = Mutex::new(KnownAddresses {
             checksum: address_checksum(&seeds),
             seeds,
-            ..Known::default()
+            ..KnownAddresses::default()
         });
         let book = AddressBook {
             own,

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_shorten_the_heartbeats_and_the_patience() {
+    fn rounds_shorten_the_heartbeats_and_the_suspicion_timeout() {
         let began = Instant::now();
         let at = |ms| began + Duration::from_millis(ms);
         let neighbour = Liveness::new(began);

@@ -220,13 +220,14 @@ impl Replicas {
     /// This server then reports its lost blocks as empty. During a restore, a rebuild waits for all
     /// other replicas. So it gets the highest ballot that has survived, and no old value can win
     /// against the writes of the restore.
-    pub(crate) fn give_up_lost_blocks(&self) {
-        self.has_given_up.store(true, Ordering::Relaxed);
+    pub(crate) fn abandon_lost_blocks(&self) {
+        self.has_abandoned_lost_blocks
+            .store(true, Ordering::Relaxed);
     }
 
     /// Whether blocks without a vote reply to a rebuild.
-    pub(super) fn has_given_up(&self) -> bool {
-        self.has_given_up.load(Ordering::Relaxed) && self.segment.is_restoring()
+    pub(super) fn has_abandoned_lost_blocks(&self) -> bool {
+        self.has_abandoned_lost_blocks.load(Ordering::Relaxed) && self.segment.is_restoring()
     }
 
     /// Progress of a rebuild in percent. `None` if there is none.

@@ -153,7 +153,9 @@ impl Replicas {
                 drop(shard);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
-            IncomingMessage::Request(ReplicaRequest::GetState) if self.has_given_up() => {
+            IncomingMessage::Request(ReplicaRequest::GetState)
+                if self.has_abandoned_lost_blocks() =>
+            {
                 let _shard = self.shard(block).lock();
                 let replica = self.local_replica(membership, me, block);
                 let state =

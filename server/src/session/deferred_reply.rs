@@ -165,7 +165,7 @@ impl DeferredReply {
             self.counters.count_cause(RejectionCause::WriteTimeout);
             self.stream.shutdown();
         }
-        self.lent.give_back(encoder);
+        self.lent.release(encoder);
     }
 }
 
@@ -209,7 +209,7 @@ impl LentEncoder {
         }
     }
 
-    fn give_back(&self, encoder: FrameEncoder) {
+    fn release(&self, encoder: FrameEncoder) {
         *self.state.lock() = ReplyState::Returned(encoder);
         self.returned.notify_one();
     }

@@ -137,7 +137,7 @@ impl ProgressRecords {
 
     /// Returns a record that [`ProgressRecords::take`] has given out. It becomes free if the client
     /// has `finished` its session.
-    pub(crate) fn give_back(&self, session: Uuid, finished: bool) {
+    pub(crate) fn release(&self, session: Uuid, finished: bool) {
         let mut table = self.table.lock();
         if finished {
             let record = table.remove(session);
@@ -288,7 +288,7 @@ mod tests {
         let session = Uuid::from_u128(session.into());
         let record = records.take(session, origin, is_new).unwrap();
         record
-            .inspect(|_| records.give_back(session, false))
+            .inspect(|_| records.release(session, false))
             .is_some()
     }
 
@@ -320,7 +320,7 @@ mod tests {
             );
             assert_eq!(next.take(SESSION, origin, false), Ok(Some(record)));
             assert_eq!(scratch.segment.finished_parts(progress), Some(2));
-            next.give_back(SESSION, true);
+            next.release(SESSION, true);
         }
     }
 

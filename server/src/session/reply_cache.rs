@@ -212,7 +212,7 @@ impl ReplyCaches {
     }
 
     /// Returns a session. It is dropped if the client has `finished` it with a goodbye.
-    pub(crate) fn give_back(
+    pub(crate) fn release(
         &self,
         id: Uuid,
         replies: ReplyCache,
@@ -336,7 +336,7 @@ mod tests {
         let (mut replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
         assert!(!resumed);
         replies.remember(1, Status::Ok, b"x");
-        reply_caches.give_back(id, replies, ORIGIN, false);
+        reply_caches.release(id, replies, ORIGIN, false);
         assert!(
             !reply_caches
                 .take(id, PeerOrigin::User(2), stream())
@@ -346,7 +346,7 @@ mod tests {
         );
         let (replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
         assert!(resumed && replies.find(1).is_some());
-        reply_caches.give_back(id, replies, ORIGIN, true);
+        reply_caches.release(id, replies, ORIGIN, true);
         assert!(!reply_caches.take(id, ORIGIN, stream()).unwrap().1);
     }
 
@@ -357,7 +357,7 @@ mod tests {
             .take(Uuid::from_u128(1), ORIGIN, stream())
             .unwrap();
         replies.remember(1, Status::Ok, b"x");
-        reply_caches.give_back(Uuid::from_u128(1), replies, ORIGIN, false);
+        reply_caches.release(Uuid::from_u128(1), replies, ORIGIN, false);
         assert!(
             !reply_caches
                 .take(Uuid::from_u128(1), ORIGIN, stream())
@@ -384,7 +384,7 @@ mod tests {
             let (replies, was_known) = reply_caches
                 .take(Uuid::from_u128(id as u128), origin, stream())
                 .unwrap();
-            reply_caches.give_back(Uuid::from_u128(id as u128), replies, origin, false);
+            reply_caches.release(Uuid::from_u128(id as u128), replies, origin, false);
             was_known
         };
         leave(1, ORIGIN);

@@ -18,17 +18,17 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 /// Whether the memory has all batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flow {
+pub(super) enum ApplyMode {
     Applying,
     Skipping,
     /// The applier has asked for the whole state at this time.
     Asked(Instant),
 }
 
-impl Flow {
+impl ApplyMode {
     /// Time at which the applier asks again.
     pub(super) fn due(self) -> Option<Instant> {
-        if let Flow::Asked(at) = self {
+        if let ApplyMode::Asked(at) = self {
             Some(at + ASK_AGAIN)
         } else {
             None
@@ -38,13 +38,13 @@ impl Flow {
 
 impl Applier {
     /// Sets the gate as the batch demands, and applies the batch if the gate allows that.
-    pub(super) fn take_batch(&mut self, mut batch: ApplyBatch) {
+    pub(super) fn handle_batch(&mut self, mut batch: ApplyBatch) {
         let moves = Arc::clone(&self.moves);
         let turn = moves.turn();
         if let Some(view) = batch.moves.take() {
             moves.follow(&turn, view);
         }
-        let has_all = self.flow == Flow::Applying || batch.whole.is_some();
+        let has_all = self.mode == ApplyMode::Applying || batch.whole.is_some();
         match moves.next_step() {
             Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&turn, gate),
             Some(Step::Set(gate)) if has_all => {
@@ -56,7 +56,7 @@ impl Applier {
             _ => {}
         }
         if has_all && moves.may_apply() {
-            self.flow = Flow::Applying;
+            self.mode = ApplyMode::Applying;
             return self.apply_entries(batch);
         }
         self.apply_fences(&batch);
@@ -69,7 +69,7 @@ impl Applier {
     pub(super) fn continue_work(&mut self) {
         let moves = Arc::clone(&self.moves);
         let _turn = moves.turn();
-        if self.flow == Flow::Applying && moves.may_apply() {
+        if self.mode == ApplyMode::Applying && moves.may_apply() {
             self.prepare_pending(false)
         } else {
             self.skip()
@@ -92,10 +92,10 @@ impl Applier {
             freed.clear();
         }
         if !self.moves.may_apply() && !matches!(self.moves.next_step(), Some(Step::Set(_))) {
-            self.flow = Flow::Skipping;
-        } else if self.flow.due().is_none_or(|due| due <= Instant::now()) {
+            self.mode = ApplyMode::Skipping;
+        } else if self.mode.due().is_none_or(|due| due <= Instant::now()) {
             let _ = self.events.try_send(DriverEvent::WholeState);
-            self.flow = Flow::Asked(Instant::now());
+            self.mode = ApplyMode::Asked(Instant::now());
         }
     }
 }

@@ -5,6 +5,6 @@
 //! servers, and keep a slow leader slow. So these intervals grow with the cluster.
 
 /// Factor for such intervals: 1 below 16 servers, and 10 at most.
-pub(crate) fn patience(servers: u32) -> u32 {
+pub(crate) fn interval_factor(servers: u32) -> u32 {
     (servers / 8).clamp(1, 10)
 }

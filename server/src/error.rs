@@ -28,8 +28,8 @@ pub enum StartError {
     Segment(#[from] ShmError),
     /// Another process serves the segment.
     #[error(
-        "server {id} is already running as process {pid}, which serves {path}: to restart it, stop it with \
-         `kill {pid}`, wait for it to exit, and try again; its memory is kept",
+        "server {id} is already running as process {pid}, which serves {path}: to restart it, \
+         stop it with `kill {pid}`, wait for it to exit, and try again; its memory is kept",
         path = path.display()
     )]
     AlreadyRunning {
@@ -55,9 +55,9 @@ pub enum StartError {
     },
     /// The segment is larger than the largest file that this process may create.
     #[error(
-        "the segment needs a file of {needed} ({needed_bytes} bytes), and this process may create files up to {limit} \
-         ({limit_bytes} bytes): raise the limit on file sizes (`ulimit -f unlimited`, LimitFSIZE= of a service), or \
-         choose a smaller k",
+        "the segment needs a file of {needed} ({needed_bytes} bytes), and this process may create \
+         files up to {limit} ({limit_bytes} bytes): raise the limit on file sizes \
+         (`ulimit -f unlimited`, LimitFSIZE= of a service), or choose a smaller k",
         needed = format_size(*needed_bytes), limit = format_size(*limit_bytes)
     )]
     FileSize {
@@ -147,9 +147,9 @@ pub enum MetadataError {
     },
     /// The bytes of the file are not those that were written.
     #[error(
-        "{path} is damaged: {source}; move it away and start the server again: if most of the other servers still have \
-         their metadata, they send it to this one. Otherwise `mcomp member recover` continues with the best log \
-         that is left",
+        "{path} is damaged: {source}; move it away and start the server again: if most of the \
+         other servers still have their metadata, they send it to this one. Otherwise \
+         `mcomp member recover` continues with the best log that is left",
         path = path.display()
     )]
     Damaged {
@@ -160,8 +160,8 @@ pub enum MetadataError {
     },
     /// The folder, or a file in it, cannot be used.
     #[error(
-        "{path} is needed for the metadata, but cannot be used: {source}; repair that, or choose another folder with \
-         `dir` in [metadata]",
+        "{path} is needed for the metadata, but cannot be used: {source}; repair that, or choose \
+         another folder with `dir` in [metadata]",
         path = path.display()
     )]
     Folder {
@@ -179,7 +179,10 @@ pub enum MetadataError {
         source: CorruptState,
     },
     /// This build cannot run the active cluster version.
-    #[error("the cluster has version {active}, and this release runs only {versions}: {}", version_remedy(*active, *versions))]
+    #[error(
+        "the cluster has version {active}, and this release runs only {versions}: {}",
+        version_remedy(*active, *versions)
+    )]
     Version {
         /// The active version.
         active: u16,
@@ -189,7 +192,7 @@ pub enum MetadataError {
     /// The server had another id before, which its memory has still.
     #[error(
         "{address} is server {id} in mcomp.cfg, and was server {former} before: put the servers \
-         back into their order, or give up the memory of server {former} on this machine with \
+         back into their order, or discard the memory of server {former} on this machine with \
          `mcomp purge {former}`"
     )]
     OtherServer {
@@ -202,8 +205,8 @@ pub enum MetadataError {
     },
     /// The file belongs to another cluster than the memory.
     #[error(
-        "{path} belongs to another cluster than the memory of this server: start with the mcomp.cfg of that cluster, or \
-         delete the memory with `mcomp purge`",
+        "{path} belongs to another cluster than the memory of this server: start with the \
+         mcomp.cfg of that cluster, or delete the memory with `mcomp purge`",
         path = path.display()
     )]
     OtherCluster {
@@ -212,8 +215,8 @@ pub enum MetadataError {
     },
     /// The log has another address for this server, and a process of it runs there.
     #[error(
-        "{path} is a copy of the metadata of the server that runs at {address}: to move that server here, run `mcomp purge` on \
-         this machine first",
+        "{path} is a copy of the metadata of the server that runs at {address}: to move that \
+         server here, run `mcomp purge` on this machine first",
         path = path.display()
     )]
     Copy {
@@ -224,8 +227,9 @@ pub enum MetadataError {
     },
     /// The file is missing, and the one that belongs to the memory is in another folder.
     #[error(
-        "there is no {path}, and the metadata of the present memory is in {found}: start with the previous mcomp.cfg, \
-         or move that file here, with its .journal; or delete the memory with `mcomp purge`",
+        "there is no {path}, and the metadata of the existing memory is in {found}: start with the \
+         previous mcomp.cfg, or move that file here, with its .journal; or delete the memory with \
+         `mcomp purge`",
         path = path.display(), found = found.display()
     )]
     Elsewhere {

@@ -482,9 +482,9 @@ impl Memory {
             }
             BlockError::Torn(Torn { block }) if self.segment.is_lost(block) => {
                 let message = format!(
-                    "the block at {} is lost, because its pager was given up or a restored \
-                     snapshot had it marked: write all of it, restore a snapshot without marks, \
-                     or accept its older bytes with `mcomp map accept-loss`",
+                    "the block at {} is lost, because its pager was expelled or it was poisoned in \
+                     a restored snapshot: write all of it, restore a snapshot without poisoned \
+                     blocks, or accept its older bytes with `mcomp map accept-loss`",
                     addr(block)
                 );
                 return RequestError::new(Status::Torn, message);

@@ -268,7 +268,11 @@ impl OpenLog {
         let mut node = Node::new(node_config, recovered, random()).map_err(corrupt)?;
         if is_old_copy {
             // Votes of this server may be missing too.
-            tracing::warn!(path = %path.display(), last, "the log is an old copy: this server takes a new disk id");
+            tracing::warn!(
+                path = %path.display(),
+                last,
+                "the log is an old copy: this server takes a new disk id"
+            );
             node.leave_log(node.state().members().position.log_number);
         }
         let applied = if node.has_log() { applied } else { 0 };

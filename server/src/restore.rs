@@ -168,7 +168,7 @@ impl Restores {
             || end - start > limits::MAX_SPAN
         {
             return invalid(&format!(
-                "a mark must cover whole blocks, and at most {} bytes",
+                "a poisoned range must cover whole blocks, and at most {} bytes",
                 limits::MAX_SPAN
             ));
         }

@@ -287,7 +287,10 @@ impl Driver {
             if let Err(error @ (MetadataError::Store { .. } | MetadataError::Folder { .. })) =
                 &result
             {
-                tracing::error!(%error, "this server takes no part in the metadata until its log can be written");
+                tracing::error!(
+                    %error,
+                    "this server takes no part in the metadata until its log can be written"
+                );
                 let Some(written) = self.retry_write(events) else {
                     return;
                 };

@@ -62,11 +62,11 @@ impl ServerContext {
             add(
                 ProblemKind::Stopping,
                 "this server is stopping",
-                Remedy::Plain("wait for its end, and start it again"),
+                Remedy::Plain("wait until it has exited, and start it again"),
             );
         }
         if self.is_removed {
-            let remedy = Remedy::Plain("wait: it ends by itself when the other servers are ready");
+            let remedy = Remedy::Plain("wait: it exits by itself when the other servers are ready");
             add(ProblemKind::Stopping, "this server was removed", remedy);
             return problems;
         }
@@ -74,7 +74,7 @@ impl ServerContext {
             add(
                 ProblemKind::Restoring,
                 "a restore is running",
-                Remedy::Plain("wait for its end"),
+                Remedy::Plain("wait until it has finished"),
             );
         } else if self.segment.is_restoring() {
             add(
@@ -157,7 +157,7 @@ impl ServerContext {
             );
             add(
                 ProblemKind::NoLeader,
-                "the metadata have no leader that this server can reach",
+                "the metadata has no leader that this server can reach",
                 remedy,
             );
         }
@@ -193,7 +193,7 @@ impl ServerContext {
             )),
             MoveStage::Gone => Some((
                 "the memory has moved to another process",
-                "wait until this process ends",
+                "wait until this process exits",
             )),
             MoveStage::Incoming => Some((
                 "this process has an incomplete copy of the memory of its server",

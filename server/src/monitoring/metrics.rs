@@ -282,7 +282,7 @@ fn mappings(context: &ServerContext, page: &mut MetricsPage) {
             .filter(|pager| pager.is_expired == is_expired)
             .count() as u64
     };
-    page.gauge("pagers", "Pagers that the server has not given up")
+    page.gauge("pagers", "Pagers that the server has not expelled")
         .by("state", [("live", count(false)), ("expired", count(true))]);
     let poisoned: u64 = pagers.iter().map(|pager| pager.poisoned_blocks).sum();
     page.gauge(

@@ -80,7 +80,7 @@ impl PagerHealth {
             .filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine)))
             .max()?;
         let text = format!(
-            "the pager of machine {machine:?} has not sent a store of {} s ago",
+            "the pager of machine {machine:?} has not written back a store made {} s ago",
             age_ms / 1000
         );
         let remedy = Remedy::Plain(
@@ -96,8 +96,8 @@ fn expired_writer(pager: &PagerReport) -> Problem {
     let quiet_s = pager.quiet_ms / 1000;
     let left_s = pager.expel_in_ms.div_ceil(1000);
     let text = format!(
-        "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is \
-         given up in {left_s} s"
+        "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and will \
+         be expelled in {left_s} s"
     );
     Problem::new(ProblemKind::ExpiredPager, text, Remedy::ExpelPagers)
 }

@@ -88,7 +88,7 @@ impl ServerContext {
             self.connections.wait_for_requests(0);
             if is_unused() {
                 tracing::warn!(
-                    "this process belongs to another cluster: it gives up the empty cluster that \
+                    "this process belongs to another cluster: it abandons the empty cluster that \
                      it has founded"
                 );
                 on_invited.call();

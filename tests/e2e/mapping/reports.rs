@@ -87,7 +87,7 @@ fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
     let facts = [
         "\"machine-1\" has been expired for",
         "1 poisoned block",
-        "given up in",
+        "will be expelled in",
         "accept-loss",
         "the oldest store",
     ];

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use mcomp_net::{CallError, ConnectError};
-use mcomp_shm::ShmError;
+use mcomp_shm::InvalidWords;
 
 use crate::cut_participant::CutBusy;
 use crate::memory::RequestError;
@@ -46,7 +46,7 @@ pub(super) enum Blocker {
     ClientsConnected,
     /// The target cannot take over the state that the source keeps in its segment.
     #[error(transparent)]
-    Inherit(ShmError),
+    Inherit(InvalidWords),
     #[error("the metadata has no leader that could decide the move")]
     NoLeader,
     /// The command that completes or cancels the move has failed.

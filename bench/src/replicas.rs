@@ -163,13 +163,18 @@ fn await_serving(bench: &Bench, servers: &Servers) -> anyhow::Result<()> {
     let cluster = servers.client(Transport::Tcp, 1)?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let said = cluster.statuses().into_iter();
-        let said: Vec<String> = said
-            .map(|status| status.map_or_else(|error| error.to_string(), |s| s.state))
-            .collect();
-        if said.iter().all(|state| state == "serving") {
+        let statuses = cluster.statuses();
+        let serving = mcomp_client::ServerState::Serving;
+        if statuses
+            .iter()
+            .all(|status| status.as_ref().is_ok_and(|status| status.state == serving))
+        {
             return Ok(());
         }
+        let said: Vec<String> = statuses
+            .into_iter()
+            .map(|status| status.map_or_else(|error| error.to_string(), |s| s.state.to_string()))
+            .collect();
         bench.check_asked()?;
         if Instant::now() >= deadline {
             bail!(

@@ -214,7 +214,7 @@ pub use mcomp_pager::{
     Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
     mapped_address,
 };
-pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
+pub use mcomp_wire::control::{Activity, ServerState, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{
     BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
 };

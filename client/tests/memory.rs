@@ -502,7 +502,7 @@ fn a_restarted_server_is_found_again() {
     assert_eq!(cluster.read_vec(BLOCK - 4, 8).unwrap(), b"12345678");
     let status = cluster.status(1).unwrap();
     assert_eq!(
-        (status.id, status.k, status.state.as_str()),
+        (status.id, status.k, status.state.name()),
         (1, BLOCK, "serving")
     );
     assert!(cluster.status(2).is_err());

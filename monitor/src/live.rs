@@ -68,6 +68,9 @@ pub struct LiveServer {
     /// The server's state as `mcomp status` shows it, or a short reason why we couldn't get its
     /// status, such as "down".
     pub state: String,
+    /// Whether `state` is plain "serving", so that the server needs no attention.
+    #[serde(skip)]
+    pub is_serving: bool,
     /// Whether the server is the Raft leader.
     pub is_leader: bool,
     /// The server's zone (failure domain).
@@ -182,7 +185,8 @@ impl LiveServer {
         let status = server.process.status.as_ref().ok();
         LiveServer {
             address: server.process.address.clone(),
-            state: server.state().to_owned(),
+            state: server.state(),
+            is_serving: server.is_serving(),
             is_leader: server.is_leader(),
             zone: results
                 .topology

@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn json_has_status_or_error_of_each_process() {
         let server = ServerStatus {
-            state: "serving".into(),
+            state: mcomp_client::ServerState::Serving,
             ..ServerStatus::default()
         };
         let address = || "127.0.0.1:1".to_owned();

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Activity, Error, ServerStatus};
+use mcomp_client::{Activity, Error, ServerState, ServerStatus};
 use mcomp_wire::ProblemKind;
 
 use crate::history::Rates;
@@ -133,12 +133,27 @@ impl WatchedServer {
 
     /// Returns the server's state for display. It is more specific than in `mcomp status`: for
     /// example, "down" or "no reply" instead of `unreachable`.
-    pub(crate) fn state(&self) -> &str {
+    pub(crate) fn state(&self) -> String {
         match &self.process.status {
-            Ok(status) if status.state != ServerStatus::SERVING => &status.state,
+            Ok(status) if self.is_rebuilding() => status.state.to_string(),
+            _ => self.state_name().to_owned(),
+        }
+    }
+
+    /// Whether the server is serving, with a valid certificate and a metadata leader.
+    pub(crate) fn is_serving(&self) -> bool {
+        let is_trouble =
+            |kind: &ProblemKind| matches!(kind, ProblemKind::Certificate | ProblemKind::NoLeader);
+        matches!(&self.process.status, Ok(status) if status.state == ServerState::Serving)
+            && !self.problem_kinds().iter().any(is_trouble)
+    }
+
+    fn state_name(&self) -> &str {
+        match &self.process.status {
+            Ok(status) if status.state != ServerState::Serving => status.state.name(),
             Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
             Ok(_) if self.problem_kinds().contains(&ProblemKind::NoLeader) => "no leader",
-            Ok(_) => ServerStatus::SERVING,
+            Ok(status) => status.state.name(),
             Err(NoStatus {
                 kind: "unavailable",
                 ..
@@ -153,16 +168,12 @@ impl WatchedServer {
     /// Like `state`, but without the percentage of a rebuild, so that mere progress doesn't count
     /// as a state change.
     pub(crate) fn state_word(&self) -> String {
-        let word = if self.is_rebuilding() {
-            ServerStatus::REBUILDING
-        } else {
-            self.state()
-        };
-        word.to_owned()
+        self.state_name().to_owned()
     }
 
     pub(crate) fn is_rebuilding(&self) -> bool {
-        ServerStatus::rebuilt_percent(self.state()).is_some()
+        let status = self.process.status.as_ref();
+        status.is_ok_and(|status| matches!(status.state, ServerState::Rebuilding { .. }))
     }
 }
 

@@ -28,7 +28,7 @@ type Sum = [u8; 32];
 #[derive(PartialEq)]
 struct ClusterState {
     image: Vec<u8>,
-    epochs: Vec<(String, u64)>,
+    epochs: Vec<(mcomp_client::ServerState, u64)>,
 }
 
 fn cluster_state(client: &Client) -> ClusterState {

@@ -115,16 +115,18 @@ fn a_server_reports_that_its_log_cannot_grow() {
     let cluster = Setup::new(1, "64KiB").start_servers();
     let state = || cluster.client().status(0).expect("it serves").state;
     cluster.ok(&["alloc", "8"]);
-    assert_eq!(state(), "serving");
+    assert_eq!(state(), mcomp_client::ServerState::Serving);
     limit_file_size(cluster.server_pid(0), Some(0));
     cluster.exits(2, &["--timeout", "1s", "alloc", "8"]);
-    assert_eq!(state(), "serving without log");
+    assert_eq!(state(), mcomp_client::ServerState::ServingWithoutLog);
     cluster
         .client()
         .write_at(0, b"served")
         .expect("the memory is there");
     limit_file_size(cluster.server_pid(0), getrlimit(Resource::Fsize).current);
-    wait_until("the log is written again", || state() == "serving");
+    wait_until("the log is written again", || {
+        state() == mcomp_client::ServerState::Serving
+    });
     cluster.ok(&["alloc", "8"]);
 }
 

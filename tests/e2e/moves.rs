@@ -99,7 +99,7 @@ fn handles_split_arrays_and_waiters_continue() {
     let old = fixed_client(cluster.config_path())
         .status(1)
         .expect("the source still runs");
-    assert_eq!(old.state, "moved");
+    assert_eq!(old.state, mcomp_client::ServerState::Moved);
     cluster.stop_server(1);
 
     assert!(grid.read_vec(0, grid.size()).expect("a read") == pattern(grid.size(), 1));

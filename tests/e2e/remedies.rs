@@ -286,7 +286,7 @@ fn lost_replicas() {
     let is_lost = |id| {
         client
             .status(id)
-            .is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
+            .is_ok_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
     };
     wait_until("all servers know of the loss", || (0..3).all(is_lost));
     run(&remedy(&cluster, "memory_lost", "")[0]);

@@ -271,7 +271,7 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
     let is_closed = |id: u32| {
         client.statuses()[id as usize]
             .as_ref()
-            .is_ok_and(|status| status.state == "restoring")
+            .is_ok_and(|status| status.state == mcomp_client::ServerState::Restoring)
     };
     assert!(is_closed(1) && is_closed(2), "{:?}", client.statuses());
     lose_memory(&mut cluster, 2);
@@ -501,7 +501,7 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     let is_lost = |status: &Result<mcomp_client::ServerStatus, _>| {
         status
             .as_ref()
-            .is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
+            .is_ok_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
     };
     wait_until("all know that their memory is lost", || {
         cluster.client().statuses().iter().all(is_lost)

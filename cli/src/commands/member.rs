@@ -14,7 +14,7 @@ mod upgrade;
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
+use mcomp_client::{Cluster, Error, Options, Role, ServerState, ServerStatus};
 use mcomp_config::Config;
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
@@ -93,7 +93,7 @@ fn admin(config: &Config) -> Result<Cluster, Error> {
 }
 
 fn state(status: Option<ServerStatus>) -> String {
-    status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state)
+    status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state.to_string())
 }
 
 /// Fails unless these servers have their memory, at the size of `report`. `reason` says why they
@@ -142,7 +142,8 @@ fn problem_of(
 ) -> Option<String> {
     match status.and_then(|status| status.as_ref().ok()) {
         Some(status) if status.cluster_size != report.shape => Some("restarting".to_owned()),
-        status => Some(state(status.cloned())).filter(|state| state != ServerStatus::SERVING),
+        Some(status) if status.state == ServerState::Serving => None,
+        status => Some(state(status.cloned())),
     }
 }
 
@@ -173,7 +174,8 @@ impl StallTimer {
     }
 }
 
-/// Fraction in a state such as `rebuilding 40%`.
-fn rebuilt_fraction(state: &str) -> f64 {
-    ServerStatus::rebuilt_percent(state).unwrap_or(0) as f64 / 100.0
+/// Returns the progress of a server's rebuild from 0 to 1, or 0 if it is not rebuilding.
+fn rebuilt_fraction(status: Option<&ServerStatus>) -> f64 {
+    let percent = status.and_then(|status| status.state.rebuilt_percent());
+    percent.unwrap_or(0) as f64 / 100.0
 }

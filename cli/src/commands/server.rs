@@ -163,7 +163,7 @@ impl Service for Server {
         status
             .problems
             .first()
-            .map_or(status.state, |problem| problem.to_string())
+            .map_or(status.state.to_string(), |problem| problem.to_string())
     }
 
     fn report_rejection(&self, is_rejected: bool) {

@@ -148,7 +148,7 @@ fn server_row(server: &ProcessStatus<ServerStatus>) -> Vec<String> {
 
 fn state(status: &ServerStatus) -> String {
     match status.counters.torn_blocks {
-        0 => status.state.clone(),
+        0 => status.state.to_string(),
         1 => format!("{}, 1 torn block", status.state),
         torn => format!("{}, {torn} torn blocks", status.state),
     }
@@ -196,7 +196,7 @@ mod tests {
     fn status() -> ClusterStatus {
         let server = ServerStatus {
             id: 0,
-            state: "serving".into(),
+            state: mcomp_client::ServerState::Serving,
             pid: 77,
             k: 4096,
             ..ServerStatus::default()

@@ -151,10 +151,10 @@ impl ServerRow {
     fn row(&self, id: u32) -> Vec<String> {
         let (state, leader) = match &self.status {
             Ok((status, Some(leader))) if *leader == id => {
-                (status.state.clone(), "itself".to_owned())
+                (status.state.to_string(), "itself".to_owned())
             }
-            Ok((status, Some(leader))) => (status.state.clone(), format!("server {leader}")),
-            Ok((status, None)) => (status.state.clone(), "none".to_owned()),
+            Ok((status, Some(leader))) => (status.state.to_string(), format!("server {leader}")),
+            Ok((status, None)) => (status.state.to_string(), "none".to_owned()),
             Err(_) => (UNREACHABLE.to_owned(), "-".to_owned()),
         };
         vec![id.to_string(), self.address.clone(), state, leader]

@@ -130,7 +130,7 @@ impl MemberChange {
             .iter()
             .find(|status| status.id == receiver && status.cluster_size == list.shape);
         let received = status
-            .and_then(|status| ServerStatus::rebuilt_percent(&status.state))
+            .and_then(|status| status.state.rebuilt_percent())
             .unwrap_or(0)
             .min(100);
         let percent = (100 * u64::from(step - 1) + received) / u64::from(steps);
@@ -290,7 +290,7 @@ mod tests {
             ..MembersReport::default()
         };
         let receiver = ServerStatus {
-            state: ServerStatus::rebuilding(50),
+            state: crate::control::ServerState::Rebuilding { percent: 50 },
             cluster_size: shape,
             ..Default::default()
         };

@@ -3,6 +3,7 @@
 //! Within a protocol version, no field is added, removed or moved.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -178,8 +179,8 @@ pub const CLUSTER_ID_RANDOM_BITS: u32 = 22;
 pub struct ServerStatus {
     /// Its id.
     pub id: u32,
-    /// One word such as `serving`, `restoring` or `joining`, or `rebuilding 42%`.
-    pub state: String,
+    /// What the server is doing, in short. `problems` has the details.
+    pub state: ServerState,
     /// Process id.
     pub pid: u32,
     /// Incarnation; see [`Welcome::incarnation`].
@@ -243,38 +244,104 @@ impl ServerStatus {
     pub fn is_ready(&self) -> bool {
         crate::is_ready(&self.problems)
     }
+}
 
-    /// State of a server that has copied this share of its blocks from other replicas.
-    pub fn rebuilding(percent: u64) -> String {
-        format!("{} {percent}%", ServerStatus::REBUILDING)
+/// The state of a server, as `mcomp status` shows it.
+///
+/// On the wire and in JSON, a state is the string that `Display` prints. This lets an older build
+/// decode and show the states that a newer server has added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum ServerState {
+    /// The server's memory is complete, and it serves requests.
+    Serving,
+    /// The server serves its memory, but cannot take part in replicating the metadata log.
+    ServingWithoutLog,
+    /// A majority of the servers has yet to accept this server's memory.
+    Joining,
+    /// The server is copying its blocks from the other replicas.
+    Rebuilding {
+        /// The percentage of its blocks that it has copied so far.
+        percent: u64,
+    },
+    /// A restore is running, or was interrupted.
+    Restoring,
+    /// The server has lost its memory; see [`crate::ProblemKind::MemoryLost`].
+    MemoryLost,
+    /// The memory is unavailable because it is being moved to or from this process.
+    Moving,
+    /// The memory has moved to another process.
+    Moved,
+    /// A state that this build does not know, as the server sent it.
+    Unknown(String),
+}
+
+impl ServerState {
+    /// Returns the state's name, which omits the progress of a rebuild.
+    pub fn name(&self) -> &str {
+        match self {
+            ServerState::Serving => "serving",
+            ServerState::ServingWithoutLog => "serving without log",
+            ServerState::Joining => "joining",
+            ServerState::Rebuilding { .. } => "rebuilding",
+            ServerState::Restoring => "restoring",
+            ServerState::MemoryLost => "memory lost",
+            ServerState::Moving => "moving",
+            ServerState::Moved => "moved",
+            ServerState::Unknown(text) => text,
+        }
     }
 
-    /// The share in a state of [`ServerStatus::rebuilding`]. Other states have none.
-    pub fn rebuilt_percent(state: &str) -> Option<u64> {
-        state
-            .strip_prefix(ServerStatus::REBUILDING)?
-            .strip_suffix('%')?
-            .trim_start()
-            .parse()
-            .ok()
+    /// Returns the progress of a rebuild, or `None` in any other state.
+    pub fn rebuilt_percent(&self) -> Option<u64> {
+        match self {
+            ServerState::Rebuilding { percent } => Some(*percent),
+            _ => None,
+        }
     }
+}
 
-    /// First word of a state of [`ServerStatus::rebuilding`].
-    pub const REBUILDING: &'static str = "rebuilding";
-    /// State of a server with complete memory.
-    pub const SERVING: &'static str = "serving";
-    /// State of a server during a restore, or after an interrupted one.
-    pub const RESTORING: &'static str = "restoring";
-    /// State of a server whose memory no majority has accepted yet.
-    pub const JOINING: &'static str = "joining";
-    /// State of a process whose memory a move has closed.
-    pub const MOVING: &'static str = "moving";
-    /// State of a process whose memory has moved away.
-    pub const MOVED: &'static str = "moved";
-    /// State of a server whose memory is lost: see [`crate::ProblemKind::MemoryLost`].
-    pub const MEMORY_LOST: &'static str = "memory lost";
-    /// State of a server that serves its memory but takes no part in the metadata.
-    pub const WITHOUT_LOG: &'static str = "serving without log";
+impl Default for ServerState {
+    fn default() -> ServerState {
+        ServerState::Unknown(String::new())
+    }
+}
+
+impl fmt::Display for ServerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ServerState::Rebuilding { percent } => write!(f, "{} {percent}%", self.name()),
+            _ => f.write_str(self.name()),
+        }
+    }
+}
+
+impl From<ServerState> for String {
+    fn from(state: ServerState) -> String {
+        state.to_string()
+    }
+}
+
+impl From<String> for ServerState {
+    /// Inverts `Display` exactly, so every string survives a round trip unchanged.
+    fn from(text: String) -> ServerState {
+        let number = text.trim_matches(|c: char| !c.is_ascii_digit());
+        let percent = number.parse().unwrap_or(0);
+        let candidates = [
+            ServerState::Serving,
+            ServerState::ServingWithoutLog,
+            ServerState::Joining,
+            ServerState::Rebuilding { percent },
+            ServerState::Restoring,
+            ServerState::MemoryLost,
+            ServerState::Moving,
+            ServerState::Moved,
+        ];
+        let known = candidates
+            .into_iter()
+            .find(|state| state.to_string() == text);
+        known.unwrap_or(ServerState::Unknown(text))
+    }
 }
 
 /// Counters since the start of the server.
@@ -703,6 +770,28 @@ pub struct Identify {
 mod tests {
     use super::*;
     use crate::{Kind, Malformed};
+
+    #[test]
+    fn a_server_state_is_encoded_as_its_text() {
+        let unknown = |text: &str| ServerState::Unknown(text.to_owned());
+        for (state, text) in [
+            (ServerState::Serving, "serving"),
+            (ServerState::ServingWithoutLog, "serving without log"),
+            (ServerState::Joining, "joining"),
+            (ServerState::Rebuilding { percent: 42 }, "rebuilding 42%"),
+            (ServerState::Restoring, "restoring"),
+            (ServerState::MemoryLost, "memory lost"),
+            (ServerState::Moving, "moving"),
+            (ServerState::Moved, "moved"),
+            (unknown("draining 7%"), "draining 7%"),
+            (unknown("rebuilding 042%"), "rebuilding 042%"),
+            (ServerState::default(), ""),
+        ] {
+            let bytes = encode(&text.to_owned());
+            assert_eq!(encode(&state), bytes);
+            assert_eq!(decode::<ServerState>(&bytes).unwrap(), state);
+        }
+    }
 
     #[test]
     fn golden_hello() {

@@ -14,7 +14,7 @@ use mcomp_consensus::PeerState;
 use mcomp_net::tls::CertificateProblem;
 use mcomp_pager::NotRevoked;
 use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
-use mcomp_wire::control::ServerStatus;
+use mcomp_wire::control::{ServerState, ServerStatus};
 use mcomp_wire::meta::Query;
 use mcomp_wire::{Problem, ProblemKind, Remedy, is_ready};
 
@@ -386,29 +386,24 @@ impl ServerContext {
             .then(|| Problem::new(ProblemKind::NearlyFull, text, Remedy::FreeMemory))
     }
 
-    /// State as `status` shows it in a word.
-    fn state(&self, problems: &[Problem]) -> String {
-        let word = problems.iter().find_map(|problem| match problem.kind {
-            ProblemKind::Restoring => Some(ServerStatus::RESTORING.to_owned()),
-            ProblemKind::MemoryLost => Some(ServerStatus::MEMORY_LOST.to_owned()),
-            ProblemKind::LogFailed => Some(ServerStatus::WITHOUT_LOG.to_owned()),
+    /// Derives the server's state from the most severe problem that affects it.
+    fn state(&self, problems: &[Problem]) -> ServerState {
+        let state = problems.iter().find_map(|problem| match problem.kind {
+            ProblemKind::Restoring => Some(ServerState::Restoring),
+            ProblemKind::MemoryLost => Some(ServerState::MemoryLost),
+            ProblemKind::LogFailed => Some(ServerState::ServingWithoutLog),
             ProblemKind::Joining if self.segment.move_gate().stage == MoveStage::Gone => {
-                Some(ServerStatus::MOVED.to_owned())
+                Some(ServerState::Moved)
             }
-            ProblemKind::Joining if self.closed_by_move().is_some() => {
-                Some(ServerStatus::MOVING.to_owned())
-            }
-            ProblemKind::Joining => Some(ServerStatus::JOINING.to_owned()),
+            ProblemKind::Joining if self.closed_by_move().is_some() => Some(ServerState::Moving),
+            ProblemKind::Joining => Some(ServerState::Joining),
             ProblemKind::Rebuilding => {
-                let percent = self
-                    .replicas
-                    .as_ref()
-                    .and_then(|replicas| replicas.rebuilding_percent());
-                percent.map(ServerStatus::rebuilding)
+                let percent = self.replicas.as_ref()?.rebuilding_percent()?;
+                Some(ServerState::Rebuilding { percent })
             }
             _ => None,
         });
-        word.unwrap_or_else(|| ServerStatus::SERVING.to_owned())
+        state.unwrap_or(ServerState::Serving)
     }
 
     pub(crate) fn status(&self) -> ServerStatus {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::{CallError, ConnectError, Connection, Stream};
 use mcomp_wire::Kind;
-use mcomp_wire::control::ServerStatus;
+use mcomp_wire::control::{ServerState, ServerStatus};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
@@ -175,7 +175,7 @@ impl ReplicaTransport {
                 continue;
             };
             newest = newest.max(epoch);
-            is_restoring |= status.state == ServerStatus::RESTORING;
+            is_restoring |= status.state == ServerState::Restoring;
         }
         (newest > 0 || has_all).then_some((newest, is_restoring))
     }
@@ -191,7 +191,7 @@ impl ReplicaTransport {
                 return false;
             }
             let reply = self.sender(*server).and_then(ReplicaSender::ask_status);
-            reply.is_some_and(|(_, status)| status.state == ServerStatus::SERVING)
+            reply.is_some_and(|(_, status)| status.state == ServerState::Serving)
         })
     }
 

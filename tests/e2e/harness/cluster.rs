@@ -287,11 +287,17 @@ impl Cluster {
     pub(crate) fn wait_until_serving(&self) {
         let (client, mut printed) = (self.client(), Vec::new());
         wait_until("every server serves all of its memory", || {
-            let statuses = client.statuses().into_iter();
+            let statuses = client.statuses();
+            let serving = mcomp_client::ServerState::Serving;
+            let is_serving = statuses
+                .iter()
+                .all(|status| status.as_ref().is_ok_and(|status| status.state == serving));
             let states: Vec<String> = statuses
-                .map(|status| status.map_or_else(|error| error.to_string(), |status| status.state))
+                .into_iter()
+                .map(|status| {
+                    status.map_or_else(|error| error.to_string(), |status| status.state.to_string())
+                })
                 .collect();
-            let is_serving = states.iter().all(|state| state == "serving");
             if states != printed {
                 eprintln!("servers: {}", states.join(", "));
                 printed = states;

@@ -126,7 +126,7 @@ fn the_source_is_killed_at_each_step() {
         wait_until("the old segment is closed for good", || {
             fixed_client(cluster.config_path())
                 .status(1)
-                .is_ok_and(|status| status.state == "moved")
+                .is_ok_and(|status| status.state == mcomp_client::ServerState::Moved)
         });
     });
 }
@@ -160,7 +160,10 @@ fn the_target_is_killed_at_each_step() {
         await_decision(&client);
         client.read_vec(K, 8).expect("the source has opened");
         send_signal(target.pid(), Signal::CONT);
-        assert_eq!(target.status().expect("it runs").state, "moving");
+        assert_eq!(
+            target.status().expect("it runs").state,
+            mcomp_client::ServerState::Moving
+        );
 
         target.kill();
         target.start_with(&[(FREEZE_AT, "move-complete")]);
@@ -210,7 +213,7 @@ fn a_closed_source_opens_only_by_the_log() {
     }
     assert_eq!(
         cluster.client().status(1).expect("a status").state,
-        "moving"
+        mcomp_client::ServerState::Moving
     );
     cluster.start_server(0);
     assert_eq!(
@@ -238,7 +241,7 @@ fn a_rebooted_target_serves_no_zeros() {
     wait_until("the loss is known", || {
         target
             .status()
-            .is_some_and(|status| status.state == "memory lost")
+            .is_some_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
     });
     cluster.exits(69, &["read", &K.to_string(), "4"]);
 }

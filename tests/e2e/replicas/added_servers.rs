@@ -389,7 +389,7 @@ fn lose_log(cluster: &mut Cluster, client: &mcomp_client::Cluster, victim: u32) 
         is_ready
             && client
                 .status(victim)
-                .is_ok_and(|status| status.state == "serving")
+                .is_ok_and(|status| status.state == mcomp_client::ServerState::Serving)
     });
 }
 

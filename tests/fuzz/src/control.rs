@@ -190,7 +190,7 @@ pub(crate) fn a_status() -> ServerStatus {
     };
     ServerStatus {
         id: 1,
-        state: "serving".into(),
+        state: mcomp_wire::control::ServerState::Serving,
         pid: 4711,
         k: 64 << 20,
         counters,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, ServerStatus, Space};
+use mcomp_client::{Cluster, Error, Options, ServerState, ServerStatus, Space};
 use mcomp_config::{Config, HostPort, format_size};
 use serde_json::json;
 
@@ -174,10 +174,7 @@ fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> an
         let is_ready = statuses
             .iter()
             .all(|status| status.as_ref().is_ok_and(has_grown));
-        let states: Vec<String> = statuses
-            .into_iter()
-            .map(|status| state(status.ok()))
-            .collect();
+
         // The server itself reports its zone and its snapshot process, together with its versions.
         let is_described = report
             .servers
@@ -186,15 +183,20 @@ fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> an
         if report.shape.n > id && is_ready && is_described {
             return Ok(true);
         }
-        let waiting = states
-            .iter()
-            .enumerate()
-            .find(|(_, state)| *state != ServerStatus::SERVING);
-        let (server, server_state) = waiting.map_or((id as usize, "waiting"), |(server, state)| {
-            (server, state.as_str())
+        let mut statuses = statuses.into_iter().map(Result::ok).enumerate();
+        let waiting = statuses.find(|(_, status)| {
+            status
+                .as_ref()
+                .is_none_or(|status| status.state != ServerState::Serving)
         });
-        let state = format!("server {server}: {server_state}");
-        bar(&state, rebuilt_fraction(server_state));
+        let (fraction, state) = match waiting {
+            Some((server, status)) => (
+                rebuilt_fraction(status.as_ref()),
+                format!("server {server}: {}", state(status)),
+            ),
+            None => (0.0, format!("server {id}: waiting")),
+        };
+        bar(&state, fraction);
         if timer.has_expired(&state) {
             return Ok(false);
         }

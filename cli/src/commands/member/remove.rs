@@ -4,7 +4,7 @@
 //! may be interrupted, and a repetition only waits.
 
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, ServerStatus};
+use mcomp_client::{Cluster, Error, ServerState, ServerStatus};
 use mcomp_config::format_size;
 use serde_json::json;
 
@@ -98,7 +98,7 @@ fn is_removed(report: &MembersReport, id: u32) -> bool {
 fn is_serving(status: &Result<ServerStatus, Error>) -> bool {
     status
         .as_ref()
-        .is_ok_and(|status| status.state == ServerStatus::SERVING)
+        .is_ok_and(|status| status.state == ServerState::Serving)
 }
 
 /// The server of a removal that is in progress. A repeated command must not remove the next one.
@@ -189,9 +189,10 @@ fn await_end(
 ) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
-    while let Some((server, state)) = blocker(cluster, &members_of(cluster)?, id, awaited) {
+    while let Some((server, state, fraction)) = blocker(cluster, &members_of(cluster)?, id, awaited)
+    {
         let line = format!("server {server}: {state}");
-        bar(&line, rebuilt_fraction(&state));
+        bar(&line, fraction);
         if timer.has_expired(&line) {
             return Ok(false);
         }
@@ -206,7 +207,7 @@ fn blocker(
     report: &MembersReport,
     id: u32,
     awaited: &[u32],
-) -> Option<(u32, String)> {
+) -> Option<(u32, String, f64)> {
     let are_all = awaited.len() as u32 == report.shape.servers();
     // A late server is ready with the former size, and has a restart ahead.
     let is_done = |status: &ServerStatus| {
@@ -216,10 +217,13 @@ fn blocker(
         .iter()
         .map(|server| (*server, cluster.status(*server).ok()));
     let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
-    let busy = busy.map(|(server, status)| (server, state(status)));
+    let busy = busy.map(|(server, status)| {
+        let fraction = rebuilt_fraction(status.as_ref());
+        (server, state(status), fraction)
+    });
     // The removed process leaves only when all servers have stored the voters.
     if busy.is_none() && are_all && is_leaving(report, id) {
-        return Some((id, "leaving the metadata".to_owned()));
+        return Some((id, "leaving the metadata".to_owned(), 0.0));
     }
     busy
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
+use mcomp_client::{Cluster, Error, Options, Role, ServerState};
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::ClusterStatus;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
@@ -135,13 +135,12 @@ impl<'a> Watch<'a> {
                 &format!("they rebuild the memory of server {id}"),
             )?);
         }
-        let state = state(self.cluster.status(id).ok());
-        let has_memory = [
-            ServerStatus::SERVING,
-            ServerStatus::WITHOUT_LOG,
-            ServerStatus::MOVING,
-        ]
-        .contains(&&*state);
+        let status = self.cluster.status(id).ok();
+        let has_memory = matches!(
+            status.as_ref().map(|status| &status.state),
+            Some(ServerState::Serving | ServerState::ServingWithoutLog | ServerState::Moving)
+        );
+        let state = state(status);
         match (has_memory, self.args.discard) {
             (true, true) => {
                 let text = format!(
@@ -356,17 +355,18 @@ impl<'a> Watch<'a> {
     /// The state of a server that has its new address, or `None` at the end.
     fn after_switch(&mut self, report: &MembersReport) -> Option<MoveState> {
         let id = self.args.id;
-        let state = state(self.cluster.status(id).ok());
-        if state == ServerStatus::MEMORY_LOST && !self.has_replicas {
+        let status = self.cluster.status(id).ok();
+        let server_state = status.as_ref().map(|status| &status.state);
+        if server_state == Some(&ServerState::MemoryLost) && !self.has_replicas {
             self.note(format!(
                 "the memory of server {id} is lost: {}",
                 mcomp_wire::Remedy::RestoreOrAcceptLoss(id)
             ));
             return None;
         }
-        if state != ServerStatus::SERVING {
-            let fraction = rebuilt_fraction(&state);
-            return Some((state, fraction));
+        if server_state != Some(&ServerState::Serving) {
+            let fraction = rebuilt_fraction(status.as_ref());
+            return Some((state(status), fraction));
         }
         let has_left = report.leaving.iter().all(|(server, _)| *server != id);
         if has_left && !self.is_announced {

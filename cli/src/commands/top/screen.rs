@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
-use mcomp_client::ServerStatus;
+
 use mcomp_config::format_size;
 use mcomp_monitor::{Catalog, History, Level, Live, LiveServer, Monitor, Rates};
 
@@ -166,7 +166,7 @@ impl<'a> Screen<'a> {
                 HumanCount(server.rates.requests).to_string(),
                 self.map(id, server, map_width as u64),
             ];
-            let style = if server.state == ServerStatus::SERVING {
+            let style = if server.is_serving {
                 Style::Plain
             } else {
                 Style::Bold

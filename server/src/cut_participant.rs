@@ -595,10 +595,9 @@ impl CutParticipant {
             }
             self.released.notify_all();
         }
-        if hold.switch_due.take().is_some() {
-            if let Some(pager) = &self.pager {
-                pager.end_cut();
-            }
+        let may_have_paused_pagers = hold.switch_due.take().is_some();
+        if may_have_paused_pagers && let Some(pager) = &self.pager {
+            pager.end_cut();
         }
     }
 

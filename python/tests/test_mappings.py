@@ -92,35 +92,25 @@ def test_a_mapping_lasts_without_a_block(name):
 @MACHINES
 def test_an_ordinary_user_passes_mapped_memory_to_calls(machine, tmp_path):
     code = """
-import fsspec, subprocess, zarr.core.buffer.cpu
+import subprocess, zarr.core.buffer.cpu
 first, second = mcomp.create("first", 1 << 16, "u1"), mcomp.create("second", 1 << 16, "u1")
-memory, files, store = first.mapped(), fsspec.filesystem("mcomp"), mcomp.zarr.Store("store")
+memory, store = first.mapped(), mcomp.zarr.Store("store")
 
 def in_batch():
     with mcomp.batch() as batch:
         batch.write("second", memory)
-
-def to_file():
-    with files.open("file", "wb") as file:
-        file.write(memory)
 
 writes = [
     ("second", lambda: mcomp.write("second", memory)),
     ("second", lambda: second.__setitem__(..., memory)),
     ("second", in_batch),
     ("copy", lambda: mcomp.put("copy", memory)),
-    ("file", to_file),
-    ("file", lambda: files.pipe_file("file", memory)),
     ("store/chunk", lambda: store.set_sync("chunk", zarr.core.buffer.cpu.Buffer.from_array_like(memory))),
 ]
 for byte, (name, write) in enumerate(writes, 1):
     first[...] = byte
     write()
     assert mcomp.read(name) == bytes([byte]) * memory.size, byte
-
-def from_file():
-    with files.open("second") as file:
-        file.readinto(memory)
 
 def pinned():
     with open(sys.argv[1], "w+b", buffering=0) as file:
@@ -134,7 +124,7 @@ def pinned():
 
 # A read with a fencing token always uses a socket.
 with mcomp.lock("lock") as held:
-    reads = [lambda: held.read_into("second", memory), lambda: held.attach("second").read(out=memory), from_file, pinned]
+    reads = [lambda: held.read_into("second", memory), lambda: held.attach("second").read(out=memory), pinned]
     for byte, read in enumerate(reads, 10):
         second[...] = byte
         read()

@@ -16,14 +16,13 @@ import threading
 import tracemalloc
 import types
 
-import fsspec
 import mcomp
 import ml_dtypes
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from mcomp import _objects
+from mcomp import _objects, _values
 from mcomp.shared_memory import SharedMemory
 from support import program, run
 
@@ -77,14 +76,14 @@ def test_arrays_are_aligned_read_only_and_stored_once(name):
             array.setflags(write=True)
 
 
-def test_get_reads_arrays_lists_of_numbers_and_files(name):
+def test_get_reads_arrays_lists_of_numbers_and_plain_bytes(name):
     mcomp.put(name, np.arange(3))[0] = 7
     mcomp.get(name)[1] = 8
     assert_same(mcomp.get(name), np.array([7, 1, 2]))
     for numbers in [1, -(2**63)], [[0.5], [ODD_NAN]], [[True]] * 2:
         assert mcomp.put(name, numbers, replace=True).shape == np.shape(numbers)
         assert_same(mcomp.get(name), numbers)
-    fsspec.filesystem("mcomp").pipe(name, b"")
+    _values.store(mcomp._default._core, name, b"", 0, replace=True)
     assert mcomp.get(name) == b""
 
 
@@ -212,15 +211,12 @@ def test_nothing_writes_to_an_immutable_value(name, value):
         with mcomp.batch() as batch:
             getattr(batch, operation)(*arguments)
 
-    files = fsspec.filesystem("mcomp")
-    mcomp.put(f"{name}.first", value)
-    files.cp(f"{name}.first", name)
-    mcomp.remove(f"{name}.first")
+    mcomp.put(name, value)
     before = mcomp.read(name)
     for write in [
         lambda: mcomp.write(name, b"x"), lambda: mcomp.fill(name), lambda: mcomp.add((name, 8), 1),
         lambda: mcomp.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
-        lambda: write_in_batch("add", name, 1), lambda: files.open(name, "ab"), lambda: SharedMemory(name),
+        lambda: write_in_batch("add", name, 1), lambda: SharedMemory(name),
         lambda: mcomp.attach(name).__setitem__(0, 7), lambda: mcomp.attach(name).map_release().__enter__(),
     ]:  # fmt: skip
         with pytest.raises(ValueError, match="immutable"):

@@ -6,7 +6,6 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import fsspec
 import mcomp._transfer
 import numpy as np
 import pytest
@@ -93,11 +92,7 @@ def test_aligned_rows_work_with_all_kinds_of_access(name):
         for index in ((slice(3), slice(2)), slice(0, 5, 2), [0, 1]):
             with pytest.raises(ValueError, match="not contiguous"):
                 batch.set(array, index, 0)
-    files = fsspec.filesystem("mcomp")
-    assert files.cat(name) == np.pad(local, [(0, 0), (0, 1)]).tobytes()
-    files.cp(name, name + "/copy")
-    assert np.array_equal(mcomp.attach(name + "/copy"), local)
-    mcomp.remove(name + "/copy")
+    assert mcomp.read(name) == np.pad(local, [(0, 0), (0, 1)]).tobytes()
 
 
 def test_only_rows_inside_a_block_can_be_aligned(name):

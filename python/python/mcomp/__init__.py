@@ -104,7 +104,7 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module("mcomp._shards").Shard
     if name == "Snapshot":
         return importlib.import_module("mcomp._snapshots").Snapshot
-    if name in ("fsspec", "shared_memory", "zarr"):
+    if name in ("shared_memory", "zarr"):
         return importlib.import_module(f"mcomp.{name}")
     raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
 

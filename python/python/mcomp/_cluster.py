@@ -334,7 +334,6 @@ class Held(Cluster):
     """A cluster as the holder of a lock uses it."""
 
     def __repr__(self) -> str:
-        # fsspec finds its cached file systems by the `repr` of their arguments.
         return f"<mcomp.Held {self.name!r} of {self.config} with token {self._core.fence}>"
 
 

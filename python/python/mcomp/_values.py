@@ -1,4 +1,4 @@
-"""Bytes under a name. Arrays, zarr and fsspec store their data with these functions.
+"""Bytes under a name. Arrays, objects and zarr store their data with these functions.
 
 New contents are written to an allocation without a name, which then takes the name at one instant. So each allocation is
 one `Version` of its value, and a handle reads that version or raises.
@@ -12,13 +12,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from mcomp import _core, _display
-from mcomp._errors import Error, ExistsError, NotFoundError, make
+from mcomp._errors import Error, NotFoundError, make
 
 _EMPTY = ("length", "0")
 """Label of a value without bytes, because an allocation has at least one."""
-
-_EPHEMERAL = ("lifetime", "session")
-"""Label of an allocation that ends with its process."""
 
 ARRAY = "array"
 """Key of the label that describes an array."""
@@ -41,11 +38,6 @@ class Version:
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation) -> None:
         self.allocation = allocation
         self._handle = core.open(allocation)
-
-    @property
-    def labels(self) -> tuple[tuple[str, str], ...]:
-        """The labels that describe the contents, such as the dtype and the shape of an array."""
-        return tuple(label for label in self.allocation.labels if label not in (_EMPTY, _EPHEMERAL))
 
     def read(self, part: slice) -> bytes:
         """A slice of the bytes. Raises `NotFoundError` after this version was replaced or removed."""
@@ -74,14 +66,6 @@ def check_mutable(allocation: _core.Allocation) -> None:
         raise make("usage", f"{allocation.name!r} is immutable: replace it with put(replace=True), or put() an ndarray")
 
 
-def check_appendable(allocation: _core.Allocation) -> None:
-    """Raises for an immutable value, and for an array, because its shape would hide further bytes."""
-    check_mutable(allocation)
-    if ARRAY in dict(allocation.labels):
-        text = f"{allocation.name!r} is an array, whose shape is fixed: store a longer one with put(replace=True)"
-        raise make("usage", text)
-
-
 def load(core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)) -> tuple[Version, list[bytes]] | None:
     """One version of a value, with slices of its bytes; None if there is no such value."""
     while (allocation := core.find(name)) is not None:
@@ -97,13 +81,13 @@ def store(
     data: Any,
     size: int,
     labels: tuple[tuple[str, str], ...] = (),
-    replace: bool | _core.Allocation = False,
+    replace: bool = False,
     parts: Sequence[tuple[int, int]] = (),
 ) -> _core.Allocation:
     """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none.
 
-    `data` is a contiguous buffer, or a list of pieces. With an allocation as `replace`, the name must still belong to
-    that allocation. `parts` are servers with their bytes; without them, the value may be anywhere.
+    `data` is a contiguous buffer, or a list of pieces.
+    `parts` are servers with their bytes; without them, the value may be anywhere.
     """
     if not replace and core.find(name) is not None:
         text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
@@ -150,17 +134,3 @@ def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
             size += len(piece)
     if small:
         yield b"".join(small)
-
-
-def append(core: _core.Cluster, name: str, data: bytes) -> None:
-    """Replaces a value by one that ends with `data`, or creates it. The call starts again if another writer was faster."""
-    while True:
-        found = load(core, name)
-        with contextlib.suppress(ExistsError, NotFoundError):
-            if found is None:
-                store(core, name, data, len(data))
-            elif data:
-                version, [old] = found
-                check_appendable(version.allocation)
-                store(core, name, old + data, len(old) + len(data), version.labels, version.allocation)
-            return

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from unittest import mock
 
-import mcomp._scratch
+import mcomp._jobs._scratch
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -51,7 +51,7 @@ def wait_until(event):
 def scratch(settings=""):
     """A cluster of one server, with a lease that no test reaches. `settings` are further keys of `[mapping]`."""
     text = f'[client]\ntimeout = "30s"\n[mapping]\nlease = "60s"\n{settings}'
-    with mock.patch.object(mcomp._scratch, "_SECTIONS", text):
+    with mock.patch.object(mcomp._jobs._scratch, "_SECTIONS", text):
         return mcomp.scratch(1, "16MiB")
 
 

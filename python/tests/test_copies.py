@@ -14,7 +14,7 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from mcomp import _copies
+from mcomp._objects import _copies
 from support import TIMEOUT, command, program, run
 
 SIZE = 20 << 20

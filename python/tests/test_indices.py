@@ -8,7 +8,7 @@ import os
 import random
 import warnings
 
-import mcomp._transfer
+import mcomp._array._transfer
 import numpy as np
 import pytest
 
@@ -166,7 +166,7 @@ def test_random_indices(servers, split, monkeypatch):
             local, options["split"] = np.ascontiguousarray(local), True
         shared = servers.put("indexed", local, replace=True, **options)
         # Small arrays get several pieces too.
-        monkeypatch.setattr(mcomp._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16]))
+        monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16]))
         for _ in range(20):
             index, compare = cases.index(local), cases.choice([compare_reads, compare_writes, compare_accumulation])
             try:

@@ -22,7 +22,8 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from mcomp import _objects, _values
+from mcomp import _values
+from mcomp._objects import _codec
 from mcomp.shared_memory import SharedMemory
 from support import program, run
 
@@ -243,7 +244,7 @@ def test_a_forged_tree_is_rejected():
     def array(dtype, shape):
         return {"kind": "array", "buffer": 0, "layout": json.dumps({"dtype": dtype, "shape": shape, "order": "C"})}
 
-    assert _objects.decode(forged(["leaf", 0], [array("<i8", [8])]), False).tolist() == [0] * 8
+    assert _codec.decode(forged(["leaf", 0], [array("<i8", [8])]), False).tolist() == [0] * 8
     leaves = [array("<i8", [9]), array("O", [8]), array("M8[s/0]", [8]), array("u1", [-64]), {"kind": "os.system"}, 1]
     nodes = [["leaf", 0], ["leaf", -1], ["dict", 1], ["dict", ["list"], 1], {}, [], ["float", "00"], ["pickle", 0]]
     for memory in [
@@ -253,26 +254,26 @@ def test_a_forged_tree_is_rejected():
         forged(["ordered", ["dict"], ["dict", "items", 1]]),
     ]:  # fmt: skip
         with pytest.raises(mcomp.UsageError):
-            _objects.decode(memory, False)
+            _codec.decode(memory, False)
 
 
 def test_a_forged_table_is_rejected():
-    stored = b"".join(_objects.encode(pd.DataFrame({"s": ["abc", "de"], "t": np.zeros(2, "M8[ms]")}), False))
+    stored = b"".join(_codec.encode(pd.DataFrame({"s": ["abc", "de"], "t": np.zeros(2, "M8[ms]")}), False))
     offsets = struct.pack("<3q", 0, 3, 5), struct.pack("<3q", 0, 1 << 30, 5)
     for old, new in offsets, (b'"datetime64[ms]"', b'"M8[s/0]"       '):
         assert old in stored
         with pytest.raises(mcomp.UsageError):
-            _objects.decode(stored.replace(old, new), False)
+            _codec.decode(stored.replace(old, new), False)
 
 
 def test_random_damage_gives_a_value_or_an_error():
-    stored = b"".join(_objects.encode([SCALARS[:4], ARRAYS[:3], b"a", pa.table({"s": [["a"], None]})], False))
+    stored = b"".join(_codec.encode([SCALARS[:4], ARRAYS[:3], b"a", pa.table({"s": [["a"], None]})], False))
     choices = random.Random(1)
     for _ in range(1000):
         damaged = bytearray(stored)
         damaged[choices.randrange(len(stored))] = choices.choice(b'019-"[],\0\xff')
         try:
-            _objects.decode(damaged, False)
+            _codec.decode(damaged, False)
         except mcomp.UsageError:
             continue
 

@@ -6,7 +6,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import mcomp._transfer
+import mcomp._array._transfer
 import numpy as np
 import pytest
 from support import run
@@ -14,7 +14,7 @@ from support import run
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(mcomp._transfer, "_MAX_RUNS", 7)
+    monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 7)
     monkeypatch.setattr(mcomp._display, "PART", 3 * 4096)
 
 
@@ -43,8 +43,8 @@ def test_a_late_error_changes_nothing(name):
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("method", ["__setitem__", "add_at"])
 def test_an_error_after_the_first_piece_has_an_unknown_outcome(name, method, monkeypatch):
-    array, send = mcomp.create(name, 100), mcomp._transfer._send_piece
-    monkeypatch.setattr(mcomp._transfer, "_send_piece", lambda *arguments: (send(*arguments), mcomp.remove(name)))
+    array, send = mcomp.create(name, 100), mcomp._array._transfer._send_piece
+    monkeypatch.setattr(mcomp._array._transfer, "_send_piece", lambda *arguments: (send(*arguments), mcomp.remove(name)))
     with pytest.raises(mcomp.UnknownOutcomeError):
         getattr(array, method)(range(100), 1)
     with pytest.raises(FileNotFoundError):
@@ -115,7 +115,7 @@ def test_the_stride_of_a_label_is_checked(name):
 
 @pytest.mark.parametrize(("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)])
 def test_rows_do_not_tear(name, rows, length, monkeypatch):
-    monkeypatch.setattr(mcomp._transfer, "_MAX_RUNS", 150)
+    monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 150)
     monkeypatch.setattr(mcomp._display, "PART", 25 * 4096)
     array = mcomp.create(name, (rows, length), "u1", align_rows=length.bit_count() > 1)
     indices = [np.random.default_rng(1).permutation(rows), slice(1, None), np.arange(rows) > 0, slice(None, None, -1)]

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import mcomp
 import numpy as np
 import pytest
-from mcomp import _signals
+from mcomp._array import _signals
 from support import TIMEOUT
 
 INDICES = [3, ..., (2, 1), (slice(None), 1), slice(None, None, -2), [4, 0, 4], np.arange(6) > 3, slice(0, 0)]

@@ -20,7 +20,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _copies, _default_cluster, _mappings
+from mcomp import _default_cluster, _mappings
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
@@ -46,6 +46,7 @@ from mcomp._errors import (
     WaitError,
 )
 from mcomp._mappings import pin, sync
+from mcomp._objects import _copies
 
 if TYPE_CHECKING:
     from mcomp._array import Array
@@ -91,7 +92,7 @@ def scratch(
 
     A failed start raises `ConnectionError` with the name of the machine.
     """
-    from mcomp._scratch import Scratch
+    from mcomp._jobs._scratch import Scratch
 
     return Scratch(servers, size, replicas, on, snapshots)
 

@@ -51,6 +51,6 @@ def create() -> DefaultCluster:
     """The default cluster of this process."""
     if "RAY_RAYLET_PID" not in os.environ:
         return DefaultCluster()
-    from mcomp._on_ray import WorkerDefault
+    from mcomp._jobs._on_ray import WorkerDefault
 
     return WorkerDefault()

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
+from mcomp._array._view import View
 from mcomp._errors import Error
-from mcomp._view import View
 
 if TYPE_CHECKING:
     _PlainCopies = np.ndarray[Any, Any]

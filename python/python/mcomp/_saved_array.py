@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
-from mcomp import _core, _display, _label, _snapshots
-from mcomp._array import Array
+from mcomp import _core, _display, _snapshots
+from mcomp._array import Array, _label
 from mcomp._errors import make
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from mcomp._errors import make
 
 if TYPE_CHECKING:
     from mcomp._array import Array
-    from mcomp._view import View
+    from mcomp._array._view import View
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,9 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _copies, _core, _objects, _values
+from mcomp import _core, _values
 from mcomp._errors import NotFoundError, UsageError, make
+from mcomp._objects import _codec, _copies
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ def put(
         return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else (), align_rows, placement)
     if align_rows:
         raise make("usage", f"a {type(value).__name__} has no rows to align: leave out align_rows, or put an ndarray")
-    pieces = _objects.encode(value, allow_pickle)
+    pieces = _codec.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))
     _values.store(core, name, pieces, size, (label, _values.IMMUTABLE), replace, placement.parts(core, size, 1))
@@ -58,7 +59,7 @@ def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
 def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
     """The object in the bytes of a name."""
     try:
-        return _objects.decode(memory, allow_pickle)
+        return _codec.decode(memory, allow_pickle)
     except UsageError as error:
         raise make(error.kind, f"{name!r} was not loaded: {error}") from error
 
@@ -85,7 +86,8 @@ def _is_array(value: Any) -> bool:
         return False
     import numpy as np
 
-    from mcomp import _array, _ndarrays
+    from mcomp import _array
+    from mcomp._objects import _ndarrays
 
     is_array = _ndarrays.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
     return is_array and not value.dtype.hasobject

@@ -2,7 +2,7 @@
 
 import sys
 
-import mcomp._transfer
+import mcomp._array._transfer
 import numpy as np
 import pytest
 import torch
@@ -25,8 +25,8 @@ def test_workers_load_each_row_once(name, start):
 
 def test_a_batch_is_one_call(name, monkeypatch):
     table = mcomp.put(name, np.arange(20).reshape(10, 2))
-    calls, read = [], mcomp._transfer.read
-    monkeypatch.setattr(mcomp._transfer, "read", lambda *arguments: calls.append(read(*arguments)))
+    calls, read = [], mcomp._array._transfer.read
+    monkeypatch.setattr(mcomp._array._transfer, "read", lambda *arguments: calls.append(read(*arguments)))
     batches = [batch.tolist() for batch in DataLoader(Subset(table, [9, 0, 4]), 2)]
     assert (batches, len(calls)) == ([[[18, 19], [0, 1]], [[8, 9]]], 2)
 

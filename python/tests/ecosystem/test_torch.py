@@ -7,7 +7,7 @@ import mcomp
 import numpy as np
 import pytest
 import torch
-from mcomp import _objects
+from mcomp._objects import _codec
 
 pytestmark = pytest.mark.filterwarnings("error", "ignore:.*nested tensors")
 
@@ -71,7 +71,7 @@ def test_a_store_changes_only_its_own_result(name):
     first += 1
     assert (first.sum(), mcomp.get(name).sum()) == (18, 9)
     memory = mcomp.read(name)
-    _objects.decode(memory, False).zero_()
+    _codec.decode(memory, False).zero_()
     assert memory == mcomp.read(name)
 
 
@@ -98,7 +98,7 @@ def test_a_forged_tensor_is_rejected():
         leaf = {"kind": "tensor", "dtype": "int64", "shape": [8], "strides": [1], "offset": 0, "buffer": 0}
         leaf |= {"requires_grad": False, "is_parameter": False} | changes
         tree = json.dumps({"buffers": [64], "leaves": [leaf], "value": ["leaf", 0]}).encode()
-        return _objects.decode(b"mcomp.o1" + struct.pack("<Q", len(tree)) + tree + bytes(128), False)
+        return _codec.decode(b"mcomp.o1" + struct.pack("<Q", len(tree)) + tree + bytes(128), False)
 
     assert decode().tolist() == [0] * 8
     for changes in [

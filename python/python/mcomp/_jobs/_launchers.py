@@ -82,11 +82,11 @@ def choose(on: Any) -> Launcher:
     if isinstance(on, str) and on == "slurm":
         return Launcher("--on=slurm")
     if isinstance(on, str) and on == "ray":
-        from mcomp._on_ray import RayLauncher
+        from mcomp._jobs._on_ray import RayLauncher
 
         return RayLauncher()
     if "distributed" in sys.modules and isinstance(on, sys.modules["distributed"].Client):
-        from mcomp._on_dask import DaskLauncher
+        from mcomp._jobs._on_dask import DaskLauncher
 
         return DaskLauncher(on)
     raise make("usage", f'on={on!r} names no machines: pass a Client of Dask, "ray", "slurm", or a list of ssh hosts')

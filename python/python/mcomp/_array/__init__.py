@@ -13,25 +13,13 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 
-from mcomp import (
-    _accumulate,
-    _assignment,
-    _cluster,
-    _core,
-    _display,
-    _label,
-    _mapped,
-    _mappings,
-    _ndarrays,
-    _shards,
-    _signals,
-    _transfer,
-    _values,
-)
+from mcomp import _cluster, _core, _display, _mapped, _mappings, _shards, _values
+from mcomp._array import _accumulate, _assignment, _label, _signals, _transfer
+from mcomp._array._operators import Operators, read_only
+from mcomp._array._view import View, is_element
 from mcomp._errors import MapError, NotFoundError, make
-from mcomp._operators import Operators, read_only
+from mcomp._objects import _ndarrays
 from mcomp._places import find, handle_of
-from mcomp._view import View, is_element
 
 if TYPE_CHECKING:
     import dask.array

@@ -24,10 +24,10 @@ from typing import Any
 
 import numpy as np
 
+from mcomp._array._view import View
 from mcomp._core import Allocation
 from mcomp._errors import make
 from mcomp._values import ARRAY, OBJECT
-from mcomp._view import View
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such as "M8[s/0]"."""

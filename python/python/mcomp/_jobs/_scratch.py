@@ -16,10 +16,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import mcomp
-from mcomp import _command, _launchers
+from mcomp import _command
 from mcomp._cluster import Cluster
 from mcomp._errors import make
-from mcomp._launchers import Launcher
+from mcomp._jobs import _launchers
+from mcomp._jobs._launchers import Launcher
 
 _SECTIONS = ""
 """Further sections of mcomp.cfg, for tests."""

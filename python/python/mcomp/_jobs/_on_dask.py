@@ -15,7 +15,7 @@ from tornado.ioloop import PeriodicCallback
 import mcomp
 from mcomp._cluster import Cluster
 from mcomp._errors import make
-from mcomp._launchers import Invitation, Launcher, is_private
+from mcomp._jobs._launchers import Invitation, Launcher, is_private
 
 _END_TIMEOUT = 10
 """Seconds for which a silent worker delays the end of the cluster."""

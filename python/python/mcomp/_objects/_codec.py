@@ -26,9 +26,9 @@ import sys
 from collections import OrderedDict
 from typing import Any
 
-from mcomp import _tables, _tensors
-from mcomp._buffers import Buffers, Leaf, UnsupportedError, aligned
 from mcomp._errors import Error, make
+from mcomp._objects import _tables, _tensors
+from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError, aligned
 from mcomp._values import OBJECT
 
 __all__ = ["OBJECT", "decode", "encode"]
@@ -125,7 +125,7 @@ class _Encoder:
         if type(value) is bytes:
             return {"kind": "bytes", "buffer": self._buffers.add(value)}
         if _is_instance(value, "numpy", "ndarray") or _is_instance(value, "numpy", "generic"):
-            from mcomp import _ndarrays
+            from mcomp._objects import _ndarrays
 
             return _ndarrays.describe(value, self._buffers)
         if _is_instance(value, "torch", "Tensor"):
@@ -170,7 +170,7 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change or end."""
         if _is_instance(value, "numpy", "ndarray"):
-            from mcomp import _ndarrays
+            from mcomp._objects import _ndarrays
 
             if _ndarrays.is_plain(value):
                 return sys.modules["numpy"].asarray(value).__reduce_ex__(5)
@@ -213,7 +213,7 @@ def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
         case "bytes":
             return bytes(buffers.take(leaf["buffer"]))
         case "array" | "scalar":
-            from mcomp import _ndarrays
+            from mcomp._objects import _ndarrays
 
             return _ndarrays.load(leaf, buffers)
         case "tensor":

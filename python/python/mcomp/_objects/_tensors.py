@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from mcomp._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
 def is_plain(value: Any) -> bool:

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _index
+from mcomp._array import _index
+from mcomp._array._index import Kind, Lookup
 from mcomp._errors import make
-from mcomp._index import Kind, Lookup
 
 BLOCK = 4096
 """Bytes of a block, the unit of atomicity."""

@@ -19,7 +19,7 @@ from mcomp import _core
 from mcomp._cluster import _open
 from mcomp._default_cluster import DefaultCluster
 from mcomp._errors import make
-from mcomp._launchers import TIMEOUT, Invitation, Launcher, is_private
+from mcomp._jobs._launchers import TIMEOUT, Invitation, Launcher, is_private
 
 
 class RayLauncher(Launcher):

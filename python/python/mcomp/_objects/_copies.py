@@ -115,7 +115,7 @@ def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> m
 
 def _map(path: str, size: int) -> memoryview | None:
     """Maps and holds a complete file. None if it is missing, or about to be removed."""
-    from mcomp._pages import map_privately
+    from mcomp._objects._pages import map_privately
 
     with contextlib.suppress(FileNotFoundError), _opened(path) as locked:
         if not _try_lock(locked, fcntl.LOCK_SH):
@@ -161,7 +161,7 @@ def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allo
 
 def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> None:
     """Writes each part while the next one arrives. Unlike a store to a mapping, a write reports a full folder."""
-    from mcomp._overlap import Overlap
+    from mcomp._objects._overlap import Overlap
 
     # A killed filler may have left bytes.
     os.ftruncate(file, 0)

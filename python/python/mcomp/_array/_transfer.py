@@ -18,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
-from mcomp._index import Kind
-from mcomp._view import View
+from mcomp._array._index import Kind
+from mcomp._array._view import View
 
 _MIN_RUNS, _MAX_RUNS = 1 << 13, 1 << 16
 """Limits of the runs in a piece."""

@@ -13,7 +13,7 @@ import re
 import sys
 from typing import Any
 
-from mcomp._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 _OLDEST_ARROW = 15
 """Major version. Arrow before 14.0.1 loads pickles that it finds in a schema."""

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _label, _transfer
-from mcomp._buffers import Buffers, Leaf, UnsupportedError
-from mcomp._view import View
+from mcomp._array import _label, _transfer
+from mcomp._array._view import View
+from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
 def is_plain(value: Any) -> bool:

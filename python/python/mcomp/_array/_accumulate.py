@@ -8,9 +8,10 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _transfer
+from mcomp import _core
+from mcomp._array import _transfer
+from mcomp._array._view import View
 from mcomp._errors import make
-from mcomp._view import View
 
 Operation = Literal["add", "min", "max"]
 

@@ -12,10 +12,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _display, _transfer
+from mcomp import _core, _display
+from mcomp._array import _transfer
+from mcomp._array._index import Kind
+from mcomp._array._view import View
 from mcomp._errors import Error, make
-from mcomp._index import Kind
-from mcomp._view import View
 
 _MAX_BYTES, _MAX_RUNS = 1 << 24, 1 << 16
 """Limits of a short write."""

@@ -1,0 +1,1 @@
+"""Immutable objects: their byte format, and the copy that the processes of a machine share."""

@@ -168,7 +168,7 @@ def test_a_failed_store_leaves_one_version(core, error, call, is_done):
 
 
 def test_shared_memory_that_cannot_be_mapped_leaves_no_name(core, monkeypatch):
-    monkeypatch.setattr(mcomp._default, "_opened", Failing(core, "open", mcomp.MapError, False))
+    monkeypatch.setattr(mcomp._default._client, "opened", Failing(core, "open", mcomp.MapError, False))
     with pytest.raises(mcomp.MapError):
         SharedMemory(create=True, size=10)
     assert mcomp.ls() == []

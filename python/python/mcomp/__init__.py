@@ -20,7 +20,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _default_cluster, _mappings
+from mcomp import _cluster, _mappings
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from mcomp._shards import Shard
     from mcomp._snapshots import Snapshot
 
-_default = _default_cluster.create()
+_default = _cluster.default_cluster
 atexit.register(_default.close)
 atexit.register(_copies.release)
 os.register_at_fork(after_in_child=_mappings.renew_after_fork)
@@ -100,11 +100,17 @@ def scratch(
 def __getattr__(name: str) -> Any:
     """Imports the parts that need NumPy or other packages at their first use."""
     if name == "Array":
-        return importlib.import_module("mcomp._array").Array
+        from mcomp._array import Array
+
+        return Array
     if name == "Shard":
-        return importlib.import_module("mcomp._shards").Shard
+        from mcomp._shards import Shard
+
+        return Shard
     if name == "Snapshot":
-        return importlib.import_module("mcomp._snapshots").Snapshot
+        from mcomp._snapshots import Snapshot
+
+        return Snapshot
     if name in ("shared_memory", "zarr"):
         return importlib.import_module(f"mcomp.{name}")
     raise AttributeError(f"module 'mcomp' has no attribute {name!r}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from mcomp._errors import Error, make
 from mcomp._places import Place, find, handle_of, locate
@@ -12,7 +12,13 @@ from mcomp._places import Place, find, handle_of, locate
 if TYPE_CHECKING:
     from mcomp import _core
     from mcomp._array import Array
-    from mcomp._cluster import Cluster
+
+
+class _Cluster(Protocol):
+    """What a batch needs from `mcomp.Cluster`, which imports this module."""
+
+    @property
+    def _core(self) -> _core.Cluster: ...
 
 
 class Batch:
@@ -21,7 +27,7 @@ class Batch:
     `results` then has one entry for each operation: its value, or its exception. The block raises if any has failed.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: _Cluster) -> None:
         self.results: list[bytes | int | Error | None] = []
         self._core = cluster._core
         self._find = functools.cache(find)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import functools
 import operator
 import os
-import stat
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, overload
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Self, overload
 
-from mcomp import _command, _core
+from mcomp import _core, _pickles
 from mcomp._batch import Batch
+from mcomp._client import Client, open_core
 from mcomp._core import Allocation
+from mcomp._default_client import default_client
 from mcomp._display import Status
-from mcomp._errors import Error, LockLostError, NotFoundError, WaitError, make
+from mcomp._errors import LockLostError, NotFoundError, WaitError, make
 from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
@@ -39,13 +39,17 @@ class Cluster:
         seeds: str | Iterable[str] | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._opened: _core.Cluster | None = _open(config, timeout, seeds)
+        self._client = Client(open_core(config, seeds=seeds, timeout=timeout))
+
+    @classmethod
+    def _from_client(cls, client: Client) -> Self:
+        cluster = cls.__new__(cls)
+        cluster._client = client
+        return cluster
 
     @property
     def _core(self) -> _core.Cluster:
-        if (opened := self._opened) is None:
-            opened = self._opened = _open(None, None)
-        return opened
+        return self._client.core
 
     def __enter__(self) -> Cluster:
         return self
@@ -54,12 +58,12 @@ class Cluster:
         self.close()
 
     def __repr__(self) -> str:
-        if self._opened is None:
+        if self._client.opened is None:
             return "<mcomp.Cluster, not used yet>"
         return f"<mcomp.Cluster {self.name!r} of {self.config}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, _identity(self._core)
+        return _unpickle, _pickles.identity_of(self._core)
 
     @property
     def name(self) -> str:
@@ -78,8 +82,9 @@ class Cluster:
 
     def close(self) -> None:
         """Releases the locks of this client, and its arrays with lifetime "process". The next call connects again."""
-        if self._opened is not None:
-            self._opened.close()
+        opened = self._client.opened
+        if opened is not None:
+            opened.close()
 
     def reconnect(self) -> None:
         """Accepts the present memory after a `RestoredError`. Arrays must be attached again."""
@@ -106,7 +111,7 @@ class Cluster:
     def read_into(self, place: Place, into: Any) -> None:
         """Fills a contiguous buffer, such as a `bytearray` or a NumPy array."""
         if type(place) is int:
-            (self._opened or self._core).read_into(place, into)
+            (self._client.opened or self._core).read_into(place, into)
             return
         handle, addr, _ = locate(self._core, place, memoryview(into).nbytes)
         handle.read_into(addr, into)
@@ -283,7 +288,7 @@ class Cluster:
         """
         from mcomp import _snapshots
 
-        return _snapshots.create(self)
+        return _snapshots.create(self._client)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
         """Opens a snapshot file. This needs no server, and `mcomp.open_snapshot` needs no mcomp.cfg.
@@ -294,7 +299,7 @@ class Cluster:
         """
         from mcomp import _snapshots
 
-        return _snapshots.open_snapshot(self, path, unsigned)
+        return _snapshots.open_snapshot(self._client, path, unsigned)
 
     # Locks
 
@@ -315,9 +320,7 @@ class Cluster:
                 if error.kind != "locked" or left < _LONG_WAIT:
                     raise
         try:
-            held = Held.__new__(Held)
-            held._opened = lock.cluster
-            yield held
+            yield Held._from_client(Client(lock.cluster))
         finally:
             _release(lock, name)
 
@@ -327,7 +330,6 @@ class Cluster:
 
 
 _LONG_WAIT = 600.0
-_SEEDS = "seeds:"
 
 
 class Held(Cluster):
@@ -345,60 +347,16 @@ def _release(lock: _core.Lock, name: str) -> None:
         raise make(error.kind, text) from error
 
 
-def _open(
-    config: str | os.PathLike[str] | None, timeout: float | None, seeds: str | Iterable[str] | None = None
-) -> _core.Cluster:
-    listed = seeds if seeds is None or isinstance(seeds, str) else ",".join(seeds)
-    return _core.Cluster(config, listed, timeout, os.environ.get("MCOMP_PROGRAM") or _command.path())
-
-
-def _default_cluster() -> Cluster:
-    import mcomp
-
-    return mcomp._default
-
-
-def _identity(core: _core.Cluster) -> tuple[str, str]:
-    """The name of a cluster and the path of its mcomp.cfg, for a pickle."""
-    if core.fence is not None:
-        raise TypeError("the holder of a lock is one process: send the name of the lock, and lock it there")
-    return core.name, str(core.config)
+default_cluster = Cluster._from_client(default_client)
+"""The cluster whose methods are the module-level functions of `mcomp`."""
 
 
 def _unpickle(name: str, config: str) -> Cluster:
-    """The cluster of a pickle. Another machine may have its mcomp.cfg at another path, as that of the default cluster."""
-    default, default_name = _default_cluster(), None
-    with suppress(Error):
-        default_name = default.name
-    if default_name == name and default.config == config:
-        return default
-    try:
-        return _shared_client(name, config)
-    except Error as error:
-        if default_name == name:
-            return default
-        cure = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
-        raise make("usage", f"the pickle belongs to cluster {name!r}: {cure}") from error
+    client = _pickles.client_of(name, config)
+    return default_cluster if client is default_client else _shared_cluster(client)
 
 
 @functools.lru_cache(16)
-def _shared_client(name: str, config: str) -> Cluster:
-    """All pickles of one cluster use the same connections."""
-    if config.startswith(_SEEDS):
-        cluster = Cluster(seeds=config.removeprefix(_SEEDS))
-    elif _is_planted(Path(config)):
-        raise make("usage", f"{config} is missing, or another user has put it into a shared folder")
-    else:
-        cluster = Cluster(config)
-    if cluster.name != name:
-        raise make("usage", f"{config} describes cluster {cluster.name!r}")
-    return cluster
-
-
-def _is_planted(path: Path) -> bool:
-    """Whether another user owns the part of `path` in a folder such as /tmp, or could create it before the file is read."""
-    try:
-        shared = (entry for entry in (path, *path.parents) if entry.parent.stat().st_mode & stat.S_IWOTH)
-        return any(entry.lstat().st_uid not in (0, os.geteuid()) for entry in shared)
-    except OSError:
-        return True
+def _shared_cluster(client: Client) -> Cluster:
+    """Wrap a client. The cache makes all pickles of one cluster load as the same object."""
+    return Cluster._from_client(client)

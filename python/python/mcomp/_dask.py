@@ -17,20 +17,37 @@ import pickle
 import socket
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import dask.array
+import numpy as np
 from dask.array.core import normalize_chunks, slices_from_chunks
 from numpy.typing import NDArray
 
-if TYPE_CHECKING:
-    from mcomp._array import Array
-    from mcomp._shards import Shard
+
+class Array(Protocol):
+    """What we need from `mcomp.Array`, which imports this module."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]: ...
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+    @property
+    def order(self) -> str: ...
+    def read(self, index: Any = ...) -> NDArray[Any]: ...
 
 
-def to_dask(array: Array, chunks: Any) -> dask.array.Array:
+class Shard(Protocol):
+    """What we need from `mcomp.Shard`."""
+
+    @property
+    def rows(self) -> slice: ...
+    @property
+    def host(self) -> str: ...
+
+
+def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.Array:
     """See `Array.to_dask`."""
-    shards = array.shards
     lengths = _chunk_lengths(array, shards, chunks)
     indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
     # A token of the contents would cover no later write.
@@ -87,7 +104,7 @@ def _load(pickled: bytes) -> Array:
 
 def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tuple[tuple[int, ...], ...]:
     """The lengths that Dask gives the chunks in each dimension, with a further border between any two shards."""
-    if array.size == 0 or array.ndim == 0:
+    if not array.shape or 0 in array.shape:
         return tuple((length,) for length in array.shape)
     # Dask grows automatic chunks from this shape, which is contiguous in the memory.
     seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)

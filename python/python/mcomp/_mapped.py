@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array._view import View
 from mcomp._errors import Error
 
 if TYPE_CHECKING:
@@ -105,9 +104,16 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         return _plain_if_copy(super().ravel(*arguments, **keywords))
 
 
-def new(source: Source, memory: NDArray[np.uint8], view: View) -> MappedArray:
+def new(
+    source: Source,
+    memory: NDArray[np.uint8],
+    dtype: np.dtype[Any],
+    shape: tuple[int, ...],
+    strides: tuple[int, ...],
+    offset: int,
+) -> MappedArray:
     """The elements of `view` in `memory`, which has the mapped bytes of the source."""
-    array = MappedArray(view.shape, view.dtype, memory, view.offset, view.strides)
+    array = MappedArray(shape, dtype, memory, offset, strides)
     array._origin = source, memory
     return array
 
@@ -134,7 +140,7 @@ def _map_again(
 ) -> MappedArray:
     whole = source.mapped(mode)
     assert isinstance(whole, MappedArray)
-    return new(source, whole._origin[1], View(dtype, shape, strides, offset))
+    return new(source, whole._origin[1], dtype, shape, strides, offset)
 
 
 def _place(array: MappedArray) -> _Place | None:

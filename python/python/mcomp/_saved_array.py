@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
-from mcomp import _core, _display, _snapshots
+from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
 from mcomp._errors import make
 
@@ -90,4 +90,4 @@ def _not_in_memory(kind: str, name: str) -> Exception:
 
 
 def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:
-    return SavedArray(_snapshots.reopen(path, fingerprint), name)
+    return SavedArray(_pickles.reopen_snapshot(path, fingerprint), name)

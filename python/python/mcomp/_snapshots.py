@@ -10,23 +10,17 @@ import contextlib
 import mmap
 import os
 import warnings
-import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _cluster, _core, _display, _store, _values
-from mcomp._cluster import Cluster, _default_cluster, _identity
+from mcomp import _core, _display, _pickles, _store, _values
+from mcomp._client import Client
+from mcomp._default_client import default_client
 from mcomp._errors import DeniedError, Error, NotFoundError, make
 
 if TYPE_CHECKING:
     from mcomp._array import Array
-
-_open_files: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = weakref.WeakValueDictionary()
-"""The accepted files of this process by path and fingerprint. A pickle finds them here, also after they were pruned."""
-
-_Identity = tuple[str, str]
-"""The cluster of a pickle. Only a restore opens it, because the files may outlast it."""
 
 
 class _NoSuchKeyError(NotFoundError, KeyError):
@@ -60,8 +54,12 @@ class Snapshot:
     open while this object or one of its arrays exists, so it may be deleted meanwhile.
     """
 
-    def __init__(self, files: _core.Dataset | _Unopened, cluster: Cluster | _Identity, unsigned: bool) -> None:
-        self._files, self._cluster, self._unsigned = files, cluster, unsigned
+    def __init__(self, files: _core.Dataset | _Unopened, client: Client | _pickles.Identity, unsigned: bool) -> None:
+        self._files = files
+        # After unpickling, this is only the cluster's identity. The files can outlive the cluster,
+        # so we don't open a client until `restore` needs one.
+        self._client = client
+        self._unsigned = unsigned
 
     @property
     def path(self) -> str:
@@ -79,10 +77,13 @@ class Snapshot:
         return f"<mcomp.Snapshot {self.path!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        cluster = None if self._cluster is _default_cluster() else self._cluster
-        if isinstance(cluster, Cluster):
-            cluster = _identity(cluster._core)
-        return _unpickle, (self.path, self._dataset.fingerprint, cluster, self._unsigned)
+        if self._client is default_client:
+            identity = None
+        elif isinstance(self._client, Client):
+            identity = _pickles.identity_of(self._client.core)
+        else:
+            identity = self._client
+        return _unpickle, (self.path, self._dataset.fingerprint, identity, self._unsigned)
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
         return "mcomp.Snapshot", self._dataset.fingerprint
@@ -130,59 +131,49 @@ class Snapshot:
         Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and their labels exceed 64 KiB,
         which is about 700 arrays.
         """
-        cluster = self._cluster if isinstance(self._cluster, Cluster) else _cluster._unpickle(*self._cluster)
-        dataset, core = self._dataset, cluster._core
+        client = self._client
+        if not isinstance(client, Client):
+            client = _pickles.client_of(*client)
+        dataset = self._dataset
+        core = client.core
         # The file may have been opened without a cluster, and so without a secret.
         dataset.authenticate(core, self._unsigned)
         with _progress(prefix) as report:
             return dataset.restore(core, prefix, prefix if to is None else to, report)
 
 
-def create(cluster: Cluster) -> Snapshot:
+def create(client: Client) -> Snapshot:
     """See `Cluster.snapshot`."""
-    core = cluster._core
+    core = client.core
     with _progress("snapshot") as report:
         created = _core.create_snapshot(core, report)
     if flaw := _flaw_of(created):
         warnings.warn(_core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)
     try:
-        return Snapshot(files.open(), cluster, False)
+        return Snapshot(files.open(), client, False)
     except Error:
         # A program that only saves needs no access to the file. Any other one gets the error at its first use.
-        return Snapshot(files, cluster, False)
+        return Snapshot(files, client, False)
 
 
-def open_snapshot(cluster: Cluster, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
+def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
     """See `Cluster.open_snapshot`."""
     if "://" in os.fsdecode(path):
         raise make("usage", f"{path!r} is no path of this machine: copy the file and those that it builds on into a folder")
     if os.path.isdir(path):
         raise make("bad_data", f"{os.fsdecode(path)} is a folder: name one of its files, which end with .mcs")
     dataset = _core.Dataset(os.path.realpath(path))
-    return Snapshot(_accept(dataset, cluster._opened, unsigned), cluster, unsigned)
+    return Snapshot(_accept(dataset, client.opened, unsigned), client, unsigned)
 
 
-def reopen(path: str, fingerprint: str) -> _core.Dataset:
-    """The files of a pickle."""
-    if (dataset := _open_files.get((path, fingerprint))) is not None:
-        return dataset
-    try:
-        dataset = _core.Dataset(path)
-    except NotFoundError as error:
-        raise make("not_found", f"{error}: the pickle of a snapshot needs its file at the same path") from error
-    if dataset.fingerprint != fingerprint:
-        raise make("not_found", f"{path} is another snapshot than the one that was pickled: open it again")
-    return _open_files.setdefault((path, fingerprint), dataset)
-
-
-def _unpickle(path: str, fingerprint: str, cluster: _Identity | None, unsigned: bool) -> Snapshot:
-    return Snapshot(reopen(path, fingerprint), cluster or _default_cluster(), unsigned)
+def _unpickle(path: str, fingerprint: str, identity: _pickles.Identity | None, unsigned: bool) -> Snapshot:
+    return Snapshot(_pickles.reopen_snapshot(path, fingerprint), identity or default_client, unsigned)
 
 
 def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) -> _core.Dataset:
     dataset.authenticate(core, unsigned)
-    _open_files[str(dataset.path), dataset.fingerprint] = dataset
+    _pickles.remember_snapshot(dataset)
     return dataset
 
 

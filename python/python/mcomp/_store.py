@@ -87,9 +87,9 @@ def _is_array(value: Any) -> bool:
     import numpy as np
 
     from mcomp import _array
-    from mcomp._objects import _ndarrays
+    from mcomp._array import _transfer
 
-    is_array = _ndarrays.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
+    is_array = _transfer.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
     return is_array and not value.dtype.hasobject
 
 

@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from mcomp import _core, _mappings, _values
-from mcomp._cluster import Cluster, _default_cluster, _identity, _unpickle
+from mcomp import _core, _mappings, _pickles, _values
+from mcomp._cluster import Cluster, _unpickle, default_cluster
 from mcomp._errors import Error, ExistsError
 from mcomp._places import find
 
@@ -58,7 +58,7 @@ class SharedMemory:
             raise ValueError("'size' must be a positive number different from zero")
         if name is None and not create:
             raise ValueError("'name' can only be None if create=True")
-        self._core = core = (cluster or _default_cluster())._core
+        self._core = core = (cluster or default_cluster)._core
         allocation = find(core, name) if name is not None and not create else _create(core, name, size)
         self._name, self._size = allocation.name or "", allocation.size
         try:
@@ -75,7 +75,7 @@ class SharedMemory:
         weakref.finalize(self._buf, lambda _: None, mapping).atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach, (self.__class__, self._name, *_identity(self._core))
+        return _attach, (self.__class__, self._name, *_pickles.identity_of(self._core))
 
     def __repr__(self) -> str:
         return f"{self.__class__.__name__}({self._name!r}, size={self._size})"
@@ -183,7 +183,7 @@ class ShareableList(Sequence[Any]):
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach, (self.__class__, self.shm.name, *_identity(self.shm._core))
+        return _attach, (self.__class__, self.shm.name, *_pickles.identity_of(self.shm._core))
 
     def __repr__(self) -> str:
         try:

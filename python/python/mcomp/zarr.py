@@ -23,7 +23,7 @@ from zarr.storage import StorePath
 
 from mcomp import _values
 from mcomp._array import _JOBLIB_PROTOCOL
-from mcomp._cluster import Cluster, _default_cluster
+from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import ExistsError, NotFoundError
 
 
@@ -51,7 +51,7 @@ class Store(_Store):
     def __init__(self, prefix: str, *, cluster: Cluster | None = None, read_only: bool = False) -> None:
         super().__init__(read_only=read_only)
         self._prefix = prefix.strip("/")
-        self._cluster = cluster or _default_cluster()
+        self._cluster = cluster or default_cluster
 
     def __str__(self) -> str:
         return f"mcomp://{self._prefix}"

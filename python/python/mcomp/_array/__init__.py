@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 
-from mcomp import _cluster, _core, _display, _mapped, _mappings, _shards, _values
+from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
 from mcomp._array import _accumulate, _assignment, _label, _signals, _transfer
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element
 from mcomp._errors import MapError, NotFoundError, make
-from mcomp._objects import _ndarrays
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
@@ -128,7 +127,7 @@ class Array(Operators):
         """
         from mcomp import _dask
 
-        return _dask.to_dask(self, chunks)
+        return _dask.to_dask(self, self.shards, chunks)
 
     def _facts(self) -> dict[str, object]:
         # A server may hold bytes of a whole array, although no row begins there.
@@ -146,7 +145,7 @@ class Array(Operators):
     # Pickles and caches
 
     def __reduce__(self) -> tuple[Any, ...]:
-        identity, allocation = _cluster._identity(self._handle), self._allocation
+        identity, allocation = _pickles.identity_of(self._handle), self._allocation
         return _unpickle, (identity, self.name, allocation.addr, allocation.generation, self._mode, self._rows)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
@@ -275,7 +274,7 @@ class Array(Operators):
             self._handle, self._allocation, used, is_reader=is_reader, is_read_only=is_read_only, prefetch=prefetch
         )
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return _mapped.new(self, np.frombuffer(memory, "u1"), View(self.dtype, self.shape, self._whole.strides, 0))
+        return _mapped.new(self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0)
 
     def __dlpack__(
         self,
@@ -416,7 +415,7 @@ def put(
 ) -> Array:
     """See `Cluster.put`."""
     data = np.asarray(array)
-    order = "C" if align_rows else _ndarrays.order_of(data)
+    order = "C" if align_rows else _transfer.order_of(data)
     view = View.dense(data.dtype, data.shape, order)
     if align_rows:
         view = view.with_aligned_rows(order)
@@ -443,7 +442,7 @@ def _unpickle(
     _checksum: int | None = None,
 ) -> Array:
     """The array of a pickle, which may have another name by now. The checksum only serves the hash of the pickle."""
-    core = _cluster._unpickle(*identity)._core
+    core = _pickles.client_of(*identity).core
     allocation = core.find_at(addr)
     if allocation is None or allocation.generation != generation:
         raise make("not_found", f"{name!r} was removed, replaced or restored after it was pickled: attach it again")

@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._array._index import Kind
+from mcomp._array._transfer import is_plain
 from mcomp._array._view import View, is_element
-from mcomp._objects._ndarrays import is_plain
 
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:

@@ -83,6 +83,18 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
             advance(piece.nbytes)
 
 
+def is_plain(value: Any) -> bool:
+    """Whether a value is an array that consists of its elements only. Other subclasses may have masks or units."""
+    kind = type(value)
+    is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
+    return isinstance(value, np.ndarray) and (kind is np.ndarray or is_mapped)
+
+
+def order_of(array: NDArray[Any]) -> str:
+    """The order in which an array needs no copy, if there is one."""
+    return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
+
+
 def copy_of(array: NDArray[Any]) -> NDArray[Any]:
     """A copy in C order. NumPy's own copy would have old bytes of the heap in the padding of records."""
     copy = np.zeros(array.shape, array.dtype)

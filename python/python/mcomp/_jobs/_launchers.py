@@ -7,15 +7,11 @@ of the cluster.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from mcomp import _command
-from mcomp._errors import make
 
 TIMEOUT = 120
 """Seconds for a step on another machine."""
@@ -71,30 +67,3 @@ class Launcher:
     def shared(self, config: str) -> Iterator[None]:
         """Makes the cluster the default of the launcher's workers."""
         yield
-
-
-def choose(on: Any) -> Launcher:
-    """The launcher for the argument `on` of `scratch`."""
-    if on is None:
-        return Launcher()
-    if isinstance(on, (list, tuple)) and on and all(isinstance(host, str) and "," not in host for host in on):
-        return Launcher(f"--on={','.join(on)},")
-    if isinstance(on, str) and on == "slurm":
-        return Launcher("--on=slurm")
-    if isinstance(on, str) and on == "ray":
-        from mcomp._jobs._on_ray import RayLauncher
-
-        return RayLauncher()
-    if "distributed" in sys.modules and isinstance(on, sys.modules["distributed"].Client):
-        from mcomp._jobs._on_dask import DaskLauncher
-
-        return DaskLauncher(on)
-    raise make("usage", f'on={on!r} names no machines: pass a Client of Dask, "ray", "slurm", or a list of ssh hosts')
-
-
-def is_private(config: str) -> bool:
-    """Whether the folder of a scratch cluster exists here. Any user can take its name after the end of the cluster."""
-    try:
-        return os.lstat(os.path.dirname(config)).st_uid == os.geteuid() and os.path.isfile(config)
-    except OSError:
-        return False

@@ -12,10 +12,11 @@ from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
 from tornado.ioloop import PeriodicCallback
 
-import mcomp
 from mcomp._cluster import Cluster
+from mcomp._default_client import default_client
 from mcomp._errors import make
-from mcomp._jobs._launchers import Invitation, Launcher, is_private
+from mcomp._jobs._discovery import is_private
+from mcomp._jobs._launchers import Invitation, Launcher
 
 _END_TIMEOUT = 10
 """Seconds for which a silent worker delays the end of the cluster."""
@@ -72,7 +73,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
         self._end = contextlib.ExitStack()
         if is_private(self.name):
             cluster = self._end.enter_context(Cluster(self.name))
-            self._end.enter_context(mcomp._default._replaced_by(cluster))
+            self._end.enter_context(default_client.replaced_by(cluster._core))
             check = PeriodicCallback(self._end_with_folder, _CHECK_INTERVAL_MS)
             self._end.callback(check.stop)
             check.start()

@@ -11,15 +11,15 @@ import json
 import operator
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
 
-import mcomp
 from mcomp import _command
 from mcomp._cluster import Cluster
+from mcomp._default_client import default_client
 from mcomp._errors import make
-from mcomp._jobs import _launchers
 from mcomp._jobs._launchers import Launcher
 
 _SECTIONS = ""
@@ -34,7 +34,7 @@ class Scratch(Cluster):
     ) -> None:
         if servers is not None and not hasattr(servers, "__index__"):
             raise TypeError(f"servers is a {type(servers).__name__}: give a number, and name the machines with on=")
-        launcher = _launchers.choose(on)
+        launcher = _choose_launcher(on)
         flags = [f"--size={size}", f"--replicas={operator.index(replicas)}", f"--sections={_SECTIONS}", *launcher.flags]
         if servers is not None:
             flags.append(f"--servers={operator.index(servers)}")
@@ -44,7 +44,7 @@ class Scratch(Cluster):
         with contextlib.ExitStack() as stack:
             creator = stack.enter_context(contextlib.closing(_Creator(flags)))
             super().__init__(creator.start(launcher))
-            stack.enter_context(mcomp._default._replaced_by(self))
+            stack.enter_context(default_client.replaced_by(self._core))
             stack.enter_context(launcher.shared(self.config))
             self._end = stack.pop_all()
         atexit.register(self.close)
@@ -57,6 +57,25 @@ class Scratch(Cluster):
             if os.getpid() == self._owner:
                 atexit.unregister(self.close)
                 self._end.close()
+
+
+def _choose_launcher(on: Any) -> Launcher:
+    """The launcher for the argument `on` of `scratch`."""
+    if on is None:
+        return Launcher()
+    if isinstance(on, (list, tuple)) and on and all(isinstance(host, str) and "," not in host for host in on):
+        return Launcher(f"--on={','.join(on)},")
+    if isinstance(on, str) and on == "slurm":
+        return Launcher("--on=slurm")
+    if isinstance(on, str) and on == "ray":
+        from mcomp._jobs._on_ray import RayLauncher
+
+        return RayLauncher()
+    if "distributed" in sys.modules and isinstance(on, sys.modules["distributed"].Client):
+        from mcomp._jobs._on_dask import DaskLauncher
+
+        return DaskLauncher(on)
+    raise make("usage", f'on={on!r} names no machines: pass a Client of Dask, "ray", "slurm", or a list of ssh hosts')
 
 
 class _Creator:

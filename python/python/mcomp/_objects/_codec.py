@@ -170,9 +170,9 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change or end."""
         if _is_instance(value, "numpy", "ndarray"):
-            from mcomp._objects import _ndarrays
+            from mcomp._array import _transfer
 
-            if _ndarrays.is_plain(value):
+            if _transfer.is_plain(value):
                 return sys.modules["numpy"].asarray(value).__reduce_ex__(5)
         return NotImplemented
 

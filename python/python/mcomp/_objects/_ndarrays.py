@@ -12,21 +12,9 @@ from mcomp._array._view import View
 from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
-def is_plain(value: Any) -> bool:
-    """Whether a value is an array that consists of its elements only. Other subclasses may have masks or units."""
-    kind = type(value)
-    is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
-    return isinstance(value, np.ndarray) and (kind is np.ndarray or is_mapped)
-
-
-def order_of(array: NDArray[Any]) -> str:
-    """The order in which an array needs no copy, if there is one."""
-    return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
-
-
 def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
     """The bytes of all elements, in the order of `order_of`."""
-    ordered = array if order_of(array) == "C" else array.T
+    ordered = array if _transfer.order_of(array) == "C" else array.T
     return _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
 
 
@@ -35,9 +23,9 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     array, is_scalar = np.asarray(value), isinstance(value, np.generic)
     if is_scalar and not _is_same_scalar(value, array[()]):
         raise UnsupportedError(f"{value!r} would return as {array[()]!r}: store its item()")
-    if not is_scalar and not is_plain(value):
+    if not is_scalar and not _transfer.is_plain(value):
         raise UnsupportedError(f"a {type(value).__name__} may have a mask or units: store its parts as plain arrays")
-    order = order_of(array)
+    order = _transfer.order_of(array)
     try:
         _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)
     except (TypeError, ValueError) as error:

@@ -1,0 +1,86 @@
+"""The client behind the module-level functions, which a scratch cluster can temporarily replace."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Iterator
+
+from mcomp import _core
+from mcomp._client import Client, open_core
+from mcomp._jobs import _discovery
+
+
+class DefaultClient(Client):
+    """A client for the default configuration, or for the newest scratch cluster that is running."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._replacements: list[_core.Cluster] = []
+        # What to restore after the last replacement: the client, $MCOMP_CONFIG and $MCOMP_SEEDS.
+        self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
+
+    @contextlib.contextmanager
+    def replaced_by(self, core: _core.Cluster) -> Iterator[None]:
+        """Make another cluster the default, for this process and the children it starts.
+
+        The blocks of several replacements can exit in any order. The newest remaining one wins.
+        """
+        if not self._replacements:
+            self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
+        self._replacements.append(core)
+        self._use(core, str(core.config))
+        try:
+            yield
+        finally:
+            self._replacements.remove(core)
+            if self._replacements:
+                newest = self._replacements[-1]
+                self._use(newest, str(newest.config))
+            else:
+                self._use(*self._original)
+
+    def _own(self) -> _core.Cluster | None:
+        """Return the value last assigned to `opened`, which a subclass might hide."""
+        return self.opened
+
+    def _use(self, opened: _core.Cluster | None, config: str | None, seeds: str | None = None) -> None:
+        self.opened = opened
+        for variable, value in (("MCOMP_CONFIG", config), ("MCOMP_SEEDS", seeds)):
+            if value is None:
+                os.environ.pop(variable, None)
+            else:
+                os.environ[variable] = value
+
+
+class RayWorkerClient(DefaultClient):
+    """The default client in a Ray worker, which prefers a scratch cluster of the worker's job.
+
+    Nobody tells the worker when such a cluster starts or stops, so we look for one on every call.
+    """
+
+    _assigned: _core.Cluster | None
+
+    @property
+    def opened(self) -> _core.Cluster | None:
+        if not self._replacements:
+            config = _discovery.config_of_ray_job()
+            if config is not None:
+                return _open_cached(config)
+        return self._assigned
+
+    @opened.setter
+    def opened(self, opened: _core.Cluster | None) -> None:
+        self._assigned = opened
+
+    def _own(self) -> _core.Cluster | None:
+        return self._assigned
+
+
+@functools.lru_cache(4)
+def _open_cached(config: str) -> _core.Cluster:
+    return open_core(config)
+
+
+default_client = RayWorkerClient() if "RAY_RAYLET_PID" in os.environ else DefaultClient()

@@ -1,0 +1,113 @@
+"""Lookup of the clusters and snapshot files that pickles refer to.
+
+Arrays, snapshots and clusters are pickled by reference, so the receiver must find the same cluster
+or file again. Such pickles can be stored in a cluster or on disk, and they name the function or
+class that loads them. Those must therefore keep their module and name; tests/test_imports.py lists
+them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import stat
+import weakref
+from pathlib import Path
+
+from mcomp import _core
+from mcomp._client import Client, open_core
+from mcomp._default_client import default_client
+from mcomp._errors import Error, NotFoundError, make
+
+Identity = tuple[str, str]
+"""How a pickle refers to a cluster: by its name and its `Cluster.config`."""
+
+_SEEDS = "seeds:"
+
+_open_snapshots: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = weakref.WeakValueDictionary()
+"""The snapshots that this process has accepted, by path and fingerprint.
+
+A pickle can still be loaded from here after its files have been pruned from the disk.
+"""
+
+
+def identity_of(core: _core.Cluster) -> Identity:
+    """Return the identity of a cluster. Refuses a lock holder, which must stay in its process."""
+    if core.fence is not None:
+        raise TypeError("the holder of a lock is one process: send the name of the lock, and lock it there")
+    return core.name, str(core.config)
+
+
+def client_of(name: str, config: str) -> Client:
+    """Return a client for the cluster that a pickle refers to.
+
+    We prefer the sender's configuration. Another machine might keep mcomp.cfg at a different path,
+    though, so we fall back to the default cluster if its name matches.
+    """
+    default_name = None
+    with contextlib.suppress(Error):
+        default_name = default_client.core.name
+    if default_name == name and str(default_client.core.config) == config:
+        return default_client
+    try:
+        return _shared_client(name, config)
+    except Error as error:
+        if default_name == name:
+            return default_client
+        cure = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
+        raise make("usage", f"the pickle belongs to cluster {name!r}: {cure}") from error
+
+
+@functools.lru_cache(16)
+def _shared_client(name: str, config: str) -> Client:
+    """Open a client. The cache lets all pickles from one cluster share their connections."""
+    if config.startswith(_SEEDS):
+        core = open_core(seeds=config.removeprefix(_SEEDS))
+    elif _is_planted(Path(config)):
+        raise make("usage", f"{config} is missing, or another user has put it into a shared folder")
+    else:
+        core = open_core(config)
+    if core.name != name:
+        raise make("usage", f"{config} describes cluster {core.name!r}")
+    return Client(core)
+
+
+def _is_planted(path: Path) -> bool:
+    """Return whether another user might control the file at `path`.
+
+    This is the case if a path component lies in a world-writable folder such as /tmp, and belongs
+    to neither us nor root. A missing component counts too, because someone could create it between
+    this check and our read.
+    """
+    try:
+        for entry in (path, *path.parents):
+            in_shared_folder = entry.parent.stat().st_mode & stat.S_IWOTH
+            if in_shared_folder and entry.lstat().st_uid not in (0, os.geteuid()):
+                return True
+    except OSError:
+        return True
+    return False
+
+
+def remember_snapshot(dataset: _core.Dataset) -> None:
+    """Let pickles reuse an authenticated snapshot for as long as it stays open."""
+    _open_snapshots[str(dataset.path), dataset.fingerprint] = dataset
+
+
+def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
+    """Open the snapshot that a pickle refers to.
+
+    We check no signature here. The fingerprint proves that these are the files that the sender
+    accepted, so the receiver needs neither a cluster nor its secret.
+    """
+    dataset = _open_snapshots.get((path, fingerprint))
+    if dataset is not None:
+        return dataset
+    try:
+        dataset = _core.Dataset(path)
+    except NotFoundError as error:
+        raise make("not_found", f"{error}: the pickle of a snapshot needs its file at the same path") from error
+    if dataset.fingerprint != fingerprint:
+        raise make("not_found", f"{path} is another snapshot than the one that was pickled: open it again")
+    return _open_snapshots.setdefault((path, fingerprint), dataset)

@@ -30,7 +30,10 @@ def build_library():
     """Builds the library, and returns its path."""
     command = ["cargo", "build", "--release", "-p", "mcomp-preload", "--message-format", "json-render-diagnostics"]
     messages = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()
-    return next(file for message in map(json.loads, messages) for file in message.get("filenames", []) if LIBRARY in file)
+    files = []
+    for message in messages:
+        files += json.loads(message).get("filenames", [])
+    return next(file for file in files if LIBRARY in file)
 
 
 def add_library(wheel, library):

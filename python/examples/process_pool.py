@@ -6,7 +6,9 @@ from functools import partial
 import mcomp
 import numpy as np
 
-SIZE, BAND, STEPS = 400, 50, 50
+SIZE = 400
+BAND = 50
+STEPS = 50
 
 
 def render(image: mcomp.Array, top: int) -> None:

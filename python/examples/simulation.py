@@ -12,13 +12,19 @@ import sys
 
 import mcomp
 
-STEPS, CHECKPOINT_EVERY, TIMEOUT = 200, 100, 60
-STEPS_DONE, PAUSE = 0, 1
+STEPS = 200
+CHECKPOINT_EVERY = 100
+TIMEOUT = 60
+
+# Indices into "sim/counters".
+STEPS_DONE = 0
+PAUSE = 1
 
 
 def watch(probe, counters):
     """Follows the simulation to its end, and returns its checkpoints."""
-    checkpoints, done = [], 0
+    checkpoints = []
+    done = 0
     while done < STEPS:
         done = counters.wait(STEPS_DONE, done, TIMEOUT)
         if done % CHECKPOINT_EVERY == 0:
@@ -37,5 +43,6 @@ if __name__ == "__main__":
         with subprocess.Popen(sys.argv[1:]):
             checkpoints = watch(probe, counters)
         for saved in checkpoints:
-            step, plate = saved["sim/counters"][STEPS_DONE], saved["sim/plate"]
+            step = saved["sim/counters"][STEPS_DONE]
+            plate = saved["sim/plate"]
             print(f"checkpoint of step {step}: {plate.shape} cells, {plate[8, 32]:.2f} degrees at the probe")

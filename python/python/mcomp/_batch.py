@@ -37,17 +37,19 @@ class Batch:
         return self
 
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
-        items, self._items = self._items, []
+        items = self._items
+        self._items = []
         self._find.cache_clear()
         if exception is not None:
             return
         self.results = self._core.batch(items)
         errors = [result for result in self.results if isinstance(result, Error)]
-        if len(errors) == len(items) > 0 and all(error.outcome == "fail" for error in errors):
+        if not errors:
+            return
+        if len(errors) == len(items) and all(error.outcome == "fail" for error in errors):
             raise errors[0]
-        if errors:
-            text = f"{len(errors)} of {len(items)} operations failed, the first with: {errors[0]}; `results` has all"
-            raise make("unknown", text, is_unknown=True) from errors[0]
+        text = f"{len(errors)} of {len(items)} operations failed, the first with: {errors[0]}; `results` has all"
+        raise make("unknown", text, is_unknown=True) from errors[0]
 
     def read(self, place: Place, length: int | None = None) -> None:
         """Reads bytes, like `Cluster.read`."""

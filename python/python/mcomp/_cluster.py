@@ -95,7 +95,10 @@ class Cluster:
         """The status of each server; {"error": ...} for a server that does not reply."""
         import json
 
-        return Status(json.loads(text) if is_ok else {"error": text} for is_ok, text in self._core.status())
+        servers = Status()
+        for is_ok, text in self._core.status():
+            servers.append(json.loads(text) if is_ok else {"error": text})
+        return servers
 
     def local_server(self) -> int | None:
         """Id of the server on this machine; the first of several, or None. It need not run."""
@@ -134,7 +137,8 @@ class Cluster:
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
         """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic, and done once."""
         handle, addr, _ = locate(self._core, place, 8)
-        return handle.compare_exchange(addr, expected, new)[0]
+        swapped, _ = handle.compare_exchange(addr, expected, new)
+        return swapped
 
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
@@ -246,7 +250,9 @@ class Cluster:
         """
         from mcomp import _shards, _store
 
-        return _store.put(self._core, name, value, replace, allow_pickle, align_rows, _shards.Placement.of(server, split))
+        core = self._core
+        placement = _shards.Placement.of(server, split)
+        return _store.put(core, name, value, replace, allow_pickle, align_rows, placement)
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Returns one version of a value, and waits for the name up to `wait` seconds.

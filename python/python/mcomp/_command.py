@@ -18,9 +18,11 @@ def path() -> str:
     packages = os.path.dirname(os.path.dirname(__file__))
     # pip installs into PREFIX/lib/pythonX.Y/site-packages, or into the folder of --target. An editable package is elsewhere.
     prefix = f"{packages}/../../.." if packages.endswith("-packages") else packages
-    folders = f"{prefix}/bin", f"{packages}/bin", os.path.dirname(sys.executable)
-    scripts = (os.path.abspath(f"{folder}/mcomp") for folder in folders)
-    return next(filter(os.path.isfile, scripts), "mcomp")
+    for folder in (f"{prefix}/bin", f"{packages}/bin", os.path.dirname(sys.executable)):
+        script = os.path.abspath(f"{folder}/mcomp")
+        if os.path.isfile(script):
+            return script
+    return "mcomp"
 
 
 def spawn(words: list[str], streams: socket.socket) -> int:
@@ -32,8 +34,12 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     import signal
 
     streams.setblocking(True)
-    actions: list[tuple[int, ...]] = [(os.POSIX_SPAWN_DUP2, streams.fileno(), number) for number in range(3)]
-    actions += [(os.POSIX_SPAWN_CLOSE, number) for number in map(int, os.listdir("/proc/self/fd")) if number > 2]
+    actions: list[tuple[int, ...]] = []
+    for descriptor in (0, 1, 2):
+        actions.append((os.POSIX_SPAWN_DUP2, streams.fileno(), descriptor))
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor > 2:
+            actions.append((os.POSIX_SPAWN_CLOSE, descriptor))
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]

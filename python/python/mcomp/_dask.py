@@ -54,7 +54,8 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.
     name = f"mcomp-{os.urandom(16).hex()}"
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
     tasks: list[tuple[Any, ...]]
-    if (client := _present_client()) is None:
+    client = _present_client()
+    if client is None:
         tasks = [(_Chunk(index, array),) for index in indices]
     else:
         anchors = _anchors(client, array, shards, indices)
@@ -123,13 +124,18 @@ def _present_client() -> Any:
 
 def _anchors(client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]) -> list[Any]:
     """A future for each chunk, on a worker beside its shard if there is one."""
-    pickled, starts = pickle.dumps(array), [shard.rows.start for shard in shards]
+    pickled = pickle.dumps(array)
+    starts = [shard.rows.start for shard in shards]
     hosts = [shard.host for shard in shards]
     workers = _workers_on(client, set(hosts))
+
+    def shard_of(index: tuple[slice, ...]) -> int:
+        return bisect.bisect(starts, index[0].start) - 1 if index else 0
+
     anchors = []
-    for number, group in itertools.groupby(indices, lambda index: bisect.bisect(starts, index[0].start) - 1 if index else 0):
+    for shard, group in itertools.groupby(indices, shard_of):
         sizes = [array.dtype.itemsize * math.prod(part.stop - part.start for part in index) for index in group]
-        placement = {"workers": workers[hosts[number]], "allow_other_workers": True}
+        placement = {"workers": workers[hosts[shard]], "allow_other_workers": True}
         anchors += client.map(_Anchor, [pickled] * len(sizes), sizes, pure=False, **placement)
     return anchors
 

@@ -49,11 +49,13 @@ def table(head: Iterable[object], *rows: Iterable[object]) -> str:
 
 def size(count: int) -> str:
     """A number of bytes with a unit."""
-    value, unit = float(count), "B"
+    value = float(count)
+    unit = "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
         if value < 1024:
             break
-        value, unit = value / 1024, larger
+        value /= 1024
+        unit = larger
     return f"{value:.4g} {unit}"
 
 
@@ -76,7 +78,9 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
 
     With `writes`, an error after the first bytes has the outcome "unknown".
     """
-    began, done, bar = time.monotonic(), 0, None
+    began = time.monotonic()
+    done = 0
+    bar = None
 
     def advance(count: int) -> None:
         nonlocal done, bar

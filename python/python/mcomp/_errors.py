@@ -129,8 +129,9 @@ _CURES = {
 def make(kind: str, message: str, is_unknown: bool = False) -> Error:
     """The exception for an error of this kind. Its message is safe to print."""
     # Each problem of mcomp.cfg has a line.
-    message = "\n".join(map(printable, message.split("\n") if kind == "config" else [message]))
-    error = (UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error))(message)
+    lines = message.split("\n") if kind == "config" else [message]
+    error_class = UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error)
+    error = error_class("\n".join(map(printable, lines)))
     error.kind = kind
     error.outcome = "unknown" if is_unknown else "fail"
     return error
@@ -138,4 +139,6 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """The exception for an error of the client library. Its message also says what to do in Python."""
-    return make(kind, f"{message}. {_CURES[kind]}" if kind in _CURES else message, is_unknown)
+    if kind in _CURES:
+        message = f"{message}. {_CURES[kind]}"
+    return make(kind, message, is_unknown)

@@ -63,7 +63,10 @@ class _KnownToDask(type):
     def __hash__(cls) -> int:
         for module, name in list(_dask_rules):
             table = getattr(sys.modules.get(module), name, None)
-            if table is not None and (rule := _dask_rules.pop((module, name), None)):
+            if table is None:
+                continue
+            rule = _dask_rules.pop((module, name), None)
+            if rule is not None:
                 table.register(MappedArray, rule)
         return super().__hash__()
 
@@ -78,10 +81,14 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
 
     def __reduce__(self) -> Any:
         place = _place(self)
-        return np.asarray(self).__reduce__() if place is None else (_map_again, tuple(place))
+        if place is None:
+            return np.asarray(self).__reduce__()
+        return _map_again, tuple(place)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        return np.asarray(self).__reduce_ex__(protocol) if _place(self) is None else self.__reduce__()
+        if _place(self) is None:
+            return np.asarray(self).__reduce_ex__(protocol)
+        return self.__reduce__()
 
     def __iter__(self) -> Iterator[Any]:
         # A plain array iterates faster, and elements have no class to keep.
@@ -162,7 +169,9 @@ def _place(array: MappedArray) -> _Place | None:
 def _plain_if_copy(result: Any) -> Any:
     if type(result) in (tuple, list):
         return type(result)(map(_plain_if_copy, result))
-    return np.asarray(result) if isinstance(result, MappedArray) and _place(result) is None else result
+    if isinstance(result, MappedArray) and _place(result) is None:
+        return np.asarray(result)
+    return result
 
 
 def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:

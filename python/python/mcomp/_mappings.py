@@ -77,8 +77,9 @@ def pin(memory: Any) -> Iterator[None]:
 
 def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
     """Maps the allocation of a handle. `name` is for warnings."""
-    mapping = _known(handle.map(is_read_only))
-    if (cache := mapping.exceeded_cache) is not None:
+    mapping = _register(handle.map(is_read_only))
+    cache = mapping.exceeded_cache
+    if cache is not None:
         sizes = f"{name!r} has {_display.size(handle.size)}, and the cache of this machine {_display.size(cache)}"
         _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or see mapping.cache"))
     return mapping
@@ -93,15 +94,19 @@ def shared(
     whole = own._replace(bytes=range(allocation.size))
     key = own if own in _partial else whole
     try:
-        mapping = _existing(handle, key, used) or _new_shared(handle, key, used, name, is_read_only)
+        mapping = _existing(handle, key, used)
+        if mapping is None:
+            mapping = _new_shared(handle, key, used, name, is_read_only)
     except Error as error:
         if key == own or error.kind not in ("map", "timeout", "unavailable"):
             raise
-        key, mapping = own, _new_shared(handle, own, used, name, is_read_only)
+        key = own
+        mapping = _new_shared(handle, own, used, name, is_read_only)
     if not is_read_only:
         mapping.allow_stores()
     _warn_of_overlap(mapping, key, whole, name)
-    start, end = used.start - key.bytes.start, used.stop - key.bytes.start
+    start = used.start - key.bytes.start
+    end = used.stop - key.bytes.start
     if prefetch:
         mapping.prefetch(start, end)
     memory = memoryview(mapping)[start:end]
@@ -119,7 +124,7 @@ def renew_after_fork() -> None:
             _partial.clear()
 
 
-def _known(mapping: _core.Mapping) -> _core.Mapping:
+def _register(mapping: _core.Mapping) -> _core.Mapping:
     _all[id(mapping)] = mapping
     return mapping
 
@@ -127,8 +132,13 @@ def _known(mapping: _core.Mapping) -> _core.Mapping:
 def _new_shared(handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool) -> _core.Mapping:
     """Returns the mapping of another thread if that was faster."""
     if len(key.bytes) < handle.size:
-        return _partial.setdefault(key, _known(handle.map(is_read_only, used.start, len(used))))
-    mapping = new(handle, name, is_read_only) if used == key.bytes else _known(handle.map(is_read_only))
+        mapping = _register(handle.map(is_read_only, used.start, len(used)))
+        return _partial.setdefault(key, mapping)
+    if used == key.bytes:
+        mapping = new(handle, name, is_read_only)
+    else:
+        # A shard touches only part of the mapping, so the cache warning of `new` would mislead.
+        mapping = _register(handle.map(is_read_only))
     return _shared.setdefault(key, mapping)
 
 
@@ -152,7 +162,9 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
     """Warns if some of the bytes have a second address, and one of the two is writable."""
     others = [whole._replace(is_reader=is_reader) for is_reader in (False, True)]
     others += [reference.key for reference in _partial.valuerefs()]
-    for other_key in filter(key.overlaps, others):
+    for other_key in others:
+        if not key.overlaps(other_key):
+            continue
         other = _shared.get(other_key) or _partial.get(other_key)
         if other is not None and not (mapping.is_read_only and other.is_read_only):
             cause = "attach(mode='r')" if other_key.is_reader != key.is_reader else "a shard"
@@ -163,7 +175,10 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
 
 def _living() -> Iterator[_core.Mapping]:
     """All mappings. Other threads may add further ones meanwhile."""
-    return (mapping for reference in _all.valuerefs() if (mapping := reference()) is not None)
+    for reference in _all.valuerefs():
+        mapping = reference()
+        if mapping is not None:
+            yield mapping
 
 
 def _mapping_of(memory: Any) -> _core.Mapping | None:
@@ -182,5 +197,6 @@ def _warn(warning: Warning) -> None:
     frame: FrameType | None = sys._getframe()
     level = 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in ("mcomp", "contextlib"):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level += 1
     warnings.warn(warning, stacklevel=level)

@@ -27,11 +27,13 @@ _handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _cor
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
     """The allocation that has the name, or gets it within `wait` seconds."""
     deadline = time.monotonic() + wait
-    while (found := core.find(name)) is None:
+    while True:
+        found = core.find(name)
+        if found is not None:
+            return found
         if time.monotonic() >= deadline:
             raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
         time.sleep(_POLL)
-    return found
 
 
 def locate(
@@ -54,13 +56,16 @@ def locate(
 
 def handle_of(core: _core.Cluster, allocation: Allocation) -> _core.Cluster:
     """A handle of the allocation, with the fencing token of `core`."""
-    recent = _handles.get(core) or _handles.setdefault(core, {})
+    recent = _handles.get(core)
+    if recent is None:
+        recent = _handles.setdefault(core, {})
     key = allocation.generation, allocation.size, allocation.name
     handle = recent.get(key)
     if handle is None:
         if len(recent) >= _MAX_HANDLES:
             recent.clear()
-        handle = recent[key] = core.open(allocation)
+        handle = core.open(allocation)
+        recent[key] = handle
     return handle
 
 

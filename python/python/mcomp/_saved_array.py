@@ -20,7 +20,8 @@ class _FileHandle:
     """The reads of a handle, for one name of a snapshot."""
 
     def __init__(self, dataset: _core.Dataset, name: str) -> None:
-        self._dataset, self._name = dataset, name
+        self._dataset = dataset
+        self._name = name
 
     def read_into(self, offset: int, into: Any) -> None:
         self._dataset.read_into(self._name, offset, into)
@@ -41,7 +42,9 @@ class SavedArray(Array):
         self._allocation = dataset.find(name)
         self._whole, self._order = _label.decode(self._allocation)
         self._handle = _FileHandle(dataset, name)  # type: ignore[assignment]
-        self._dataset, self._name, self._mode = dataset, name, "r"
+        self._dataset = dataset
+        self._name = name
+        self._mode = "r"
         self._rows = None
 
     def _facts(self) -> dict[str, object]:

@@ -99,9 +99,12 @@ def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]
     ends = handle.shard_ends()
     count = view.shape[0] if view.shape else 1
     if view.size == 0 or not view.shape:
-        return [(next(server for server, end in ends if end > view.offset), slice(0, count))]
-    found, first = [], 0
+        server = next(server for server, end in ends if end > view.offset)
+        return [(server, slice(0, count))]
+    found = []
+    first = 0
     for server, end in ends:
+        # The number of rows that start before `end`, by ceiling division.
         stop = min(-((view.offset - end) // view.strides[0]), count)
         if stop > first:
             found.append((server, slice(first, stop)))

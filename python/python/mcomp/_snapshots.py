@@ -33,7 +33,10 @@ class _Unopened:
     """A new snapshot, whose file this process may be unable to read."""
 
     def __init__(self, created: _core.Created, core: _core.Cluster) -> None:
-        self.path, self._cut, self._master, self._core = created.path, created.cut, created.master, core
+        self.path = created.path
+        self._cut = created.cut
+        self._master = created.master
+        self._core = core
 
     def open(self) -> _core.Dataset:
         try:
@@ -70,7 +73,8 @@ class Snapshot:
     def _dataset(self) -> _core.Dataset:
         files = self._files
         if isinstance(files, _Unopened):
-            files = self._files = files.open()
+            files = files.open()
+            self._files = files
         return files
 
     def __repr__(self) -> str:
@@ -147,7 +151,8 @@ def create(client: Client) -> Snapshot:
     core = client.core
     with _progress("snapshot") as report:
         created = _core.create_snapshot(core, report)
-    if flaw := _flaw_of(created):
+    flaw = _flaw_of(created)
+    if flaw is not None:
         warnings.warn(_core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)
     try:
@@ -197,7 +202,8 @@ def _progress(name: str) -> Iterator[Callable[[int, int], None]]:
 
         def report(done: int, total: int) -> None:
             nonlocal advance, before
-            advance = advance or bars.enter_context(_display.progress(name, total))
+            if advance is None:
+                advance = bars.enter_context(_display.progress(name, total))
             advance(done - before)
             before = done
 

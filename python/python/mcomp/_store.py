@@ -34,13 +34,15 @@ def put(
     if is_list or _is_array(value):
         from mcomp import _array
 
-        return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else (), align_rows, placement)
+        labels = (_values.IMMUTABLE,) if is_list else ()
+        return _array.put(core, name, value, replace, labels, align_rows, placement)
     if align_rows:
         raise make("usage", f"a {type(value).__name__} has no rows to align: leave out align_rows, or put an ndarray")
     pieces = _codec.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))
-    _values.store(core, name, pieces, size, (label, _values.IMMUTABLE), replace, placement.parts(core, size, 1))
+    parts = placement.parts(core, size, 1)
+    _values.store(core, name, pieces, size, (label, _values.IMMUTABLE), replace, parts)
     return None
 
 
@@ -100,7 +102,8 @@ def _is_list_of_numbers(value: Any) -> bool:
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
         # A row that occurs twice may contain itself.
-        items = [item for row in {id(row): row for row in rows}.values() for item in row]
+        distinct_rows = {id(row): row for row in rows}.values()
+        items = [item for row in distinct_rows for item in row]
         kinds = set(map(type, items))
         if len(set(map(len, rows))) > 1 or kinds not in ({list}, {bool}, {int}, {float}):
             return False

@@ -68,11 +68,13 @@ def check_mutable(allocation: _core.Allocation) -> None:
 
 def load(core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)) -> tuple[Version, list[bytes]] | None:
     """One version of a value, with slices of its bytes; None if there is no such value."""
-    while (allocation := core.find(name)) is not None:
+    while True:
+        allocation = core.find(name)
+        if allocation is None:
+            return None
         version = Version(core, allocation)
         with contextlib.suppress(NotFoundError):
             return version, [version.read(part) for part in parts]
-    return None
 
 
 def store(
@@ -98,7 +100,9 @@ def store(
         allocation = core.allocate(max(size, 1), None, [draft], True, parts)
         if data is not None and size > 0:
             _write(core.open(allocation), data, name)
-        return core.publish(allocation, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)
+        if size == 0:
+            labels = (*labels, _EMPTY)
+        return core.publish(allocation, name, list(labels), replace)
     except BaseException:
         core.discard(draft)
         raise
@@ -121,14 +125,17 @@ def _write(handle: _core.Cluster, data: Any, name: str) -> None:
 
 def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
     """The same bytes in parts for one write each."""
-    small, size = list[memoryview](), 0
+    small: list[memoryview] = []
+    size = 0
     for piece in pieces:
         is_direct = len(piece) >= _STAGED or len(pieces) == 1
         if small and (is_direct or size >= _STAGED):
             yield b"".join(small)
-            small, size = [], 0
+            small = []
+            size = 0
         if is_direct:
-            yield from (piece[at : at + _display.PART] for at in range(0, len(piece), _display.PART))
+            for at in range(0, len(piece), _display.PART):
+                yield piece[at : at + _display.PART]
         else:
             small.append(piece)
             size += len(piece)

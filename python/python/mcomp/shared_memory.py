@@ -58,9 +58,14 @@ class SharedMemory:
             raise ValueError("'size' must be a positive number different from zero")
         if name is None and not create:
             raise ValueError("'name' can only be None if create=True")
-        self._core = core = (cluster or default_cluster)._core
-        allocation = find(core, name) if name is not None and not create else _create(core, name, size)
-        self._name, self._size = allocation.name or "", allocation.size
+        core = (cluster or default_cluster)._core
+        if name is None or create:
+            allocation = _create(core, name, size)
+        else:
+            allocation = find(core, name)
+        self._core = core
+        self._name = allocation.name or ""
+        self._size = allocation.size
         try:
             self._handle = core.open(allocation)
             mapping = _mappings.new(self._handle, self._name)
@@ -72,7 +77,8 @@ class SharedMemory:
         self._mapping: _core.Mapping | None = mapping
         self._buf: memoryview | None = memoryview(mapping)
         # An array on `buf` keeps only that object, and uses the memory even after its release.
-        weakref.finalize(self._buf, lambda _: None, mapping).atexit = False
+        keep_alive = weakref.finalize(self._buf, lambda _: None, mapping)
+        keep_alive.atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _attach, (self.__class__, self._name, *_pickles.identity_of(self._core))
@@ -144,7 +150,8 @@ class ShareableList(Sequence[Any]):
             _ENTRY.pack_into(memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind)
             memory += data.ljust(room, b"\0")
         self.shm = SharedMemory(name, create=True, size=len(memory), cluster=cluster)
-        self._buf[:], self._length = memory, len(items)
+        self._buf[:] = memory
+        self._length = len(items)
 
     @property
     def _buf(self) -> memoryview:
@@ -174,7 +181,8 @@ class ShareableList(Sequence[Any]):
         return self.shm._handle.read(0, self.shm.size)
 
     def __setitem__(self, position: int, value: Any) -> None:
-        entry, (kind, data) = self._entry_at(position), _encode(value)
+        entry = self._entry_at(position)
+        kind, data = _encode(value)
         offset, room, _, _ = _ENTRY.unpack_from(self._buf, entry)
         if len(data) > room:
             raise ValueError(f"an item of {len(data)} bytes exceeds available storage: item {position} has {room} bytes")
@@ -190,7 +198,8 @@ class ShareableList(Sequence[Any]):
             memory = self._copy()
         except Error as error:
             return f"{self.__class__.__name__}(<{error.kind}>, name={self.shm.name!r})"
-        return f"{self.__class__.__name__}({[self._item(memory, at) for at in range(len(self))]}, name={self.shm.name!r})"
+        items = [self._item(memory, at) for at in range(len(self))]
+        return f"{self.__class__.__name__}({items}, name={self.shm.name!r})"
 
     def _get_packing_format(self, position: int, memory: bytes | None = None) -> str:
         _, room, _, kind = _ENTRY.unpack_from(memory or self._buf, self._entry_at(position))

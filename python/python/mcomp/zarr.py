@@ -91,7 +91,8 @@ class Store(_Store):
     ) -> Buffer | None:
         """See `zarr.abc.store.Store`. A range that follows an index is from the version of that index, or raises."""
         await self._ensure_open()
-        part, index = _slice_of(byte_range), _LAST_INDEX.get()
+        part = _slice_of(byte_range)
+        index = _LAST_INDEX.get()
         _LAST_INDEX.set(None)
         is_range = isinstance(byte_range, RangeByteRequest)
         if is_range and index is not None and index.store is self and index.key == key and index.request != byte_range:
@@ -141,7 +142,10 @@ class Store(_Store):
         _LAST_INDEX.set(None)
         if index is not None and index.store is self and index.key == key:
             # This error must stay outside a group. Otherwise zarr would return fill values for the shard.
-            return [*enumerate(_buffer(prototype, index.version.read(_slice_of(each))) for each in byte_ranges)]
+            buffers = []
+            for request in byte_ranges:
+                buffers.append(_buffer(prototype, index.version.read(_slice_of(request))))
+            return [*enumerate(buffers)]
         parts = self._get_parts(key, prototype, byte_ranges)
         if any(part is None for part in parts):
             raise ExceptionGroup("a read of ranges has failed", [NotFoundError(f"{self} has no key {key!r}")])
@@ -156,14 +160,21 @@ class Store(_Store):
         for key, request in key_ranges:
             requests.setdefault(key, []).append(request)
         reads = (asyncio.to_thread(self._get_parts, key, prototype, of_key) for key, of_key in requests.items())
-        found = dict(zip(requests, map(iter, await asyncio.gather(*reads)), strict=True))
-        return [next(found[key]) for key, _ in key_ranges]
+        parts = await asyncio.gather(*reads)
+        remaining = {key: iter(of_key) for key, of_key in zip(requests, parts, strict=True)}
+        buffers = []
+        for key, _ in key_ranges:
+            buffers.append(next(remaining[key]))
+        return buffers
 
     def _get_parts(
         self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
     ) -> Sequence[Buffer | None]:
         found = _values.load(self._cluster._core, self._name(key), [_slice_of(request) for request in requests])
-        return [None] * len(requests) if found is None else [_buffer(prototype, data) for data in found[1]]
+        if found is None:
+            return [None] * len(requests)
+        _, parts = found
+        return [_buffer(prototype, data) for data in parts]
 
     async def exists(self, key: str) -> bool:
         """See `zarr.abc.store.Store`."""

@@ -56,8 +56,9 @@ class Array(Operators):
         for slot in Array.__slots__:
             setattr(part, slot, getattr(self, slot))
         first = self._rows[0] if self._rows else 0
-        part._rows = first + rows.start, first + rows.stop
-        part._whole = (self._whole if self.shape else self._whole.select(None)).select(rows)
+        part._rows = (first + rows.start, first + rows.stop)
+        whole = self._whole if self.shape else self._whole.select(np.newaxis)
+        part._whole = whole.select(rows)
         return part
 
     def _bytes(self) -> tuple[int, int]:
@@ -131,13 +132,21 @@ class Array(Operators):
 
     def _facts(self) -> dict[str, object]:
         # A server may hold bytes of a whole array, although no row begins there.
-        held = _shards.rows_by_server(self._handle, self._whole) if self._rows else self._handle.shard_ends()
-        servers = ",".join(str(server) for server, _ in held)
-        rows = {"rows": "{}:{}".format(*self._rows)} if self._rows else {}
-        return {**rows, "shape": self.shape, "dtype": self.dtype, "server": servers, "size": _display.size(self.nbytes)}
+        facts: dict[str, object] = {}
+        if self._rows:
+            facts["rows"] = "{}:{}".format(*self._rows)
+            servers = [server for server, _ in _shards.rows_by_server(self._handle, self._whole)]
+        else:
+            servers = [server for server, _ in self._handle.shard_ends()]
+        facts["shape"] = self.shape
+        facts["dtype"] = self.dtype
+        facts["server"] = ",".join(map(str, servers))
+        facts["size"] = _display.size(self.nbytes)
+        return facts
 
     def __repr__(self) -> str:
-        return f"<mcomp.Array {self.name!r} {' '.join(f'{key}={value}' for key, value in self._facts().items())}>"
+        facts = " ".join(f"{key}={value}" for key, value in self._facts().items())
+        return f"<mcomp.Array {self.name!r} {facts}>"
 
     def _repr_html_(self) -> str:
         return _display.table(("mcomp.Array", self.name), *self._facts().items())
@@ -145,12 +154,15 @@ class Array(Operators):
     # Pickles and caches
 
     def __reduce__(self) -> tuple[Any, ...]:
-        identity, allocation = _pickles.identity_of(self._handle), self._allocation
+        identity = _pickles.identity_of(self._handle)
+        allocation = self._allocation
         return _unpickle, (identity, self.name, allocation.addr, allocation.generation, self._mode, self._rows)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         load, arguments = self.__reduce__()
-        return load, (*arguments, self._checksum()) if protocol == _JOBLIB_PROTOCOL else arguments
+        if protocol == _JOBLIB_PROTOCOL:
+            return load, (*arguments, self._checksum())
+        return load, arguments
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
         return "mcomp.Array", self._handle.name, self._allocation.generation, self._mode, self._rows, self._checksum()
@@ -211,7 +223,8 @@ class Array(Operators):
             return
         if not (isinstance(signal, (tuple, list)) and len(signal) == 2 and isinstance(signal[0], Array)):
             raise TypeError(f"signal={signal!r} is no counter: give a pair of an mcomp.Array and an index")
-        counter = signal[0]._counter(signal[1])
+        counters, counter_index = signal
+        counter = counters._counter(counter_index)
         _signals.write(self._handle, *self._assignment(index, values), self._name, counter)
 
     def _read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
@@ -269,9 +282,14 @@ class Array(Operators):
         _check_mode(mode)
         if self.size == 0:
             return self._zeros(self._whole)
-        used, is_reader, is_read_only = range(*self._bytes()), self._mode == "r", "r" in (mode, self._mode)
+        is_reader = self._mode == "r"
         memory = _mappings.shared(
-            self._handle, self._allocation, used, is_reader=is_reader, is_read_only=is_read_only, prefetch=prefetch
+            self._handle,
+            self._allocation,
+            range(*self._bytes()),
+            is_reader=is_reader,
+            is_read_only=is_reader or mode == "r",
+            prefetch=prefetch,
         )
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
         return _mapped.new(self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0)
@@ -343,7 +361,8 @@ class Array(Operators):
         """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was. Atomic, and done once."""
         self._check_writable()
         view = self._integer(index)
-        return self._handle.compare_exchange(view.offset, _to_bits(view, expected), _to_bits(view, new))[0]
+        swapped, _ = self._handle.compare_exchange(view.offset, _to_bits(view, expected), _to_bits(view, new))
+        return swapped
 
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
         """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See `Cluster.wait`."""

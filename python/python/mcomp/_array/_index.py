@@ -72,7 +72,8 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
     lengths: list[int] = []
     steps: list[int] = []
     arrays: list[_IndexArray] = []
-    offset = axis = 0
+    offset = 0
+    axis = 0
     for part in parts:
         if type(part) is int:
             _check(part, axis, shape[axis])
@@ -83,7 +84,8 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
             count = len(range(start, stop, step))
             lengths.append(count)
             steps.append(strides[axis] * step if count > 1 else strides[axis])
-            offset += start * strides[axis] if count > 0 else 0
+            if count > 0:
+                offset += start * strides[axis]
             axis += 1
         elif part is None:
             lengths.append(1)
@@ -123,7 +125,9 @@ class _IndexArray:
         if array.dtype != bool:
             # NumPy takes 2**64 - 1 as -1.
             is_wide = array.dtype.kind == "u" and array.itemsize == 8
-            return array.shape, (array.view(array.dtype.str.replace("u", "i")) if is_wide else array,)
+            if is_wide:
+                array = array.view(array.dtype.str.replace("u", "i"))
+            return array.shape, (array,)
         if any(own not in (0, length) for own, length in zip(array.shape, self.lengths, strict=True)):
             raise IndexError(f"a mask of shape {array.shape} does not fit the lengths {self.lengths}")
         if array.ndim == 0:
@@ -133,7 +137,8 @@ class _IndexArray:
 
     def lookup(self, dimension: int, positions: NDArray[Any]) -> Lookup:
         """Checks the positions in one of the dimensions."""
-        length, stride = self.lengths[dimension], self.strides[dimension]
+        length = self.lengths[dimension]
+        stride = self.strides[dimension]
         lowest = int(positions.min())
         _check(lowest, self.axis + dimension, length)
         _check(int(positions.max()), self.axis + dimension, length)
@@ -153,7 +158,8 @@ def _with_arrays(basic: Selection, arrays: list[_IndexArray], are_adjacent: bool
     lookups = []
     for array, of_array in zip(arrays, positions, strict=True):
         for dimension, each in enumerate(of_array):
-            before, after = at + len(common) - each.ndim, len(lengths) - at
+            before = at + len(common) - each.ndim
+            after = len(lengths) - at
             lookup = array.lookup(dimension, each.reshape((1,) * before + each.shape + (1,) * after))
             if each.size == 1:
                 offset += lookup.offsets().item()

@@ -51,8 +51,9 @@ def encode(view: View, order: str) -> tuple[str, str]:
 
 def decode(allocation: Allocation) -> tuple[View, str]:
     """The whole array of an allocation, and its order. All elements are inside the allocation."""
-    text = dict(allocation.labels).get(ARRAY)
-    if OBJECT in dict(allocation.labels):
+    labels = dict(allocation.labels)
+    text = labels.get(ARRAY)
+    if OBJECT in labels:
         raise make("usage", f"{allocation.name!r} is an immutable object and no array: get() returns it")
     if text is None:
         raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
@@ -69,7 +70,8 @@ def decode(allocation: Allocation) -> tuple[View, str]:
 def parse(text: str) -> tuple[View, str]:
     """The array and the order that the text of a label describes."""
     description = json.loads(text)
-    shape, order = _shape_of(description["shape"]), description["order"]
+    shape = _shape_of(description["shape"])
+    order = description["order"]
     view = View.dense(_dtype_of(description["dtype"]), shape, order)
     _check(view, order)
     if "row_stride" in description:
@@ -81,7 +83,8 @@ def parse(text: str) -> tuple[View, str]:
 
 def _check(view: View, order: str) -> None:
     """Raises unless NumPy can have such an array in shared memory."""
-    dtype, shape = view.dtype, view.shape
+    dtype = view.dtype
+    shape = view.shape
     if dtype.hasobject:
         raise TypeError(f"dtype {dtype} contains Python objects, which exist in one process only: use a type of fixed size")
     if dtype.itemsize <= 0:

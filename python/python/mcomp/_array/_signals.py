@@ -18,8 +18,9 @@ from mcomp._array._index import Kind
 from mcomp._array._view import View
 from mcomp._errors import Error, make
 
-_MAX_BYTES, _MAX_RUNS = 1 << 24, 1 << 16
-"""Limits of a short write."""
+# Limits of a short write.
+_MAX_BYTES = 1 << 24
+_MAX_RUNS = 1 << 16
 
 Counter = tuple[_core.Cluster, int]
 """A handle, and the offset of a word in it."""
@@ -30,11 +31,13 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str, coun
     nbytes = data.size * view.dtype.itemsize
     axis, length = view.run()
     if nbytes == 0:
-        counter[0].add(counter[1], 1)
+        counters, offset = counter
+        counters.add(offset, 1)
     elif nbytes > min(_MAX_BYTES, _MAX_RUNS * length) or view.kind is Kind.FIELDS:
         _write_long(handle, view, data, name, counter)
     else:
-        data = data if data.flags.c_contiguous else _transfer.copy_of(data)
+        if not data.flags.c_contiguous:
+            data = _transfer.copy_of(data)
         if axis == 0:
             handle.write_and_signal(view.offset, data, counter)
         else:

@@ -21,8 +21,9 @@ from mcomp import _core, _display
 from mcomp._array._index import Kind
 from mcomp._array._view import View
 
-_MIN_RUNS, _MAX_RUNS = 1 << 13, 1 << 16
-"""Limits of the runs in a piece."""
+# Limits of the runs in a piece.
+_MIN_RUNS = 1 << 13
+_MAX_RUNS = 1 << 16
 
 _BYTES_PER_RUN = 128
 """Memory for one run in a piece, here and in the extension. Within the limits, a piece needs less than the whole array."""
@@ -76,7 +77,8 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
     if view.size <= max_size:
         _send_piece(call, view, data)
         return
-    view, data = _with_private_lookups(view), _private(data)
+    view = _with_private_lookups(view)
+    data = _private(data)
     with _display.progress(name, view.nbytes, writes=True) as advance:
         for index, piece in view.pieces(max_size):
             _send_piece(call, piece, data[index])
@@ -118,7 +120,9 @@ def padded(view: View, data: NDArray[Any]) -> NDArray[np.uint8]:
 
 def _send_piece(call: Send, view: View, data: NDArray[Any]) -> None:
     axis, length = view.run()
-    call(view.offsets(axis).view(np.uint64), length, data if data.flags.c_contiguous else copy_of(data))
+    if not data.flags.c_contiguous:
+        data = copy_of(data)
+    call(view.offsets(axis).view(np.uint64), length, data)
 
 
 def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
@@ -164,7 +168,8 @@ def _gather(handle: _core.Cluster, offsets: NDArray[np.int64], length: int, out:
         handle.read_into(int(offsets[0]), out)
         return
     if length <= _RANGE_BYTES:
-        first, last = int(offsets.min()), int(offsets.max())
+        first = int(offsets.min())
+        last = int(offsets.max())
         if last - first < len(offsets) * (length + _RANGE_BYTES):
             span = np.empty(last + length - first, "u1")
             handle.read_into(first, span)

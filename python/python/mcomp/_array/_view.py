@@ -42,8 +42,11 @@ class View:
         while dtype.subdtype is not None:
             dtype, inner = dtype.subdtype
             shape += inner
-        others = (shape[axis + 1 :] if order == "C" else shape[:axis] for axis in range(len(shape)))
-        return cls(dtype, shape, tuple(dtype.itemsize * math.prod(lengths) for lengths in others))
+        strides = []
+        for axis in range(len(shape)):
+            faster_axes = shape[axis + 1 :] if order == "C" else shape[:axis]
+            strides.append(dtype.itemsize * math.prod(faster_axes))
+        return cls(dtype, shape, tuple(strides))
 
     def with_aligned_rows(self, order: str) -> View:
         """This dense array with a power of two as the stride of its rows. So no row crosses the border of a block."""
@@ -68,7 +71,9 @@ class View:
     @property
     def padded_bytes(self) -> int:
         """Bytes of whole rows, with their padding."""
-        return max(self.nbytes, self.shape[0] * self.strides[0]) if self.shape and self.size > 0 else self.nbytes
+        if not self.shape or self.size == 0:
+            return self.nbytes
+        return max(self.nbytes, self.shape[0] * self.strides[0])
 
     def select(self, index: Any) -> View:
         """The elements of an index. They are always a subset of these elements, which have no lookups."""
@@ -98,7 +103,9 @@ class View:
             return self, array
         widest = max((abs(lookup.stride) for lookup in self.lookups), default=0)
         axes = sorted(range(len(self.shape)), key=lambda axis: -(abs(self.strides[axis]) or widest))
-        return (self, array) if axes == sorted(axes) else (self._transposed(axes), array.transpose(axes))
+        if axes == sorted(axes):
+            return self, array
+        return self._transposed(axes), array.transpose(axes)
 
     def _transposed(self, axes: Sequence[int]) -> View:
         shape = tuple(self.shape[axis] for axis in axes)
@@ -112,7 +119,8 @@ class View:
 
     def bounds(self) -> tuple[int, int]:
         """Offsets of the first byte and of the end of the elements, without the lookups."""
-        first = last = self.offset
+        first = self.offset
+        last = self.offset
         for length, stride in zip(self.shape, self.strides, strict=True):
             if stride < 0:
                 first += (length - 1) * stride
@@ -122,7 +130,8 @@ class View:
 
     def run(self) -> tuple[int, int]:
         """The first axis and the bytes of each run: the elements that follow each other in the memory as in C order."""
-        axis, length = len(self.shape), self.dtype.itemsize
+        axis = len(self.shape)
+        length = self.dtype.itemsize
         while axis > 0 and (self.shape[axis - 1] <= 1 or self.strides[axis - 1] == length):
             axis -= 1
             length *= self.shape[axis]
@@ -154,7 +163,9 @@ class View:
 
         Inner dimensions stay whole if they fit into a piece.
         """
-        axis = next(axis for axis in range(len(self.shape)) if math.prod(self.shape[axis + 1 :]) <= max_size)
+        axis = 0
+        while math.prod(self.shape[axis + 1 :]) > max_size:
+            axis += 1
         step = max_size // math.prod(self.shape[axis + 1 :])
         for outer in np.ndindex(self.shape[:axis]):
             for start in range(0, self.shape[axis], step):

@@ -32,7 +32,8 @@ class DaskLauncher(Launcher):
             raise make("usage", "the Client is asynchronous: pass one that blocks")
         self._client = client
         # `scheduler_info` lists only a few workers.
-        self._workers = sorted({get_address_host(worker): worker for worker in client.nthreads()}.items())
+        worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
+        self._workers = sorted(worker_by_host.items())
         if not self._workers:
             raise make("unavailable", "the Client has no workers: call its wait_for_workers() first")
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
@@ -43,7 +44,8 @@ class DaskLauncher(Launcher):
 
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:
-        plugin, pid = _Plugin(config), os.getpid()
+        plugin = _Plugin(config)
+        pid = os.getpid()
         try:
             self._client.register_plugin(plugin)
             yield

@@ -32,7 +32,10 @@ class RayLauncher(Launcher):
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:
         ray = import_ray()
-        for host, task in [(host, _submit(node, write_ray_marker, config)) for host, node in self._nodes]:
+        tasks = []
+        for host, node in self._nodes:
+            tasks.append((host, _submit(node, write_ray_marker, config)))
+        for host, task in tasks:
             try:
                 ray.get(task, timeout=TIMEOUT)
             except ray.exceptions.RayError as error:

@@ -100,7 +100,10 @@ class _Creator:
                 raise make("usage" if message["kind"] == "usage" else "unavailable", message["error"])
             if "launch_spec" in message:
                 launcher.launch(message["launch_spec"], self._report)
-            said = "" if message else f"{said} {line.strip()}"
+            if message:
+                said = ""
+            else:
+                said += f" {line.strip()}"
         raise make("unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}")
 
     def _lines(self) -> Iterator[str]:

@@ -40,9 +40,11 @@ class Buffers:
 
     def behind(self, head: bytes) -> list[memoryview]:
         """`head`, and then all pieces with their padding."""
-        found, end = [memoryview(head)], len(head)
+        found = [memoryview(head)]
+        end = len(head)
         for pieces, size in zip(self._pieces, self.sizes(), strict=True):
-            found += [memoryview(bytes(aligned(end) - end)), *pieces]
+            padding = bytes(aligned(end) - end)
+            found += [memoryview(padding), *pieces]
             end = aligned(end) + size
         return found
 

@@ -69,7 +69,8 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
         leaves = [_load_leaf(leaf, buffers) for leaf in tree["leaves"]]
         match tree["value"]:
             case ["pickle", first, *others]:
-                pickled, outside = buffers.take(first), [buffers.take(index) for index in others]
+                pickled = buffers.take(first)
+                outside = [buffers.take(index) for index in others]
             case root:
                 return _value_of(root, leaves)
     except Error:
@@ -110,7 +111,8 @@ class _Encoder:
         return [kind.__name__, *[self.node(item, depth + 1) for item in items]]
 
     def _ordered(self, value: OrderedDict[Any, Any], depth: int) -> Any:
-        if others := vars(value).keys() - {"_metadata"}:
+        others = vars(value).keys() - {"_metadata"}
+        if others:
             raise UnsupportedError(f"the attributes {sorted(others)} of an OrderedDict cannot be stored: delete them")
         return ["ordered", self.node(dict(value), depth), self.node(vars(value), depth)]
 
@@ -143,13 +145,17 @@ class _Encoder:
 
     def pickled(self, value: Any) -> Any:
         """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""
-        file, outside = io.BytesIO(), list[pickle.PickleBuffer]()
+        file = io.BytesIO()
+        outside: list[pickle.PickleBuffer] = []
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
         try:
             pickler(file, outside, self).dump(value)
         except (pickle.PicklingError, AttributeError, RecursionError) as error:
             raise TypeError(f"this {type(value).__name__} cannot be pickled: {error}") from error
-        return ["pickle", self._buffers.add(file.getbuffer()), *[self._buffers.add(each.raw()) for each in outside]]
+        node = ["pickle", self._buffers.add(file.getbuffer())]
+        for buffer in outside:
+            node.append(self._buffers.add(buffer.raw()))
+        return node
 
     def pieces(self, root: Any) -> list[memoryview]:
         """All bytes of the object."""
@@ -181,7 +187,9 @@ class _TensorPickler(_Pickler):
     """Also turns tensors into leaves, because PyTorch would copy them into the pickle."""
 
     def persistent_id(self, value: Any) -> int | None:
-        return self._encoder.leaf(value) if _tensors.is_plain(value) and not vars(value) else None
+        if _tensors.is_plain(value) and not vars(value):
+            return self._encoder.leaf(value)
+        return None
 
 
 class _Unpickler(pickle.Unpickler):

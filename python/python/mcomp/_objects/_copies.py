@@ -92,22 +92,26 @@ def _path_of(cluster: str, allocation: _core.Allocation) -> str:
 
 def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
     """Maps the file, after this process or another one has filled it."""
-    seen, since = None, time.monotonic()
+    seen = None
+    since = time.monotonic()
     while True:
         # The time comes before the attempt, because this process may be the slow one.
         waited = time.monotonic() - since
-        if (memory := _map(path, allocation.size)) is not None:
+        memory = _map(path, allocation.size)
+        if memory is not None:
             return memory
         with _opened(path + _NEW, os.O_RDWR | os.O_CREAT) as file:
             if _try_lock(file, fcntl.LOCK_EX) and _has_path(file, path + _NEW):
                 # The lock of the filler protects the file until it has a hold.
                 with _unlocking(file):
                     _publish(file, path, handle, allocation)
-                    if (memory := _map(path, allocation.size)) is not None:
+                    memory = _map(path, allocation.size)
+                    if memory is not None:
                         return memory
             status = os.fstat(file)
         if status.st_size > 0 and (status.st_ino, status.st_mtime_ns) != seen:
-            seen, since = (status.st_ino, status.st_mtime_ns), time.monotonic()
+            seen = (status.st_ino, status.st_mtime_ns)
+            since = time.monotonic()
         elif waited > STALL_SECONDS:
             raise _UnusableError(f"the process that has locked {path} is stopped")
         time.sleep(_POLL + min(waited, STALL_SECONDS) / 16)
@@ -127,9 +131,11 @@ def _map(path: str, size: int) -> memoryview | None:
                 return None
             if status.st_size != size:
                 raise _UnusableError(f"{path} has {status.st_size} bytes in place of {size}: remove it")
-            memory, key = map_privately(file, size), object()
-        weakref.finalize(memory, _holds.pop, key, None).atexit = False
-        _holds[key] = status.st_ino, map_privately(locked, 1)
+            memory = map_privately(file, size)
+        key = object()
+        finalizer = weakref.finalize(memory, _holds.pop, key, None)
+        finalizer.atexit = False
+        _holds[key] = (status.st_ino, map_privately(locked, 1))
         _release_at_the_end_of_a_worker()
         return memoryview(memory).cast("B")
     return None
@@ -165,9 +171,11 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
 
     # A killed filler may have left bytes.
     os.ftruncate(file, 0)
-    folder, size = os.fstatvfs(file), allocation.size
+    folder = os.fstatvfs(file)
+    free = folder.f_bavail * folder.f_frsize
+    size = allocation.size
     # A folder without a limit has no blocks.
-    if folder.f_blocks > 0 and (free := folder.f_bavail * folder.f_frsize) < size:
+    if folder.f_blocks > 0 and free < size:
         raise _UnusableError(f"it needs {_display.size(size)}, and {_display.size(free)} are free")
     parts = [_anonymous(min(size, _PART)) for _ in range(2)]
     with _display.progress(allocation.name or "", size) as advance, Overlap() as writer:

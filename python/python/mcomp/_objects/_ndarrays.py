@@ -20,7 +20,8 @@ def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
 
 def describe(value: Any, buffers: Buffers) -> Leaf:
     """The leaf of an array or a scalar."""
-    array, is_scalar = np.asarray(value), isinstance(value, np.generic)
+    array = np.asarray(value)
+    is_scalar = isinstance(value, np.generic)
     if is_scalar and not _is_same_scalar(value, array[()]):
         raise UnsupportedError(f"{value!r} would return as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
@@ -30,7 +31,8 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)
     except (TypeError, ValueError) as error:
         raise UnsupportedError(str(error)) from error
-    return {"kind": "scalar" if is_scalar else "array", "layout": layout, "buffer": buffers.add(memory_of(array))}
+    buffer = buffers.add(memory_of(array))
+    return {"kind": "scalar" if is_scalar else "array", "layout": layout, "buffer": buffer}
 
 
 def _is_same_scalar(value: Any, kept: Any) -> bool:
@@ -42,8 +44,8 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     """A read-only array, or a scalar."""
     view, _ = _label.parse(leaf["layout"])
     memory = buffers.take(leaf["buffer"])
-    first, end = view.bounds() if view.size > 0 else (0, 0)
-    if (first, end) != (0, len(memory)):
+    bounds = view.bounds() if view.size > 0 else (0, 0)
+    if bounds != (0, len(memory)):
         raise ValueError(f"an array of shape {view.shape} and dtype {view.dtype} has {len(memory)} bytes")
     # `frombuffer` keeps the view, so `setflags` cannot make the array writable.
     array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)

@@ -31,7 +31,8 @@ class _Sink(list[Any]):
 
 def describe_table(table: Any, buffers: Buffers) -> Leaf:
     """The leaf of an Arrow table."""
-    arrow, sink = _arrow(), _Sink()
+    arrow = _arrow()
+    sink = _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
         # Dictionaries are written with a batch, and a table without rows has none.
@@ -46,8 +47,13 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
         raise UnsupportedError(f"a {type(frame).__name__} may be more than its columns: store pandas.DataFrame() of it")
     if frame.columns.nlevels == 1 and frame.columns.inferred_type.startswith("mixed"):
         raise UnsupportedError("Arrow would turn the labels of this DataFrame into text: give them one type")
-    objects = [at for at, (_, column) in enumerate(frame.items()) if _has_python_objects(column)]
-    gaps = {str(at): _gaps(column) for at, (_, column) in enumerate(frame.items()) if column.dtype == object}
+    objects = []
+    gaps = {}
+    for at, (_, column) in enumerate(frame.items()):
+        if _has_python_objects(column):
+            objects.append(at)
+        if column.dtype == object:
+            gaps[str(at)] = _gaps(column)
     leaf = {"kind": "frame", "objects": objects, "gaps": gaps, "frequency": getattr(frame.index, "freqstr", None)}
     try:
         arrow = _arrow()
@@ -70,7 +76,8 @@ def _has_python_objects(column: Any) -> bool:
 
 def _gaps(column: Any) -> dict[str, list[int]]:
     """The rows of each missing value other than None, by its text."""
-    gaps, cells = dict[str, list[int]](), column.to_numpy()
+    gaps: dict[str, list[int]] = {}
+    cells = column.to_numpy()
     for row in column.isna().to_numpy().nonzero()[0].tolist():
         if cells[row] is not None:
             gaps.setdefault(str(cells[row]), []).append(row)
@@ -80,7 +87,8 @@ def _gaps(column: Any) -> dict[str, list[int]]:
 def _first_change(frame: Any, kept: Any) -> str | None:
     from pandas.api.types import infer_dtype
 
-    for what, labels, kept_labels in ("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns):
+    axes = [("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns)]
+    for what, labels, kept_labels in axes:
         has_other_type = len(labels) > 0 and labels.dtype not in (object, kept_labels.dtype)
         if has_other_type or not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
             return what
@@ -94,7 +102,8 @@ def _first_change(frame: Any, kept: Any) -> str | None:
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """A table or a DataFrame. Columns stay in their buffer where their type allows that."""
-    arrow, memory = _arrow(), buffers.take(leaf["buffer"])
+    arrow = _arrow()
+    memory = buffers.take(leaf["buffer"])
     if leaf["kind"] == "frame":
         _register_types_of_pandas()
     try:

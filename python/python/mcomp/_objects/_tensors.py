@@ -49,7 +49,8 @@ class _Span:
 
     @classmethod
     def of(cls, leaf: Leaf, tensor: Any) -> _Span:
-        storage, size = tensor.untyped_storage(), tensor.element_size()
+        storage = tensor.untyped_storage()
+        size = tensor.element_size()
         if tensor.numel() == 0:
             return cls(leaf, tensor, 0, 0, 0)
         start = tensor.storage_offset() * size
@@ -72,11 +73,13 @@ def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
 
 
 def _overlapping(spans: list[_Span]) -> Iterator[list[_Span]]:
-    group, end = list[_Span](), 0
+    group: list[_Span] = []
+    end = 0
     for span in sorted(spans, key=lambda span: (span.storage, span.start, -span.end)):
         if group and (span.storage != group[0].storage or span.start >= end):
             yield group
-            group, end = [], 0
+            group = []
+            end = 0
         group.append(span)
         end = max(end, span.end)
     if group:
@@ -99,7 +102,8 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
 
     # Storages of one NumPy array have the same address, but may differ in their lengths.
     last = max(group, key=lambda span: span.end)
-    start, end = group[0].start, last.end
+    start = group[0].start
+    end = last.end
     # Views of several types need a start at which an element of each could begin.
     padding = start % max(span.tensor.element_size() for span in group)
     memory = torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -120,7 +124,9 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     if not isinstance(dtype, torch.dtype) or leaf["dtype"].startswith("q"):
         raise ValueError(f"PyTorch {torch.__version__} has no dense type {leaf['dtype']!r}")
     storage = buffers.share(leaf["buffer"], _storage_of)
-    offset, shape, strides = leaf["offset"], leaf["shape"], leaf["strides"]
+    offset = leaf["offset"]
+    shape = leaf["shape"]
+    strides = leaf["strides"]
     if any(type(number) is not int or number < 0 for number in (offset, *shape, *strides)):
         raise ValueError(f"{offset}, {shape} and {strides} are no offset, shape and strides")
     tensor = torch.empty(0, dtype=dtype, device="cpu")

@@ -53,9 +53,9 @@ def imports_in(node, package, for_types=False):
                 yield f"{source}.{alias.name}", for_types
         case ast.Call(ast.Attribute(attr="import_module"), [ast.Constant(name), *_]):
             yield name, for_types
-    is_guard = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+    is_type_checking = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     for child in ast.iter_child_nodes(node):
-        yield from imports_in(child, package, for_types or (is_guard and child in node.body))
+        yield from imports_in(child, package, for_types or (is_type_checking and child in node.body))
 
 
 def dependencies(module, name, modules):

@@ -64,16 +64,16 @@ sys.stdin.read()
         wait_until(lambda: not (remains(config) or snapshots.exists() or has_pager()))
 
 
-def test_the_next_guard_removes_a_dead_cluster_and_no_living_one(tmp_path):
+def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path):
     with program("print(mcomp.scratch(1, '1MiB').config); input()") as owner, mcomp.scratch(1, "1MiB") as living:
         mcomp.write(0, b"kept")
         command("kill", "0")
         config = owner.stdout.readline().strip()
-        guard = parent_of(processes_with(config)[0])
-        creator = parent_of(guard)
-        os.kill(creator, signal.SIGSTOP)
-        os.kill(guard, signal.SIGKILL)
-        os.kill(creator, signal.SIGKILL)
+        daemon = parent_of(processes_with(config)[0])
+        controller = parent_of(daemon)
+        os.kill(controller, signal.SIGSTOP)
+        os.kill(daemon, signal.SIGKILL)
+        os.kill(controller, signal.SIGKILL)
         wait_until(lambda: not processes_with(config))
         with mcomp.scratch(1, "1MiB", snapshots=tmp_path / "new"):
             wait_until(lambda: not remains(config))
@@ -96,11 +96,11 @@ def test_the_next_guard_removes_a_dead_cluster_and_no_living_one(tmp_path):
     ],
 )
 def test_a_failed_start_says_why(arguments, error, text, cluster):
-    creators = processes_with(f"--owner={os.getpid()}\0")
+    controllers = processes_with(f"--owner={os.getpid()}\0")
     with pytest.raises(error, match=text):
         mcomp.scratch(**arguments)
     assert os.environ["MCOMP_CONFIG"] == cluster.config
-    assert processes_with(f"--owner={os.getpid()}\0") == creators
+    assert processes_with(f"--owner={os.getpid()}\0") == controllers
 
 
 def test_the_command_passes_the_terminal_signals_and_the_exit_code():
@@ -114,15 +114,15 @@ raise SystemExit(7)
 """
     terminal, far = pty.openpty()
     line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job]
-    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, stdin=far, stdout=subprocess.PIPE, text=True) as creator:
+    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, stdin=far, stdout=subprocess.PIPE, text=True) as controller:
         os.close(far)
-        config, has_terminal = creator.stdout.readline().split()
+        config, has_terminal = controller.stdout.readline().split()
         keys.write(b"\x03")
-        assert creator.stdout.readline() == "SIGINT 0\n"
-        creator.send_signal(signal.SIGINT)
-        assert creator.stdout.readline() == "SIGINT 1\n"
-        creator.terminate()
-        assert (creator.wait(TIMEOUT), creator.stdout.read(), has_terminal) == (7, "", "True")
+        assert controller.stdout.readline() == "SIGINT 0\n"
+        controller.send_signal(signal.SIGINT)
+        assert controller.stdout.readline() == "SIGINT 1\n"
+        controller.terminate()
+        assert (controller.wait(TIMEOUT), controller.stdout.read(), has_terminal) == (7, "", "True")
     assert not remains(config)
 
 
@@ -132,12 +132,12 @@ def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
     line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job, str(reader)]
     options = {"stdin": far, "stdout": subprocess.PIPE, "pass_fds": [reader]}
     # The end of the pipe ends the job after a failure.
-    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, **options) as creator, open(writer, "wb"):
+    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, **options) as controller, open(writer, "wb"):
         os.close(far)
         os.close(reader)
-        creator.stdout.readline()
+        controller.stdout.readline()
         keys.write(b"\x03")
-        assert creator.wait(TIMEOUT) == 128 + signal.SIGINT
+        assert controller.wait(TIMEOUT) == 128 + signal.SIGINT
 
 
 @pytest.mark.parametrize("is_command", [False, True], ids=["Python", "command"])
@@ -155,21 +155,21 @@ print(mcomp.snapshot().get("state"))
 """
     line = [*([*SCRATCH, "--"] if is_command else ["env", "-u", "MCOMP_CONFIG"]), sys.executable, "-c", job]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(line, text=True, **pipes) as creator:
-        creator.stdout.readline()
-        for process in [psutil.Process(creator.pid), *psutil.Process(creator.pid).children(recursive=True)]:
+    with subprocess.Popen(line, text=True, **pipes) as controller:
+        controller.stdout.readline()
+        for process in [psutil.Process(controller.pid), *psutil.Process(controller.pid).children(recursive=True)]:
             process.send_signal(signal.SIGUSR1)
-        assert creator.communicate("\n", TIMEOUT)[0] == "b'kept'\n"
+        assert controller.communicate("\n", TIMEOUT)[0] == "b'kept'\n"
 
 
 def test_a_killed_command_ends_its_job():
     line = [*SCRATCH, "--", "sh", "-c", 'echo "$MCOMP_CONFIG"; exec sleep 600']
-    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as creator:
-        config = creator.stdout.readline().strip()
-        # The guard learns of the job a moment after its start.
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as controller:
+        config = controller.stdout.readline().strip()
+        # The node daemon learns of the job a moment after its start.
         command("--config", config, "read", "0", "1")
-        creator.kill()
-        assert creator.stdout.read() == ""
+        controller.kill()
+        assert controller.stdout.read() == ""
     wait_until(lambda: not remains(config))
 
 
@@ -215,9 +215,9 @@ def test_a_snapshot_outlasts_its_cluster_also_on_workers(client, tmp_path):
         pickle.loads(pickle.dumps(saved)).restore("rows")
 
 
-def test_workers_of_dask_forget_the_cluster_of_a_killed_creator(cluster, client):
+def test_workers_of_dask_forget_the_cluster_of_a_killed_owner(cluster, client):
     code = "import distributed; print(mcomp.scratch(size='1MiB', on=distributed.Client(sys.argv[1])).config); input()"
-    with program(code, client.scheduler.address) as creator:
-        config = creator.stdout.readline().strip()
+    with program(code, client.scheduler.address) as owner:
+        config = owner.stdout.readline().strip()
         assert {path for _, path in defaults_of_workers(client)} == {config}
     wait_until(lambda: defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config))

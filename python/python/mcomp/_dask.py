@@ -54,7 +54,7 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.
     name = f"mcomp-{os.urandom(16).hex()}"
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
     tasks: list[tuple[Any, ...]]
-    client = _present_client()
+    client = _current_client()
     if client is None:
         tasks = [(_Chunk(index, array),) for index in indices]
     else:
@@ -114,7 +114,7 @@ def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tupl
     return tuple(stop - start for start, stop in itertools.pairwise(borders)), *others
 
 
-def _present_client() -> Any:
+def _current_client() -> Any:
     """The `Client` that `compute()` would use, or None."""
     if "distributed" not in sys.modules:
         return None

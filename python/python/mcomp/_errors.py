@@ -118,7 +118,7 @@ _CLASSES = {
     "stale_epoch": RestoredError,
 }
 
-_CURES = {
+_REMEDIES = {
     "full": "remove() frees memory, and ls() lists the names. split=True uses all servers, and scratch() has a size",
     "unavailable": "status() shows the servers, and the command `mcomp up` starts them. A scratch() ends with its block",
     "stale_epoch": "Attach arrays again. If the memory was restored after the last reconnect(), call that first",
@@ -139,6 +139,6 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """The exception for an error of the client library. Its message also says what to do in Python."""
-    if kind in _CURES:
-        message = f"{message}. {_CURES[kind]}"
+    if kind in _REMEDIES:
+        message = f"{message}. {_REMEDIES[kind]}"
     return make(kind, message, is_unknown)

@@ -55,8 +55,8 @@ def client_of(name: str, config: str) -> Client:
     except Error as error:
         if default_name == name:
             return default_client
-        cure = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
-        raise make("usage", f"the pickle belongs to cluster {name!r}: {cure}") from error
+        remedy = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
+        raise make("usage", f"the pickle belongs to cluster {name!r}: {remedy}") from error
 
 
 @functools.lru_cache(16)

@@ -183,7 +183,7 @@ def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) 
 
 
 def _flaw_of(created: _core.Created) -> str | None:
-    """Description of the values that a new snapshot lacks, with the cure."""
+    """Description of the values that a new snapshot lacks, with the remedy."""
     if created.missing is None:
         return "has no names, because the metadata was unavailable: make another one"
     if created.missing:

@@ -75,7 +75,7 @@ def start_ssh():
 
 
 def start_slurm():
-    """Also makes an allocation that outlasts the creators, so that Slurm does not clean up for them."""
+    """Also makes an allocation that outlasts the controllers, so that Slurm does not clean up for them."""
     folder = lab.FOLDER / "slurm"
     folder.mkdir()
     (folder / "slurm.conf").write_text(f"""

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.timeout(lab.TIMEOUT_S + 30),
 ]
 
-CREATOR = Path(__file__).with_name("creator.py")
+OWNER = Path(__file__).with_name("owner.py")
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--size=1MiB"]
 
 
@@ -72,13 +72,13 @@ def kill(machine, name, target):
 def end_in_each_way(launcher):
     prepare(launcher)
     for end in "normal", "Ctrl-C", "kill -9":
-        with started(0, sys.executable, CREATOR, launcher) as (creator, (pid, secret)):
+        with started(0, sys.executable, OWNER, launcher) as (owner, (pid, secret)):
             assert remains([1])
             public = [*contents("*/cmdline"), *contents("*/environ"), *contents("**/*", schedulers.LOGS)]
             assert not any(secret.encode() in text for text in public)
             if end == "normal":
-                creator.stdin.close()
-                assert creator.wait(TIMEOUT) == 0
+                owner.stdin.close()
+                assert owner.wait(TIMEOUT) == 0
                 assert not remains()
             elif end == "Ctrl-C":
                 kill(0, "INT", f"-{pid}")
@@ -96,14 +96,14 @@ def end_the_command(launcher, on):
     prepare(launcher)
     job = f"{sys.executable} -m mcomp write 0x100000 x -q && echo $PPID && exec cat"
     for name, target, code in [(None, None, 0), ("INT", "-{}", 130), ("KILL", "{}", None)]:
-        with started(2, *SCRATCH, "--on", on, "--", "sh", "-c", job) as (creator, (pid,)):
+        with started(2, *SCRATCH, "--on", on, "--", "sh", "-c", job) as (controller, (pid,)):
             if name is None:
-                creator.stdin.close()
+                controller.stdin.close()
             else:
                 kill(2, name, target.format(pid))
-            assert creator.stdout.read() == ""
+            assert controller.stdout.read() == ""
             if code is not None:
-                assert (creator.wait(TIMEOUT), remains()) == (code, [])
+                assert (controller.wait(TIMEOUT), remains()) == (code, [])
             wait_until(lambda: not remains())
 
 
@@ -155,7 +155,7 @@ def test_a_failed_start_names_the_machine_and_addresses_lead_to_other_machines()
     assert config["snapshot"]["master"] == 1
 
 
-def stop_one_creator_and_lose_another():
+def stop_one_controller_and_lose_another():
     prepare("ssh")
     job = ["--", "sh", "-c", f"echo $PPID && cat && {sys.executable} -m mcomp write 0 x"]
     with started(0, *SCRATCH, "--on=m0", *job) as (stopped, (pid,)), started(2, *SCRATCH, "--on=m1", *job) as (lost, _):
@@ -175,5 +175,5 @@ def stop_one_creator_and_lose_another():
     wait_until(lambda: not remains())
 
 
-def test_keepalive_finds_a_dead_machine_and_spares_a_stopped_creator():
-    lab.run(stop_one_creator_and_lose_another)
+def test_keepalive_finds_a_dead_machine_and_spares_a_stopped_controller():
+    lab.run(stop_one_controller_and_lose_another)

@@ -1,6 +1,6 @@
 """Special methods of an array for which the default of Python would be a wrong result.
 
-Other methods only add a cure to an error of Python. Conversions and unary operators are missing, so Python raises
+Other methods only add a remedy to an error of Python. Conversions and unary operators are missing, so Python raises
 `TypeError`. NumPy's functions read the array through `__array__`, and reject it as an output.
 """
 
@@ -31,8 +31,8 @@ class Operators(Unbuffered):
         def __getattr__(self, name: str) -> NoReturn:
             if name == "addr":
                 raise AttributeError("a split array has no address: use its name, or an index")
-            cure = f": use a[...].{name} for a copy, or map()" if hasattr(np.ndarray, name) else ""
-            raise AttributeError(f"a shared array has no attribute {name!r}{cure}")
+            remedy = f": use a[...].{name} for a copy, or map()" if hasattr(np.ndarray, name) else ""
+            raise AttributeError(f"a shared array has no attribute {name!r}{remedy}")
 
     def __len__(self) -> int:
         if not self.shape:

@@ -16,7 +16,7 @@ from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import make
 from mcomp._jobs._discovery import is_private
-from mcomp._jobs._launchers import Invitation, Launcher
+from mcomp._jobs._launchers import LaunchSpec, Launcher
 
 _END_TIMEOUT = 10
 """Seconds for which a silent worker delays the end of the cluster."""
@@ -38,9 +38,9 @@ class DaskLauncher(Launcher):
             raise make("unavailable", "the Client has no workers: call its wait_for_workers() first")
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
 
-    def start_guard(self, machine: int, invitation: Invitation) -> str:
+    def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         host, worker = self._workers[machine]
-        return self._client.run(_start_guard, invitation, host, workers=[worker])[worker]
+        return self._client.run(_start_node_daemon, launch_spec, host, workers=[worker])[worker]
 
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:
@@ -57,9 +57,9 @@ class DaskLauncher(Launcher):
                     self._client.sync(remove, name=plugin.name, callback_timeout=_END_TIMEOUT)
 
 
-async def _start_guard(invitation: Invitation, host: str) -> str:
+async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
     """A thread waits for the guard, because this runs in the event loop of the worker."""
-    return await asyncio.to_thread(invitation.start_guard, host)
+    return await asyncio.to_thread(launch_spec.start_node_daemon, host)
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]

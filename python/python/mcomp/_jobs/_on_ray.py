@@ -12,7 +12,7 @@ from typing import Any
 
 from mcomp._errors import make
 from mcomp._jobs._discovery import import_ray, write_ray_marker
-from mcomp._jobs._launchers import TIMEOUT, Invitation, Launcher
+from mcomp._jobs._launchers import TIMEOUT, LaunchSpec, Launcher
 
 
 class RayLauncher(Launcher):
@@ -25,9 +25,9 @@ class RayLauncher(Launcher):
         self._nodes = sorted((node["NodeManagerAddress"], node["NodeID"]) for node in ray.nodes() if node["Alive"])
         super().__init__(*(f"--machine={host}" for host, _ in self._nodes))
 
-    def start_guard(self, machine: int, invitation: Invitation) -> str:
+    def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         host, node = self._nodes[machine]
-        return import_ray().get(_submit(node, Invitation.start_guard, invitation, host), timeout=TIMEOUT)
+        return import_ray().get(_submit(node, LaunchSpec.start_node_daemon, launch_spec, host), timeout=TIMEOUT)
 
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:

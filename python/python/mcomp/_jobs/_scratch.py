@@ -42,8 +42,8 @@ class Scratch(Cluster):
             flags.append(f"--snapshots={os.fsdecode(snapshots)}")
         self._owner = os.getpid()
         with contextlib.ExitStack() as stack:
-            creator = stack.enter_context(contextlib.closing(_Creator(flags)))
-            super().__init__(creator.start(launcher))
+            controller = stack.enter_context(contextlib.closing(_Controller(flags)))
+            super().__init__(controller.start(launcher))
             stack.enter_context(default_client.replaced_by(self._core))
             stack.enter_context(launcher.shared(self.config))
             self._end = stack.pop_all()
@@ -78,7 +78,7 @@ def _choose_launcher(on: Any) -> Launcher:
     raise make("usage", f'on={on!r} names no machines: pass a Client of Dask, "ray", "slurm", or a list of ssh hosts')
 
 
-class _Creator:
+class _Controller:
     """The process `mcomp scratch`, which lives as long as this one."""
 
     def __init__(self, flags: list[str]) -> None:

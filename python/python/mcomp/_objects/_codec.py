@@ -140,8 +140,8 @@ class _Encoder:
             return _tables.describe_frame(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-        cure = "store np.asarray() of it" if hasattr(kind, "__array__") else "use an array or a dict"
-        raise UnsupportedError(f"Python objects of type {name} cannot be stored: {cure}")
+        remedy = "store np.asarray() of it" if hasattr(kind, "__array__") else "use an array or a dict"
+        raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
         """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""

@@ -43,7 +43,7 @@ def on_dask():
     from distributed import Client
 
     def visit_all(array):
-        # The nannies kill the workers that have started the guards.
+        # The nannies kill the workers that have started the node daemons.
         client.restart()
         return set(client.run(visit, array).values())
 
@@ -62,7 +62,7 @@ def on_ray():
         return [task.options(scheduling_strategy=strategy).remote(*arguments) for strategy in strategies]
 
     def visit_all(array):
-        # These workers have started the guards.
+        # These workers have started the node daemons.
         ray.wait(on_all(lambda: os.kill(os.getpid(), 9)), num_returns=2)
         return ray.get(on_all(visit, array))
 

@@ -78,7 +78,7 @@ def test_names(saved):
     for error in (KeyError, FileNotFoundError):
         with pytest.raises(error, match="sim/nothing"):
             saved["sim/nothing"]
-    with pytest.raises(ValueError, match="no array"):
+    with pytest.raises(ValueError, match="not an array"):
         saved["plain"]
 
 
@@ -202,7 +202,7 @@ def test_files_and_pickles_need_no_cluster(saved, tmp_path, monkeypatch):
     code = f"import mcomp, pickle; print(pickle.loads({pickled!r})[7, 7], mcomp.open_snapshot({saved.path!r}).get('plain'))"
     assert run(sys.executable, "-c", code, env=NO_CLUSTER, cwd="/") == f"{GRID[7, 7]} b'abc'"
     os.replace(mcomp.snapshot().path, tmp_path / "copy.mcs")
-    with pytest.raises(FileNotFoundError, match="another snapshot"):
+    with pytest.raises(FileNotFoundError, match="different snapshot"):
         pickle.loads(pickled)
 
 

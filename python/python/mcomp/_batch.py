@@ -48,7 +48,7 @@ class Batch:
             return
         if len(errors) == len(items) and all(error.outcome == "fail" for error in errors):
             raise errors[0]
-        text = f"{len(errors)} of {len(items)} operations failed, the first with: {errors[0]}; `results` has all"
+        text = f"{len(errors)} of {len(items)} operations failed (first error: {errors[0]}): see `results` for the outcome of each"
         raise make("unknown", text, is_unknown=True) from errors[0]
 
     def read(self, place: Place, length: int | None = None) -> None:
@@ -69,8 +69,10 @@ class Batch:
     def set(self, array: Array, index: Any, value: Any) -> None:
         """Does `array[index] = value` for one element or for contiguous ones."""
         if array._handle.name != self._core.name:
-            raise make("usage", f"{array.name!r} belongs to cluster {array._handle.name!r}: use a batch of that cluster")
+            raise make(
+                "usage", f"{array.name!r} belongs to cluster {array._handle.name!r}: create the batch on that cluster"
+            )
         if array._handle.fence not in (None, self._core.fence):
-            raise make("usage", f"{array.name!r} was attached under a lock: use a batch of the same holder")
+            raise make("usage", f"{array.name!r} was attached under a lock: create the batch on the same `Held` cluster")
         offset, data = array._as_write(index, value)
         self._items.append(("write", handle_of(self._core, array._allocation), offset, data))

@@ -349,7 +349,7 @@ def _release(lock: _core.Lock, name: str) -> None:
     try:
         lock.release()
     except LockLostError as error:
-        text = f"the lock {name!r} was lost before the end of its block: lock it again, and check the data that it protects"
+        text = f"the lock {name!r} was lost before its `with` block finished: acquire it again, and check the data that it protects"
         raise make(error.kind, text) from error
 
 

@@ -104,7 +104,7 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
 
 def partly_written(error: Error, done: int, name: str) -> Error:
     """The exception for a write that has failed after `done` bytes."""
-    return make("unknown", f"{error}; {size(done)} of {name!r} were written before", True)
+    return make("unknown", f"{error}; {size(done)} had already been written to {name!r}", True)
 
 
 def _bar(name: str, done: int, total: int) -> Any:

@@ -119,10 +119,10 @@ _CLASSES = {
 }
 
 _REMEDIES = {
-    "full": "remove() frees memory, and ls() lists the names. split=True uses all servers, and scratch() has a size",
-    "unavailable": "status() shows the servers, and the command `mcomp up` starts them. A scratch() ends with its block",
-    "stale_epoch": "Attach arrays again. If the memory was restored after the last reconnect(), call that first",
-    "config": "mcomp.scratch() starts a temporary cluster without a file",
+    "full": "Free memory with remove() (ls() lists the names), spread the value over all servers with split=True, or pass a larger size to scratch()",
+    "unavailable": "Check the servers with status(), and start them with `mcomp up`. A scratch() cluster stops when its `with` block exits",
+    "stale_epoch": "Call reconnect() if you have not done so since the restore, then attach your arrays again",
+    "config": "To start a temporary cluster without a configuration file, call mcomp.scratch()",
 }
 
 

@@ -138,7 +138,7 @@ def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options
     except Error as error:
         if error.kind not in ("map", "usage"):
             raise
-        raise BufferError(f"{error}; DLPack gives a private array with copy=True") from error
+        raise BufferError(f"{error}; pass copy=True to export a private copy through DLPack") from error
     return memory.__dlpack__(**options)
 
 

@@ -80,8 +80,8 @@ def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.M
     mapping = _register(handle.map(is_read_only))
     cache = mapping.exceeded_cache
     if cache is not None:
-        sizes = f"{name!r} has {_display.size(handle.size)}, and the cache of this machine {_display.size(cache)}"
-        _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or see mapping.cache"))
+        sizes = f"{name!r} ({_display.size(handle.size)}) is larger than this machine's cache ({_display.size(cache)})"
+        _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or raise mapping.cache"))
     return mapping
 
 
@@ -168,8 +168,12 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
         other = _shared.get(other_key) or _partial.get(other_key)
         if other is not None and not (mapping.is_read_only and other.is_read_only):
             cause = "attach(mode='r')" if other_key.is_reader != key.is_reader else "a shard"
-            facts = f"{name!r} is mapped for writing, and at another address for {cause}"
-            _warn(OverlapWarning(f"{facts}: NumPy sees no overlap, so copy() a source that overlaps its target"))
+            facts = f"{name!r} is mapped at two addresses because of {cause}, and at least one is writable"
+            _warn(
+                OverlapWarning(
+                    f"{facts}: NumPy cannot detect overlaps between them, so copy() a source that overlaps its target"
+                )
+            )
             return
 
 
@@ -189,7 +193,9 @@ def _mapping_of(memory: Any) -> _core.Mapping | None:
     for mapping in _living():
         if mapping.contains(address):
             return mapping
-    raise make("usage", f"this {type(memory).__name__} is private memory: pass a part of map() or mapped()")
+    raise make(
+        "usage", f"this {type(memory).__name__} is private memory: pass the result of map() or mapped(), or a view of it"
+    )
 
 
 def _warn(warning: Warning) -> None:

@@ -35,7 +35,9 @@ A pickle can still be loaded from here after its files have been pruned from the
 def identity_of(core: _core.Cluster) -> Identity:
     """Return the identity of a cluster. Refuses a lock holder, which must stay in its process."""
     if core.fence is not None:
-        raise TypeError("the holder of a lock is one process: send the name of the lock, and lock it there")
+        raise TypeError(
+            "cannot pickle an object that carries a lock's fencing token: send the lock's name, and acquire it in the other process"
+        )
     return core.name, str(core.config)
 
 
@@ -55,8 +57,10 @@ def client_of(name: str, config: str) -> Client:
     except Error as error:
         if default_name == name:
             return default_client
-        remedy = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
-        raise make("usage", f"the pickle belongs to cluster {name!r}: {remedy}") from error
+        remedy = (
+            "load it while that cluster is running" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
+        )
+        raise make("usage", f"the pickle belongs to cluster {name!r}, which was not found: {remedy}") from error
 
 
 @functools.lru_cache(16)
@@ -107,7 +111,7 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
     try:
         dataset = _core.Dataset(path)
     except NotFoundError as error:
-        raise make("not_found", f"{error}: the pickle of a snapshot needs its file at the same path") from error
+        raise make("not_found", f"{error}: to unpickle a snapshot, make its file available at the same path") from error
     if dataset.fingerprint != fingerprint:
-        raise make("not_found", f"{path} is another snapshot than the one that was pickled: open it again")
+        raise make("not_found", f"{path} is a different snapshot from the one that was pickled: open it again")
     return _open_snapshots.setdefault((path, fingerprint), dataset)

@@ -32,7 +32,7 @@ def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
         if found is not None:
             return found
         if time.monotonic() >= deadline:
-            raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
+            raise make("not_found", f"nothing is named {name!r}: use ls() to list the names")
         time.sleep(_POLL)
 
 
@@ -42,7 +42,7 @@ def locate(
     """The handle for bytes at a place, their address in it, and their length. By default, they end with the allocation."""
     if not isinstance(place, (str, tuple, Allocation)):
         if length is None:
-            raise make("usage", f"an address has no end: give the number of bytes to use at {place}")
+            raise make("usage", f"no length given for address {place}: pass the number of bytes")
         return core, operator.index(place), length
     whole, offset = place if isinstance(place, tuple) else (place, 0)
     offset = operator.index(offset)

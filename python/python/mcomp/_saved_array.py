@@ -89,7 +89,7 @@ class SavedArray(Array):
 
 
 def _not_in_memory(kind: str, name: str) -> Exception:
-    return make(kind, f"{name!r} is in a snapshot file, and not in the memory of a server: read() or restore() it")
+    return make(kind, f"{name!r} is in a snapshot file, not in a server's memory: read() or restore() it")
 
 
 def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:

@@ -59,7 +59,7 @@ class Placement:
         if split is False:
             return cls(None if server is None else [_server_id(server)], False)
         if server is not None:
-            raise make("usage", f"server={server!r} contradicts split={split!r}: give one of them")
+            raise make("usage", f"server={server!r} conflicts with split={split!r}: pass only one of them")
         return cls([] if split is True else _server_ids(split), True)
 
     def parts(self, core: _core.Cluster, rows: int, row_bytes: int) -> list[tuple[int, int]]:
@@ -71,15 +71,15 @@ class Placement:
         if not self.is_split:
             return self.parts(core, 1, view.padded_bytes)
         if order == "F":
-            raise make("usage", "the rows of an array in order 'F' cannot be split: use order 'C', or np.ascontiguousarray")
+            raise make("usage", "an array in order 'F' cannot be split by rows: use order 'C', or np.ascontiguousarray")
         if not view.shape:
-            raise make("usage", "an array without dimensions has no rows to split: use server=")
+            raise make("usage", "a 0-dimensional array has no rows to split: use server=")
         return self.parts(core, view.shape[0], view.strides[0])
 
 
 def _server_ids(split: Any) -> list[int]:
     if not isinstance(split, Iterable) or isinstance(split, (str, bytes)):
-        raise TypeError(f"split={split!r} names no servers: use True, or a list of ids")
+        raise TypeError(f"invalid split={split!r}: pass True or a list of server IDs")
     servers = [_server_id(server) for server in split]
     if not servers:
         raise make("usage", "split is an empty list: list at least one server, or use True for all")
@@ -88,9 +88,9 @@ def _server_ids(split: Any) -> list[int]:
 
 def _server_id(server: Any) -> int:
     if isinstance(server, bool) or not hasattr(server, "__index__"):
-        raise TypeError(f"{server!r} is not the id of a server: use an integer")
+        raise TypeError(f"invalid server ID {server!r}: use an integer")
     if not 0 <= server < 2**32:
-        raise make("usage", f"there is no server {server}: ids begin at 0, and status() lists them")
+        raise make("usage", f"there is no server {server}: IDs start at 0, and status() lists them")
     return operator.index(server)
 
 
@@ -117,5 +117,8 @@ def local_rows(handle: _core.Cluster, view: View, name: str) -> slice:
     found = [rows for server, rows in rows_by_server(handle, view) if handle.is_on_this_machine(server)]
     if any(before.stop != after.start for before, after in itertools.pairwise(found)):
         ranges = ", ".join(f"{rows.start}:{rows.stop}" for rows in found)
-        raise make("usage", f"the rows {ranges} of {name!r} on this machine are not adjacent: use the shards with is_local")
+        raise make(
+            "usage",
+            f"the rows {ranges} of {name!r} on this machine are not adjacent: iterate over `shards` and check `is_local` instead",
+        )
     return slice(found[0].start, found[-1].stop) if found else slice(0, 0)

@@ -45,7 +45,7 @@ class _Unopened:
             place = f"The snapshot was saved on the machine of {self._master}"
             raise make(error.kind, f"{error}. {place}: read it there, or copy it for open_snapshot()") from error
         if dataset.cut != self._cut:
-            raise make("not_found", f"{self.path} is another snapshot than the one that {self._master} has saved there")
+            raise make("not_found", f"{self.path} is a different snapshot from the one that {self._master} saved there")
         return _accept(dataset, self._core, False)
 
 
@@ -165,9 +165,9 @@ def create(client: Client) -> Snapshot:
 def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
     """See `Cluster.open_snapshot`."""
     if "://" in os.fsdecode(path):
-        raise make("usage", f"{path!r} is no path of this machine: copy the file and those that it builds on into a folder")
+        raise make("usage", f"{path!r} is not a local path: copy the snapshot file and its ancestors into a local folder")
     if os.path.isdir(path):
-        raise make("bad_data", f"{os.fsdecode(path)} is a folder: name one of its files, which end with .mcs")
+        raise make("bad_data", f"{os.fsdecode(path)} is a folder: pass one of the .mcs files in it")
     dataset = _core.Dataset(os.path.realpath(path))
     return Snapshot(_accept(dataset, client.opened, unsigned), client, unsigned)
 
@@ -185,11 +185,11 @@ def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) 
 def _flaw_of(created: _core.Created) -> str | None:
     """Description of the values that a new snapshot lacks, with the remedy."""
     if created.missing is None:
-        return "has no names, because the metadata was unavailable: make another one"
+        return "contains no names, because the metadata was unavailable: take another snapshot"
     if created.missing:
-        return f"lacks {created.missing}, which changed during its cut: make another one if you need them"
+        return f"lacks {created.missing}, which changed during its cut: take another snapshot if you need them"
     if created.poisoned_blocks:
-        return f"has {created.poisoned_blocks} blocks that were torn or lost: see `mcomp health`"
+        return f"has {created.poisoned_blocks} poisoned (torn or lost) blocks: run `mcomp health`"
     return None
 
 

@@ -37,7 +37,7 @@ def put(
         labels = (_values.IMMUTABLE,) if is_list else ()
         return _array.put(core, name, value, replace, labels, align_rows, placement)
     if align_rows:
-        raise make("usage", f"a {type(value).__name__} has no rows to align: leave out align_rows, or put an ndarray")
+        raise make("usage", f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray")
     pieces = _codec.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))

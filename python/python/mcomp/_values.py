@@ -45,14 +45,14 @@ class Version:
         try:
             return self._handle.read(start, max(end - start, 0))
         except NotFoundError as error:
-            text = f"{self.allocation.name!r} was replaced or removed while it was read: read it again from the start"
+            text = f"{self.allocation.name!r} was replaced or removed while it was being read: read it again from the start"
             raise make("not_found", text) from error
 
 
 def check_name(name: object) -> None:
     """Raises for a forgotten name, before the other arguments cause an error that would mislead."""
     if not isinstance(name, str):
-        raise TypeError(f"the first argument is a {type(name).__name__}: it needs to be the name")
+        raise TypeError(f"the first argument has type {type(name).__name__}: pass the name first, as a str")
 
 
 def size_of(allocation: _core.Allocation) -> int:
@@ -92,7 +92,7 @@ def store(
     `parts` are servers with their bytes; without them, the value may be anywhere.
     """
     if not replace and core.find(name) is not None:
-        text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
+        text = f"{name!r} already exists: attach() to it, remove() it, or overwrite it with put(replace=True)"
         raise make("exists", text)
     # Until it has the name, the memory ends with this process, and has this label.
     draft = "draft", os.urandom(16).hex()

@@ -148,7 +148,7 @@ class Store(_Store):
             return [*enumerate(buffers)]
         parts = self._get_parts(key, prototype, byte_ranges)
         if any(part is None for part in parts):
-            raise ExceptionGroup("a read of ranges has failed", [NotFoundError(f"{self} has no key {key!r}")])
+            raise ExceptionGroup("failed to read byte ranges", [NotFoundError(f"{self} has no key {key!r}")])
         return [*enumerate(parts)]
 
     async def get_partial_values(
@@ -198,7 +198,7 @@ class Store(_Store):
     def _store(self, key: str, value: Buffer, replace: bool) -> None:
         self._check_writable()
         if not isinstance(value, Buffer):
-            raise TypeError(f"the value of {key!r} is a {type(value).__name__}: zarr stores a Buffer")
+            raise TypeError(f"the value of {key!r} is a {type(value).__name__}: pass a zarr Buffer")
         data = value.as_numpy_array().view("u1")
         _values.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
 
@@ -268,4 +268,4 @@ def _slice_of(part: ByteRequest | None) -> slice:
             return slice(offset, None)
         case SuffixByteRequest(suffix):
             return slice(-suffix, None) if suffix > 0 else slice(0)
-    raise ValueError(f"Unexpected byte_range, got {part!r}: use a ByteRequest of zarr")
+    raise ValueError(f"Unexpected byte_range, got {part!r}: use a zarr ByteRequest")

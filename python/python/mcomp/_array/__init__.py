@@ -180,7 +180,10 @@ class Array(Operators):
         if copy is None:
             return read_only(self.read())
         if needs_cast:
-            raise make("usage", f"{self.name!r} has dtype {self.dtype}, so {dtype} needs a copy: leave out copy=False")
+            raise make(
+                "usage",
+                f"{self.name!r} has dtype {self.dtype}, and converting it to {dtype} requires a copy: omit copy=False",
+            )
         try:
             return self.mapped()
         except MapError as error:
@@ -205,9 +208,9 @@ class Array(Operators):
         if out is None:
             return self._read(view, self._zeros(view))
         if not isinstance(out, np.ndarray):
-            raise TypeError(f"out is a {type(out).__name__}: it needs to be a NumPy array")
+            raise TypeError(f"out has type {type(out).__name__}: pass a NumPy array")
         if out.shape != view.shape or out.dtype != view.dtype:
-            text = f"out has shape {out.shape} and dtype {out.dtype}: it needs {view.shape} and {view.dtype}"
+            text = f"out has shape {out.shape} and dtype {out.dtype}: pass an array with shape {view.shape} and dtype {view.dtype}"
             raise make("usage", text)
         self._read(view, np.asarray(out))
         return out
@@ -222,7 +225,7 @@ class Array(Operators):
             self[index] = values
             return
         if not (isinstance(signal, (tuple, list)) and len(signal) == 2 and isinstance(signal[0], Array)):
-            raise TypeError(f"signal={signal!r} is no counter: give a pair of an mcomp.Array and an index")
+            raise TypeError(f"invalid signal {signal!r}: pass a pair of an mcomp.Array and an index")
         counters, counter_index = signal
         counter = counters._counter(counter_index)
         _signals.write(self._handle, *self._assignment(index, values), self._name, counter)
@@ -249,7 +252,7 @@ class Array(Operators):
         if view.is_contiguous():
             return view.offset, data.tobytes()
         if not view.is_rows_of(self._whole):
-            raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them directly")
+            raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them outside the batch")
         return view.offset, _transfer.padded(view, data).tobytes()
 
     def _check_writable(self) -> None:
@@ -326,7 +329,9 @@ class Array(Operators):
         try:
             memory.release()
         except NotFoundError as error:
-            raise make("not_found", f"{self.name!r} was removed or replaced during the block: attach it again") from error
+            raise make(
+                "not_found", f"{self.name!r} was removed or replaced during the `with` block: attach it again"
+            ) from error
 
     # Atomic operations
 
@@ -392,8 +397,8 @@ class Array(Operators):
     def _integer(self, index: Any) -> View:
         view = self._whole.select(index)
         if view.size != 1 or view.dtype.str not in ("<i8", "<u8"):
-            text = f"{index!r} selects {view.size} elements of {view.dtype}: atomic operations need one int64 or uint64"
-            raise make("usage", f"{text}. add_at() adds to any numbers")
+            text = f"{index!r} selects {view.size} elements of {view.dtype}: select exactly one int64 or uint64"
+            raise make("usage", f"{text}, or use add_at() to add to several elements or other types")
         return view
 
 
@@ -419,7 +424,7 @@ def create(
     elif lifetime == "process":
         allocation = core.allocate(max(view.padded_bytes, 1), name, [label], True, parts)
     else:
-        raise make("usage", f"{lifetime!r} is not a lifetime: use 'forever' or 'process'")
+        raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
     return Array(core, allocation, "r+")
 
 
@@ -471,7 +476,7 @@ def _unpickle(
 
 def _check_mode(mode: str) -> None:
     if mode not in ("r", "r+"):
-        raise make("usage", f"{mode!r} is not a mode: use 'r' or 'r+'")
+        raise make("usage", f"invalid mode {mode!r}: use 'r' or 'r+'")
 
 
 def _lengths(shape: Any) -> tuple[int, ...]:
@@ -479,7 +484,7 @@ def _lengths(shape: Any) -> tuple[int, ...]:
     lengths = tuple(shape) if np.iterable(shape) else (shape,)
     is_unordered = isinstance(shape, (set, frozenset, dict))
     if is_unordered or any(isinstance(length, (bool, np.bool_)) for length in lengths):
-        raise TypeError(f"{shape!r} is not a shape: use an integer, or a tuple of integers")
+        raise TypeError(f"invalid shape {shape!r}: use an integer or a tuple of integers")
     return tuple(map(operator.index, lengths))
 
 

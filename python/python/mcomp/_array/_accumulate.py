@@ -30,10 +30,13 @@ def accumulate(handle: _core.Cluster, operation: Operation, view: View, order: s
 
 def _check(view: View, operation: Operation) -> None:
     if view.dtype.str not in _TYPES:
-        raise TypeError(f"{operation}_at cannot compute in {view.dtype}: use native integers, float32 or float64")
+        raise TypeError(f"{operation}_at does not support dtype {view.dtype}: use native integers, float32 or float64")
     strides = [stride for length, stride in zip(view.shape, view.strides, strict=True) if length > 1]
     if any(offset % view.dtype.itemsize for offset in (view.offset, *strides)):
-        raise make("usage", f"{operation}_at needs aligned elements of {view.dtype}: make the records with align=True")
+        raise make(
+            "usage",
+            f"the {view.dtype} elements are not aligned, which {operation}_at requires: create the structured dtype with align=True",
+        )
 
 
 def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[Any]:

@@ -32,7 +32,9 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
 def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:
     """Broadcasts a value for an index with arrays. It may have further leading dimensions of length 1."""
     if view.kind is Kind.MASK and value.ndim > 1:
-        raise TypeError(f"an assignment through a mask needs a value of 0 or 1 dimensions, and this one has {value.ndim}")
+        raise TypeError(
+            f"too many dimensions ({value.ndim}) for assignment through a boolean mask: pass a scalar or a 1-dimensional value"
+        )
     try:
         return np.broadcast_to(value.reshape(value.shape[-len(view.shape) :]), view.shape)
     except ValueError:

@@ -121,7 +121,7 @@ class _IndexArray:
         """The shape of the positions, and the positions in each dimension."""
         array = self.array
         if len(self.lengths) != _dimensions(array):
-            raise IndexError(f"the index has too many dimensions from axis {self.axis} on")
+            raise IndexError(f"too many indices, starting at axis {self.axis}")
         if array.dtype != bool:
             # NumPy takes 2**64 - 1 as -1.
             is_wide = array.dtype.kind == "u" and array.itemsize == 8
@@ -129,7 +129,7 @@ class _IndexArray:
                 array = array.view(array.dtype.str.replace("u", "i"))
             return array.shape, (array,)
         if any(own not in (0, length) for own, length in zip(array.shape, self.lengths, strict=True)):
-            raise IndexError(f"a mask of shape {array.shape} does not fit the lengths {self.lengths}")
+            raise IndexError(f"a mask of shape {array.shape} does not match the indexed dimensions {self.lengths}")
         if array.ndim == 0:
             return (int(array),), ()
         positions = array.nonzero()
@@ -182,7 +182,7 @@ def _part(part: Any) -> Any:
         if array.size == 0:
             return array.astype(np.intp)
     if array.dtype.kind not in "biu":
-        raise IndexError(f"an array of {array.dtype} is no index: use integers or booleans")
+        raise IndexError(f"cannot index with an array of {array.dtype}: use integers or booleans")
     return int(array) if array.ndim == 0 and array.dtype != bool else array
 
 

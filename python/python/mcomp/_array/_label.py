@@ -46,7 +46,7 @@ def encode(view: View, order: str) -> tuple[str, str]:
         text = json.dumps(description, separators=(",", ":"))
         if parse(text)[0] == view:
             return ARRAY, text
-    raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with another dtype")
+    raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with a different dtype")
 
 
 def decode(allocation: Allocation) -> tuple[View, str]:
@@ -54,13 +54,13 @@ def decode(allocation: Allocation) -> tuple[View, str]:
     labels = dict(allocation.labels)
     text = labels.get(ARRAY)
     if OBJECT in labels:
-        raise make("usage", f"{allocation.name!r} is an immutable object and no array: get() returns it")
+        raise make("usage", f"{allocation.name!r} is an immutable object, not an array: load it with get()")
     if text is None:
-        raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
+        raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")
     try:
         view, order = parse(text)
     except _MALFORMED as error:
-        raise make("usage", f"the label of {allocation.name!r} describes no array: {error}") from error
+        raise make("usage", f"{allocation.name!r} has an invalid array label: {error}") from error
     if view.padded_bytes > allocation.size:
         problem = f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
         raise make("usage", f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()")
@@ -77,7 +77,7 @@ def parse(text: str) -> tuple[View, str]:
     if "row_stride" in description:
         view = view.with_aligned_rows(order)
         if description["row_stride"] != view.strides[0]:
-            raise ValueError(f"row_stride is {description['row_stride']!r}, and these rows need {view.strides[0]}")
+            raise ValueError(f"row_stride is {description['row_stride']!r}, but these rows need {view.strides[0]}")
     return view, order
 
 
@@ -86,13 +86,15 @@ def _check(view: View, order: str) -> None:
     dtype = view.dtype
     shape = view.shape
     if dtype.hasobject:
-        raise TypeError(f"dtype {dtype} contains Python objects, which exist in one process only: use a type of fixed size")
+        raise TypeError(
+            f"dtype {dtype} contains Python objects, which cannot be shared between processes: use a fixed-size dtype"
+        )
     if dtype.itemsize <= 0:
-        raise make("usage", f"elements of dtype {dtype} have no bytes: give the length, as in 'S16'")
+        raise make("usage", f"dtype {dtype} has an item size of zero: specify a length, as in 'S16'")
     if order not in ("C", "F"):
-        raise make("usage", f"{order!r} is not an order: use 'C' or 'F'")
+        raise make("usage", f"invalid order {order!r}: use 'C' or 'F'")
     if any(length < 0 for length in shape):
-        raise make("usage", f"{shape} is not a shape: lengths are at least 0")
+        raise make("usage", f"shape {shape} has a negative dimension: use lengths of 0 or more")
     if math.prod(max(length, 1) for length in shape) * dtype.itemsize > sys.maxsize:
         raise make("usage", f"shape {shape} is too large for NumPy: use smaller lengths")
     # The maximum number of dimensions depends on the version of NumPy.
@@ -106,7 +108,9 @@ def _describe(dtype: np.dtype[Any]) -> Any:
         return {"base": _describe(dtype.subdtype[0]), "shape": dtype.subdtype[1]}
     if dtype.fields is not None:
         if dtype.type not in (np.void, np.record):
-            raise TypeError(f"{dtype!r} is a number with fields: store a view() as one of the two")
+            raise TypeError(
+                f"{dtype!r} is both a scalar type and a structured type: store a view() that is only one of them"
+            )
         fields = [[name, _describe(dtype[name]), *dtype.fields[name][1:]] for name in dtype.names or ()]
         is_record = dtype.type is np.record
         return {"fields": fields, "itemsize": dtype.itemsize, "aligned": dtype.isalignedstruct, "record": is_record}

@@ -31,12 +31,12 @@ class Operators(Unbuffered):
         def __getattr__(self, name: str) -> NoReturn:
             if name == "addr":
                 raise AttributeError("a split array has no address: use its name, or an index")
-            remedy = f": use a[...].{name} for a copy, or map()" if hasattr(np.ndarray, name) else ""
+            remedy = f": use a[...].{name} to work on a copy, or use map()" if hasattr(np.ndarray, name) else ""
             raise AttributeError(f"a shared array has no attribute {name!r}{remedy}")
 
     def __len__(self) -> int:
         if not self.shape:
-            raise TypeError("an array without dimensions has no length: a[()] is its value")
+            raise TypeError("a 0-dimensional array has no length: use a[()] to read its value")
         return self.shape[0]
 
     def __iter__(self) -> Iterator[Any]:

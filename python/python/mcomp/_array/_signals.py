@@ -47,7 +47,7 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str, coun
 def parties_of(parties: int) -> int:
     """Checks the number of parties of a barrier."""
     if not 0 < operator.index(parties) < 2**32:
-        raise make("usage", f"a barrier cannot have {parties} parties: use 1 to {2**32 - 1}")
+        raise make("usage", f"invalid number of barrier parties ({parties}): use 1 to {2**32 - 1}")
     return parties
 
 

@@ -51,10 +51,16 @@ class View:
     def with_aligned_rows(self, order: str) -> View:
         """This dense array with a power of two as the stride of its rows. So no row crosses the border of a block."""
         if order != "C" or not self.shape:
-            raise make("usage", f"shape {self.shape} in order {order!r} has no rows to align: use order 'C' and a dimension")
+            raise make(
+                "usage",
+                f"shape {self.shape} in order {order!r} has no rows to align: use order 'C' and at least one dimension",
+            )
         row = self.strides[0]
         if row > BLOCK:
-            raise make("usage", f"rows of {row} bytes exceed a block of {BLOCK}: leave out align_rows, and use a lock")
+            raise make(
+                "usage",
+                f"rows of {row} bytes are larger than a block ({BLOCK} bytes): omit align_rows, and protect the rows with a lock",
+            )
         stride = 1 << (row - 1).bit_length() if row > 0 else row
         return View(self.dtype, self.shape, (stride, *self.strides[1:]))
 
@@ -87,7 +93,7 @@ class View:
     def field(self, name: str) -> View:
         """One field of these records, which have no lookups."""
         if self.dtype.fields is None:
-            raise IndexError(f"{name!r} is not an index, because dtype {self.dtype} has no fields")
+            raise IndexError(f"cannot index with {name!r}, because dtype {self.dtype} has no fields")
         if name not in self.dtype.fields:
             raise ValueError(f"there is no field {name!r}: use one of {self.dtype.names}")
         dtype, offset, *_ = self.dtype.fields[name]

@@ -29,13 +29,13 @@ class DaskLauncher(Launcher):
 
     def __init__(self, client: Any) -> None:
         if client.asynchronous:
-            raise make("usage", "the Client is asynchronous: pass one that blocks")
+            raise make("usage", "the Dask Client is asynchronous: pass a synchronous one")
         self._client = client
         # `scheduler_info` lists only a few workers.
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
         self._workers = sorted(worker_by_host.items())
         if not self._workers:
-            raise make("unavailable", "the Client has no workers: call its wait_for_workers() first")
+            raise make("unavailable", "the Dask Client has no workers: call its wait_for_workers() first")
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:

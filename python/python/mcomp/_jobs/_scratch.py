@@ -33,7 +33,7 @@ class Scratch(Cluster):
         self, servers: int | None, size: str | int, replicas: int, on: Any, snapshots: str | os.PathLike[str] | None
     ) -> None:
         if servers is not None and not hasattr(servers, "__index__"):
-            raise TypeError(f"servers is a {type(servers).__name__}: give a number, and name the machines with on=")
+            raise TypeError(f"servers has type {type(servers).__name__}: pass a number, and list the machines with on=")
         launcher = _choose_launcher(on)
         flags = [f"--size={size}", f"--replicas={operator.index(replicas)}", f"--sections={_SECTIONS}", *launcher.flags]
         if servers is not None:
@@ -75,7 +75,7 @@ def _choose_launcher(on: Any) -> Launcher:
         from mcomp._jobs._on_dask import DaskLauncher
 
         return DaskLauncher(on)
-    raise make("usage", f'on={on!r} names no machines: pass a Client of Dask, "ray", "slurm", or a list of ssh hosts')
+    raise make("usage", f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", or a list of ssh hosts')
 
 
 class _Controller:

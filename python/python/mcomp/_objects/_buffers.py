@@ -54,7 +54,7 @@ class Buffers:
         buffers = cls()
         for index, size in enumerate(sizes):
             if type(size) is not int or not 0 <= size <= len(memory) - start:
-                raise ValueError(f"buffer {index} of {size!r} bytes is outside its {len(memory)} bytes")
+                raise ValueError(f"buffer {index} of {size!r} bytes does not fit in the object ({len(memory)} bytes)")
             buffers._unused[index] = memory[start : start + size]
             start = aligned(start + size)
         return buffers

@@ -78,7 +78,10 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
     except _MALFORMED as error:
         raise make("usage", f"the object is damaged ({error!s:.200}): put() it again") from error
     if not allow_pickle:
-        raise make("usage", "the object is a pickle, which can run code: pass allow_pickle=True if you trust all clients")
+        raise make(
+            "usage",
+            "the object is a pickle, which can run arbitrary code: pass allow_pickle=True if you trust all clients of the cluster",
+        )
     return _Unpickler(pickled, outside, leaves).load()
 
 
@@ -104,7 +107,9 @@ class _Encoder:
         if kind not in (list, tuple, dict, OrderedDict):
             return ["leaf", self.leaf(value)]
         if depth >= _MAX_DEPTH:
-            raise UnsupportedError(f"a {kind.__name__} contains itself or has more than {_MAX_DEPTH} levels: flatten it")
+            raise UnsupportedError(
+                f"a {kind.__name__} contains itself or is nested more than {_MAX_DEPTH} levels deep: flatten it"
+            )
         if kind is OrderedDict:
             return self._ordered(value, depth)
         items = [part for item in value.items() for part in item] if kind is dict else value
@@ -140,7 +145,7 @@ class _Encoder:
             return _tables.describe_frame(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-        remedy = "store np.asarray() of it" if hasattr(kind, "__array__") else "use an array or a dict"
+        remedy = "convert it with np.asarray()" if hasattr(kind, "__array__") else "use an array or a dict"
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
@@ -211,7 +216,7 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
     magic, length = _HEAD.unpack_from(memory)
     end = _HEAD.size + length
     if magic != _MAGIC or end > len(memory):
-        raise ValueError(f"it begins with {magic!r} and a tree of {length} bytes")
+        raise ValueError(f"invalid header with magic {magic!r} and a tree of {length} bytes")
     tree = json.loads(str(memory[_HEAD.size : end], "utf-8", "surrogatepass"))
     return tree, Buffers.of(memory, aligned(end), tree["buffers"])
 
@@ -228,7 +233,7 @@ def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
             return _tensors.load(leaf, buffers)
         case "table" | "frame":
             return _tables.load(leaf, buffers)
-    raise ValueError(f"{leaf['kind']!r} is no kind of leaf")
+    raise ValueError(f"unknown leaf kind {leaf['kind']!r}")
 
 
 def _value_of(node: Any, leaves: list[Any]) -> Any:
@@ -250,4 +255,4 @@ def _value_of(node: Any, leaves: list[Any]) -> Any:
             ordered = OrderedDict(_value_of(entries, leaves))
             vars(ordered).update(_value_of(attributes, leaves))
             return ordered
-    raise ValueError(f"{node!r:.80} is no node")
+    raise ValueError(f"invalid node {node!r:.80}")

@@ -60,7 +60,7 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
     except Error:
         raise
     except OSError as error:
-        text = f"{allocation.name!r} is copied for this process alone, because {FOLDER} cannot hold it: {error}"
+        text = f"{allocation.name!r} was copied privately into this process, because {FOLDER} cannot hold a shared copy: {error}"
         warnings.warn(_core.printable(text), CopyWarning, stacklevel=4)
     return _private(handle, allocation)
 
@@ -113,7 +113,7 @@ def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> m
             seen = (status.st_ino, status.st_mtime_ns)
             since = time.monotonic()
         elif waited > STALL_SECONDS:
-            raise _UnusableError(f"the process that has locked {path} is stopped")
+            raise _UnusableError(f"the process that locked {path} appears to be stopped")
         time.sleep(_POLL + min(waited, STALL_SECONDS) / 16)
 
 
@@ -130,7 +130,7 @@ def _map(path: str, size: int) -> memoryview | None:
             if not os.path.sameopenfile(file, locked):
                 return None
             if status.st_size != size:
-                raise _UnusableError(f"{path} has {status.st_size} bytes in place of {size}: remove it")
+                raise _UnusableError(f"{path} has {status.st_size} bytes instead of {size}: remove it")
             memory = map_privately(file, size)
         key = object()
         finalizer = weakref.finalize(memory, _holds.pop, key, None)
@@ -158,7 +158,7 @@ def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allo
         _fill(file, handle, allocation)
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         if not _has_path(file, path + _NEW):
-            raise _UnusableError(f"{path + _NEW} was removed while it was written")
+            raise _UnusableError(f"{path + _NEW} was removed while it was being written")
         os.rename(path + _NEW, path)
     finally:
         if _has_path(file, path + _NEW):
@@ -176,7 +176,7 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
     size = allocation.size
     # A folder without a limit has no blocks.
     if folder.f_blocks > 0 and free < size:
-        raise _UnusableError(f"it needs {_display.size(size)}, and {_display.size(free)} are free")
+        raise _UnusableError(f"it needs {_display.size(size)}, but only {_display.size(free)} are free")
     parts = [_anonymous(min(size, _PART)) for _ in range(2)]
     with _display.progress(allocation.name or "", size) as advance, Overlap() as writer:
         for offset in range(0, size, _PART):

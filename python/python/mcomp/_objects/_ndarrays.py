@@ -23,9 +23,11 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     array = np.asarray(value)
     is_scalar = isinstance(value, np.generic)
     if is_scalar and not _is_same_scalar(value, array[()]):
-        raise UnsupportedError(f"{value!r} would return as {array[()]!r}: store its item()")
+        raise UnsupportedError(f"{value!r} would be loaded as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
-        raise UnsupportedError(f"a {type(value).__name__} may have a mask or units: store its parts as plain arrays")
+        raise UnsupportedError(
+            f"a {type(value).__name__} might carry a mask or units, which would be lost: store its parts as plain arrays"
+        )
     order = _transfer.order_of(array)
     try:
         _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)
@@ -46,7 +48,9 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)
     if bounds != (0, len(memory)):
-        raise ValueError(f"an array of shape {view.shape} and dtype {view.dtype} has {len(memory)} bytes")
+        raise ValueError(
+            f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of {len(memory)} bytes"
+        )
     # `frombuffer` keeps the view, so `setflags` cannot make the array writable.
     array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)
     return array[()] if leaf["kind"] == "scalar" else array

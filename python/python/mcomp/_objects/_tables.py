@@ -44,9 +44,13 @@ def describe_table(table: Any, buffers: Buffers) -> Leaf:
 def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     """The leaf of a DataFrame."""
     if type(frame) is not sys.modules["pandas"].DataFrame:
-        raise UnsupportedError(f"a {type(frame).__name__} may be more than its columns: store pandas.DataFrame() of it")
+        raise UnsupportedError(
+            f"a {type(frame).__name__} might hold more than its columns: convert it with pandas.DataFrame()"
+        )
     if frame.columns.nlevels == 1 and frame.columns.inferred_type.startswith("mixed"):
-        raise UnsupportedError("Arrow would turn the labels of this DataFrame into text: give them one type")
+        raise UnsupportedError(
+            "this DataFrame has column labels of mixed types, which Arrow would turn into strings: convert them to one type"
+        )
     objects = []
     gaps = {}
     for at, (_, column) in enumerate(frame.items()):
@@ -58,7 +62,7 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     try:
         arrow = _arrow()
     except ImportError as error:
-        raise UnsupportedError(f"a DataFrame needs Arrow ({error}): install pyarrow") from error
+        raise UnsupportedError(f"cannot store a DataFrame without Arrow ({error}): install pyarrow") from error
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
         change = _first_change(frame, _frame_of(table, leaf))
@@ -87,7 +91,7 @@ def _gaps(column: Any) -> dict[str, list[int]]:
 def _first_change(frame: Any, kept: Any) -> str | None:
     from pandas.api.types import infer_dtype
 
-    axes = [("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns)]
+    axes = [("the index", frame.index, kept.index), ("the column labels", frame.columns, kept.columns)]
     for what, labels, kept_labels in axes:
         has_other_type = len(labels) > 0 and labels.dtype not in (object, kept_labels.dtype)
         if has_other_type or not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
@@ -130,7 +134,7 @@ def _frame_of(table: Any, leaf: Leaf) -> Any:
     described = table.schema.pandas_metadata
     for column in (*described["columns"], *described["column_indexes"]):
         if _DIVIDED_UNIT.search(f"{column['numpy_type']} {column['pandas_type']}"):
-            raise ValueError(f"{column!r} is not a column")
+            raise ValueError(f"invalid column description {column!r}")
     frame = table.to_pandas(split_blocks=True, use_threads=False)
     for at in set(leaf["objects"]):
         frame.isetitem(at, pandas.Series(table.column(at).to_pylist(), frame.index, object))
@@ -149,5 +153,7 @@ def _arrow() -> Any:
     import pyarrow
 
     if int(pyarrow.__version__.partition(".")[0]) < _OLDEST_ARROW:
-        raise ImportError(f"pyarrow {pyarrow.__version__} can run code from a table: install {_OLDEST_ARROW} or newer")
+        raise ImportError(
+            f"pyarrow {pyarrow.__version__} is unsafe, because loading a table can run code: install {_OLDEST_ARROW} or newer"
+        )
     return pyarrow

@@ -57,7 +57,9 @@ class _Span:
         end = start + _extent(tensor.shape, tensor.stride()) * size
         # Sharded training frees the storages of tensors that it does not need at present.
         if end > storage.nbytes():
-            raise ValueError(f"a tensor of shape {tuple(tensor.shape)} has lost its storage: gather the model first")
+            raise ValueError(
+                f"a tensor of shape {tuple(tensor.shape)} extends past its storage, which was probably freed: gather the model first"
+            )
         return cls(leaf, tensor, storage.data_ptr(), start, end)
 
     def layout(self) -> tuple[object, ...]:
@@ -128,10 +130,10 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     shape = leaf["shape"]
     strides = leaf["strides"]
     if any(type(number) is not int or number < 0 for number in (offset, *shape, *strides)):
-        raise ValueError(f"{offset}, {shape} and {strides} are no offset, shape and strides")
+        raise ValueError(f"invalid tensor layout with offset {offset}, shape {shape} and strides {strides}")
     tensor = torch.empty(0, dtype=dtype, device="cpu")
     if (offset + _extent(shape, strides)) * tensor.element_size() > storage.nbytes():
-        raise ValueError(f"a tensor of shape {shape} is outside its {storage.nbytes()} bytes")
+        raise ValueError(f"a tensor of shape {shape} does not fit in its buffer ({storage.nbytes()} bytes)")
     tensor.set_(storage, offset, shape, strides)
     if leaf["is_parameter"]:
         return torch.nn.Parameter(tensor, leaf["requires_grad"])

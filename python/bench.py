@@ -1,4 +1,5 @@
-"""Measures the package beside multiprocessing.shared_memory, and beside Redis and Ray if they are installed.
+"""Measures the package beside multiprocessing.shared_memory, and beside Redis and Ray if they are
+installed.
 
 Usage: python bench.py [MiB of the array for the workers]
 """
@@ -24,14 +25,22 @@ WORKERS = 4
 
 
 def report(case, ours, other, theirs):
-    print(f"| {case} | {ours * 1e6:,.2f} | {other} | {theirs * 1e6:,.2f} | {theirs / ours:.3g} |", flush=True)
+    print(
+        f"| {case} | {ours * 1e6:,.2f} | {other} | {theirs * 1e6:,.2f} | {theirs / ours:.3g} |",
+        flush=True,
+    )
 
 
 def compare(case, ours, other, theirs, **names):
     """Reports the best times of two statements, which take turns."""
-    timers = [timeit.Timer(code, globals={"np": np, "mcomp": mcomp, **names}) for code in (ours, theirs)]
+    timers = [
+        timeit.Timer(code, globals={"np": np, "mcomp": mcomp, **names}) for code in (ours, theirs)
+    ]
     counts = [max(1, int(0.03 / min(timer.repeat(3, 1)))) for timer in timers]
-    rounds = [[timer.timeit(count) / count for timer, count in zip(timers, counts, strict=True)] for _ in range(9)]
+    rounds = [
+        [timer.timeit(count) / count for timer, count in zip(timers, counts, strict=True)]
+        for _ in range(9)
+    ]
     best = np.min(rounds, axis=0)
     report(case, best[0], other, best[1])
 
@@ -47,10 +56,35 @@ def standard_array():
 
 def calls(array, plain):
     for size, count in (("8 B", 1), ("4 KiB", 512), ("1 MiB", 1 << 17), ("64 MiB", COUNT)):
-        names = {"a": array, "addr": array.addr, "out": np.ones(count), "part": plain[:count], "i": slice(count)}
-        compare(f"`read_into`, {size}", "mcomp.read_into(addr, out)", "`np.copyto`", "np.copyto(out, part)", **names)
-        compare(f"`a.read(i, out)`, {size}", "a.read(i, out)", "`np.copyto`", "np.copyto(out, part)", **names)
-    compare("`a[i] = x`, not mapped", "a[5] = 1.0", "shared_memory", "plain[5] = 1.0", a=array, plain=plain)
+        names = {
+            "a": array,
+            "addr": array.addr,
+            "out": np.ones(count),
+            "part": plain[:count],
+            "i": slice(count),
+        }
+        compare(
+            f"`read_into`, {size}",
+            "mcomp.read_into(addr, out)",
+            "`np.copyto`",
+            "np.copyto(out, part)",
+            **names,
+        )
+        compare(
+            f"`a.read(i, out)`, {size}",
+            "a.read(i, out)",
+            "`np.copyto`",
+            "np.copyto(out, part)",
+            **names,
+        )
+    compare(
+        "`a[i] = x`, not mapped",
+        "a[5] = 1.0",
+        "shared_memory",
+        "plain[5] = 1.0",
+        a=array,
+        plain=plain,
+    )
     loop = "for i in range(1000): "
     batch = f"with mcomp.batch() as b:\n {loop}b.set(a, i, 1.0)"
     compare("1000 of them in a batch", batch, "one by one", f"{loop}a[i] = 1.0", a=array)
@@ -58,10 +92,23 @@ def calls(array, plain):
 
 def mapped(array, plain):
     indices = np.random.default_rng(1).integers(COUNT, size=100_000)
-    cases = {"sum": "X.sum()", "add in place": "np.add(X, 1, out=X)", "random indices": "X[i]", "`a[i] = x`": "X[5] = 1.0"}
+    cases = {
+        "sum": "X.sum()",
+        "add in place": "np.add(X, 1, out=X)",
+        "random indices": "X[i]",
+        "`a[i] = x`": "X[5] = 1.0",
+    }
     with array.map() as memory:
         for case, code in cases.items():
-            compare(f"mapped, {case}", code, "shared_memory", code.replace("X", "Y"), X=memory, Y=plain, i=indices)
+            compare(
+                f"mapped, {case}",
+                code,
+                "shared_memory",
+                code.replace("X", "Y"),
+                X=memory,
+                Y=plain,
+                i=indices,
+            )
 
 
 def beside_redis(array):
@@ -74,15 +121,31 @@ def beside_redis(array):
                 next(line for line in server.stdout if "ready to accept" in line.lower())
                 names = {"r": redis.Redis(unix_socket_path=f"{folder}/socket"), "addr": array.addr}
                 for size, data in (("8 B", bytes(8)), ("1 MiB", bytes(1 << 20))):
-                    compare(f"`write`, {size}", "mcomp.write(addr, d)", "redis-py", "r.set('k', d)", d=data, **names)
-                    compare(f"`read`, {size}", "mcomp.read(addr, len(d))", "redis-py", "r.get('k')", d=data, **names)
+                    compare(
+                        f"`write`, {size}",
+                        "mcomp.write(addr, d)",
+                        "redis-py",
+                        "r.set('k', d)",
+                        d=data,
+                        **names,
+                    )
+                    compare(
+                        f"`read`, {size}",
+                        "mcomp.read(addr, len(d))",
+                        "redis-py",
+                        "r.get('k')",
+                        d=data,
+                        **names,
+                    )
             finally:
                 server.terminate()
 
 
 def private_bytes():
     lines = Path("/proc/self/status").read_text().splitlines()
-    return sum(int(line.split()[1]) << 10 for line in lines if line.startswith(("RssAnon", "VmPTE")))
+    return sum(
+        int(line.split()[1]) << 10 for line in lines if line.startswith(("RssAnon", "VmPTE"))
+    )
 
 
 def touch(array):
@@ -125,10 +188,11 @@ def main(mebibytes=1024):
             beside_redis(array)
         mapped(array, plain)
         sharing(np.ones(mebibytes << 17))
-    code = "import time; began = time.perf_counter(); import mcomp; print(time.perf_counter() - began)"
-    print(
-        f"import mcomp: {min(float(subprocess.check_output([sys.executable, '-c', code])) for _ in range(5)) * 1e3:.0f} ms"
+    code = (
+        "import time; began = time.perf_counter(); import mcomp; print(time.perf_counter() - began)"
     )
+    times = [float(subprocess.check_output([sys.executable, "-c", code])) for _ in range(5)]
+    print(f"import mcomp: {min(times) * 1e3:.0f} ms")
 
 
 if __name__ == "__main__":

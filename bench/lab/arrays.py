@@ -1,7 +1,8 @@
-"""Arrays between machines, beside Redis, Ray, Dask and sockets in the same run. scripts/bench-lab runs this file.
+"""Arrays between machines, beside Redis, Ray, Dask and sockets in the same run. scripts/bench-lab
+runs this file.
 
-Each case has a lab of its own, and its cluster has a secret. The other systems authenticate no data. Each case checks
-its results. A missed target is no failure of the run.
+Each case has a lab of its own, and its cluster has a secret. The other systems authenticate no
+data. Each case checks its results. A missed target is no failure of the run.
 """
 
 import contextlib
@@ -26,7 +27,9 @@ MACHINES = 4
 
 
 def typical(action, count):
-    """Calls `action(i)` once to warm up, and then `count` times. Returns the median time, and the mean traffic."""
+    """Calls `action(i)` once to warm up, and then `count` times. Returns the median time, and the
+    mean traffic.
+    """
     action(0)
     times = []
     with lab.measured() as total:
@@ -41,7 +44,11 @@ def compared(title, ours, other, theirs, at_most=None):
     """The row for the costs of mcomp and of another system."""
     details = f"mcomp: {ours}; {other}: {theirs}"
     return Row(
-        f"{title}: time / {other}", ours.seconds / theirs.seconds, details, at_most=at_most, chart=f"{title} / {other}"
+        f"{title}: time / {other}",
+        ours.seconds / theirs.seconds,
+        details,
+        at_most=at_most,
+        chart=f"{title} / {other}",
     )
 
 
@@ -55,7 +62,9 @@ def batches(length, count, size=BATCH, seed=1):
 
 
 def rows(is_quick):
-    """Machine 2 reads and writes a table that is split over machines 0 and 1. Redis on machine 0 has a key for each row."""
+    """Machine 2 reads and writes a table that is split over machines 0 and 1. Redis on machine 0
+    has a key for each row.
+    """
     lab.start_cluster("128MiB", servers=2)
     others.start_redis(0)
     return lab.on(2, use_rows, is_quick).result()
@@ -65,7 +74,12 @@ def use_rows(is_quick):
     table, redis, count = new_table(is_quick), others.redis(0), 3 if is_quick else 200
     shared, ids = mcomp.put("table", table, split=True), batches(len(table), count)
     for first in range(0, len(table), BATCH):
-        redis.mset({first + number: row.tobytes() for number, row in enumerate(table[first : first + BATCH])})
+        redis.mset(
+            {
+                first + number: row.tobytes()
+                for number, row in enumerate(table[first : first + BATCH])
+            }
+        )
 
     def from_redis(number):
         return np.frombuffer(b"".join(redis.mget(ids[number].tolist())), "f4").reshape(-1, WIDTH)
@@ -83,11 +97,18 @@ def use_rows(is_quick):
     set_block = typical(lambda _: redis.set("block", memoryview(block).cast("B")), count)
     return [
         compared("read 1,024 random rows", read, "Redis", mget, at_most=0.5),
-        Row("read 1,024 random rows: round trips for each server", round(read.round_trips / 2, 1), at_most=1),
+        Row(
+            "read 1,024 random rows: round trips for each server",
+            round(read.round_trips / 2, 1),
+            at_most=1,
+        ),
         compared("read one row", one, "Redis", get),
         compared("write 1 MiB", write_block, "Redis", set_block),
         Row(
-            "add_at of 1,024 rows: time / write", add.seconds / write.seconds, f"add_at: {add}; write: {write}", at_most=1.5
+            "add_at of 1,024 rows: time / write",
+            add.seconds / write.seconds,
+            f"add_at: {add}; write: {write}",
+            at_most=1.5,
         ),
     ]
 
@@ -124,7 +145,9 @@ def index_widely(count):
 
 
 def dataloader(is_quick):
-    """A DataLoader of PyTorch on machine 2 shuffles the table of `rows`, and a copy of it in the local page cache."""
+    """A DataLoader of PyTorch on machine 2 shuffles the table of `rows`, and a copy of it in the
+    local page cache.
+    """
     lab.start_cluster("128MiB", servers=2)
     return [lab.on(2, load_epochs, is_quick).result()]
 
@@ -136,7 +159,9 @@ def load_epochs(is_quick):
     np.save(lab.FOLDER / "table.npy", table)
 
     def epoch(dataset):
-        assert sum(len(batch) for batch in DataLoader(dataset, batch_size=256, shuffle=True)) == len(table)
+        assert sum(
+            len(batch) for batch in DataLoader(dataset, batch_size=256, shuffle=True)
+        ) == len(table)
 
     shared, local = mcomp.put("table", table, split=True), np.load(lab.FOLDER / "table.npy", "r+")
     ours, theirs = typical(lambda _: epoch(shared), 3), typical(lambda _: epoch(local), 3)
@@ -144,16 +169,22 @@ def load_epochs(is_quick):
 
 
 def sparse_sgd(is_quick):
-    """Machines 1 and 2 read 256 rows and add to them, in a loop. The table is on machine 0, for Ray in an actor."""
+    """Machines 1 and 2 read 256 rows and add to them, in a loop. The table is on machine 0, for Ray
+    in an actor.
+    """
     lab.start_cluster("128MiB")
     shape, steps = new_table(is_quick).shape, 5 if is_quick else 500
     lab.on(0, create, "table", shape).result()
-    ours = slowest(lab.on(machine, train_with_mcomp, machine, shape[0], steps) for machine in (1, 2))
+    ours = slowest(
+        lab.on(machine, train_with_mcomp, machine, shape[0], steps) for machine in (1, 2)
+    )
     added = 2 * (steps + 1) * 256 * WIDTH
     lost = added - lab.on(0, total, "table").result()
     others.start_ray(3, 100 * MIB)
     lab.on(0, create_actor, shape).result()
-    theirs = slowest(lab.on(machine, train_with_ray, machine, shape[0], steps) for machine in (1, 2))
+    theirs = slowest(
+        lab.on(machine, train_with_ray, machine, shape[0], steps) for machine in (1, 2)
+    )
     return [
         compared("step of sparse SGD", ours, "Ray", theirs, at_most=0.5),
         Row("sparse SGD: lost additions", lost, f"of {added:,}", at_most=0),
@@ -199,18 +230,24 @@ def create_actor(shape):
         def add(self, ids, values):
             self.rows[ids] += values  # faster than np.add.at, but duplicates count once
 
-    ray.get(Table.options(name="table", namespace="lab", lifetime="detached").remote().read.remote(0))
+    ray.get(
+        Table.options(name="table", namespace="lab", lifetime="detached").remote().read.remote(0)
+    )
 
 
 def train_with_ray(machine, length, steps):
     ray = others.ray()
     table = ray.get_actor("table", "lab")
     # The additions are not awaited: the actor executes the calls of one worker in order.
-    return train("ray", machine, length, steps, lambda ids: ray.get(table.read.remote(ids)), table.add.remote)
+    return train(
+        "ray", machine, length, steps, lambda ids: ray.get(table.read.remote(ids)), table.add.remote
+    )
 
 
 def model(is_quick):
-    """Machine 0 stores a model of 100 matrices. Workers on machine 1 fetch it, and multiply a vector with all of them."""
+    """Machine 0 stores a model of 100 matrices. Workers on machine 1 fetch it, and multiply a
+    vector with all of them.
+    """
     side, versions = (64, 1) if is_quick else (512, 3)
     lab.start_cluster("512MiB")
     lab.on(0, put_models, side, versions).result()
@@ -221,7 +258,13 @@ def model(is_quick):
     theirs = [lab.on(1, get_from_ray, version).result() for version in range(versions)]
     first, second = (median(costs) for costs in zip(*ours, strict=True))
     return [
-        compared(f"first result of a model of {400 * side**2 // MIB} MiB", first, "Ray", median(theirs), at_most=1),
+        compared(
+            f"first result of a model of {400 * side**2 // MIB} MiB",
+            first,
+            "Ray",
+            median(theirs),
+            at_most=1,
+        ),
         Row("model: round trips of the second worker", second.round_trips, str(second), at_most=30),
     ]
 
@@ -254,7 +297,7 @@ def get_once(name):
 
 
 def get_twice(name):
-    """The costs of a first worker, and of a second one that starts while the first has the model."""
+    """The costs of a first worker, and of a second that starts while the first holds the model."""
     first, _weights = get_once(name)
     return first, lab.Call([], get_again, [name]).result()
 
@@ -281,7 +324,9 @@ def get_from_ray(version):
 
 
 def dask_sum(is_quick):
-    """Machines 0 to 2 each have a server and a worker. Dask's own array is in the memory of these workers."""
+    """Machines 0 to 2 each have a server and a worker. Dask's own array is in the memory of these
+    workers.
+    """
     lab.start_cluster("512MiB", servers=3)
     others.start_dask(3, range(3))
     return lab.on(3, sum_with_dask, 96 if is_quick else 768).result()
@@ -328,7 +373,10 @@ def stencil(is_quick):
     for rank in (0, 1):
         lab.on(rank, create, f"halo/{rank}", (2, SIDE), "f8", rank).result()
         lab.on(rank, create, f"arrived/{rank}", 1, "i8", rank).result()
-    ours, theirs = (slowest(lab.on(rank, way, rank, steps) for rank in (0, 1)) for way in (with_signals, with_sockets))
+    ours, theirs = (
+        slowest(lab.on(rank, way, rank, steps) for rank in (0, 1))
+        for way in (with_signals, with_sockets)
+    )
     lab.on(0, create, "barrier", 1, "i8").result()
     meetings = [call.result() for call in [lab.on(machine, meet, steps) for machine in (2, 3)]]
     most = max(meetings, key=lambda cost: cost.round_trips)
@@ -353,7 +401,10 @@ def relax(rank, steps, exchange):
 
 def with_signals(rank, steps):
     halo, arrived = mcomp.attach(f"halo/{rank}"), mcomp.attach(f"arrived/{rank}")
-    other_halo, other_arrived = mcomp.attach(f"halo/{1 - rank}"), mcomp.attach(f"arrived/{1 - rank}")
+    other_halo, other_arrived = (
+        mcomp.attach(f"halo/{1 - rank}"),
+        mcomp.attach(f"arrived/{1 - rank}"),
+    )
 
     # The other machine is at most one step ahead, so two rows suffice.
     def exchange(step, row):
@@ -388,7 +439,9 @@ def meet(steps):
 
 
 def dataset(is_quick):
-    """Ten random rows of a snapshot file, with its opening, beside an export of that file. The file is in memory."""
+    """Ten random rows of a snapshot file, with its opening, beside an export of that file. The file
+    is in memory.
+    """
     size_mib = 8 if is_quick else 1024
     lab.start_cluster(f"{size_mib + 1}MiB")
     return [lab.on(0, read_saved, size_mib).result()]
@@ -403,9 +456,16 @@ def read_saved(size_mib):
         assert np.array_equal(mcomp.open_snapshot(path)["table"][ids[number]], table[ids[number]])
 
     ten = typical(read, 5)
-    export = typical(lambda _: lab.command(0, "snapshot", "export", path, "-o", lab.FOLDER / "image"), 1)
+    export = typical(
+        lambda _: lab.command(0, "snapshot", "export", path, "-o", lab.FOLDER / "image"), 1
+    )
     title = f"ten rows of a snapshot of {size_mib} MiB: per cent of an export"
-    return Row(title, 100 * ten.seconds / export.seconds, f"{ten.seconds * 1e3:.1f} ms of {export.seconds:.2f} s", at_most=5)
+    return Row(
+        title,
+        100 * ten.seconds / export.seconds,
+        f"{ten.seconds * 1e3:.1f} ms of {export.seconds:.2f} s",
+        at_most=5,
+    )
 
 
 CASES = [rows, many_indices, dataloader, sparse_sgd, model, dask_sum, stencil, dataset]

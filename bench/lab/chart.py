@@ -8,7 +8,9 @@ TICKS = {1 / 8: "1/8", 1 / 4: "1/4", 1 / 2: "1/2", 1: "same", 2: "2", 4: "4"}
 
 
 def draw(ratios, round_trip_us, path):
-    """Draws one bar for each label of `ratios`, the lowest ratio first. The suffix of `path` selects the format."""
+    """Draws one bar for each label of `ratios`, the lowest ratio first. The suffix of `path`
+    selects the format.
+    """
     labels = sorted(ratios, key=ratios.get, reverse=True)
     values = [ratios[label] for label in labels]
     figure = Figure(figsize=(8, 0.9 + 0.3 * len(labels)), layout="constrained")

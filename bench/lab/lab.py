@@ -1,4 +1,5 @@
-"""Benchmarks in Python on the machines of `mcomp-bench lab`: functions on machines, their cost, and a table with targets.
+"""Benchmarks in Python on the machines of `mcomp-bench lab`: functions on machines, their cost, and
+a table with targets.
 
     def probe():                         # runs on machine 1
         with lab.measured() as cost:
@@ -12,8 +13,9 @@
     if __name__ == "__main__":
         print(lab.run(case))
 
-Each call is a new process, which imports the file of the function. Arguments and results are pickled. Nothing needs a
-cleanup, because all processes and files end with the lab. `mcomp-bench` must be on the PATH.
+Each call is a new process, which imports the file of the function. Arguments and results are
+pickled. Nothing needs a cleanup, because all processes and files end with the lab. `mcomp-bench`
+must be on the PATH.
 """
 
 import argparse
@@ -33,7 +35,11 @@ FOLDER = Path("/run/lab")
 """Shared by all machines, and in memory."""
 
 TIMEOUT_S = 300
-MCOMP = [os.environ["MCOMP_PROGRAM"]] if "MCOMP_PROGRAM" in os.environ else [sys.executable, "-m", "mcomp"]
+MCOMP = (
+    [os.environ["MCOMP_PROGRAM"]]
+    if "MCOMP_PROGRAM" in os.environ
+    else [sys.executable, "-m", "mcomp"]
+)
 
 
 class Call:
@@ -44,24 +50,32 @@ class Call:
         line = [*prefix, sys.executable, __file__, function.__code__.co_filename, self._name]
         # Threads of BLAS would compete with the other machines for the cores.
         environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
-        self._process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+        self._process = subprocess.Popen(
+            line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+        )
         pickle.dump(arguments, self._process.stdin)
         self._process.stdin.flush()
 
     def result(self):
-        """Waits for the result. Raises `ChildProcessError` after a failure, whose details are on stderr."""
+        """Waits for the result. Raises `ChildProcessError` after a failure, whose details are on
+        stderr.
+        """
         try:
             output, _ = self._process.communicate(timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             raise ChildProcessError(f"{self._name} has not ended within {TIMEOUT_S} s") from None
         if self._process.returncode != 0:
-            raise ChildProcessError(f"{self._name} has ended with status {self._process.returncode}")
+            raise ChildProcessError(
+                f"{self._name} has ended with status {self._process.returncode}"
+            )
         return pickle.loads(output)
 
 
 def _serve_call(path, name):
-    """The other side of `Call`. The result has stdout for itself, so all other output goes to stderr."""
+    """The other side of `Call`. The result has stdout for itself, so all other output goes to
+    stderr.
+    """
     with os.fdopen(os.dup(1), "wb") as results:
         os.dup2(2, 1)
         sys.path.insert(0, os.path.dirname(path))
@@ -71,7 +85,13 @@ def _serve_call(path, name):
 
 def run(function, *arguments, machines=3, round_trip_us=200):
     """Calls a function in a new lab, and returns its result."""
-    prefix = ["mcomp-bench", "lab", f"--machines={machines}", f"--round-trip-us={round_trip_us}", "--"]
+    prefix = [
+        "mcomp-bench",
+        "lab",
+        f"--machines={machines}",
+        f"--round-trip-us={round_trip_us}",
+        "--",
+    ]
     return Call(prefix, function, arguments).result()
 
 
@@ -107,7 +127,9 @@ def wait_for(event):
 
 
 def start_cluster(k, *, servers=1, sections=""):
-    """Starts a server with `k` of memory on each of the first machines. Later calls use that cluster, which has a secret."""
+    """Starts a server with `k` of memory on each of the first machines. Later calls use that
+    cluster, which has a secret.
+    """
     lines = ["[cluster]", 'name = "lab"', f'k = "{k}"', f"n = {servers}"]
     for machine in range(servers):
         address = socket.gethostbyname(f"m{machine}")
@@ -117,7 +139,10 @@ def start_cluster(k, *, servers=1, sections=""):
     config.write_text("\n".join(lines))
     os.environ["MCOMP_CONFIG"] = str(config)
     command(0, "secret", "create", "--quiet")
-    started = [subprocess.Popen(command_on(machine, *MCOMP, "up"), stdout=subprocess.PIPE) for machine in range(servers)]
+    started = [
+        subprocess.Popen(command_on(machine, *MCOMP, "up"), stdout=subprocess.PIPE)
+        for machine in range(servers)
+    ]
     for machine, up in enumerate(started):
         if not up.stdout.readline():
             raise ChildProcessError(f"`mcomp up` has failed on machine {machine}")
@@ -135,12 +160,15 @@ class Cost:
     round_trips: float = 0
 
     def __str__(self):
-        return f"{self.seconds * 1e3:,.2f} ms, {self.bytes / 1024:,.0f} KiB, {round(self.round_trips, 1):g} round trips"
+        return (
+            f"{self.seconds * 1e3:,.2f} ms, {self.bytes / 1024:,.0f} KiB, "
+            f"{round(self.round_trips, 1):g} round trips"
+        )
 
 
 @contextlib.contextmanager
 def measured():
-    """Measures a `with` block on a machine. The counts include all other programs of that machine."""
+    """Measures a `with` block on a machine. The counts include all other programs there."""
     machine = socket.gethostname().removeprefix("m")
     cost, before = Cost(), link(machine)
     start = time.perf_counter()
@@ -161,33 +189,52 @@ class Row:
     at_least: float | None = None
     at_most: float | None = None
     chart: str = ""
-    """Label in the chart, for a value that is the time of mcomp divided by that of another system."""
+    """Label in the chart, for a value that is the time of mcomp divided by that of another system.
+    """
 
     HEAD = f"{'case':66} {'value':>8}  {'target':7} {'':6}  details"
 
     def __str__(self):
         target, verdict = "", ""
         if self.at_least is not None:
-            target, verdict = f">= {self.at_least:g}", "met" if self.value >= self.at_least else "MISSED"
+            target, verdict = (
+                f">= {self.at_least:g}",
+                "met" if self.value >= self.at_least else "MISSED",
+            )
         if self.at_most is not None:
-            target, verdict = f"<= {self.at_most:g}", "met" if self.value <= self.at_most else "MISSED"
+            target, verdict = (
+                f"<= {self.at_most:g}",
+                "met" if self.value <= self.at_most else "MISSED",
+            )
         return f"{self.title:66} {self.value:8.2f}  {target:7} {verdict:6}  {self.details}"
 
 
 def main(description, cases, machines):
-    """Runs the cases that the command line selects, each in its own lab, and prints their rows. Returns the exit code."""
+    """Runs the cases that the command line selects, each in its own lab, and prints their rows.
+    Returns the exit code.
+    """
     cases = {case.__name__: case for case in cases}
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--only", action="append", choices=cases, help="run only this case; may be repeated")
-    parser.add_argument("--round-trip-us", type=int, default=200, help="time that the network adds (default: 200)")
-    parser.add_argument("--quick", action="store_true", help="check that the cases run; their values mean little")
-    parser.add_argument("--chart", metavar="FILE", help="draw the comparisons with other systems; needs matplotlib")
+    parser.add_argument(
+        "--only", action="append", choices=cases, help="run only this case; may be repeated"
+    )
+    parser.add_argument(
+        "--round-trip-us", type=int, default=200, help="time that the network adds (default: 200)"
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help="check that the cases run; their values mean little"
+    )
+    parser.add_argument(
+        "--chart", metavar="FILE", help="draw the comparisons with other systems; needs matplotlib"
+    )
     options = parser.parse_args()
     has_failed, table = False, []
     print(Row.HEAD, flush=True)
     for name in options.only or cases:
         try:
-            rows = run(cases[name], options.quick, machines=machines, round_trip_us=options.round_trip_us)
+            rows = run(
+                cases[name], options.quick, machines=machines, round_trip_us=options.round_trip_us
+            )
             print(*rows, sep="\n", flush=True)
             table += rows
         except ChildProcessError as error:
@@ -196,7 +243,11 @@ def main(description, cases, machines):
     if options.chart and not has_failed:
         import chart
 
-        chart.draw({row.chart: row.value for row in table if row.chart}, options.round_trip_us, options.chart)
+        chart.draw(
+            {row.chart: row.value for row in table if row.chart},
+            options.round_trip_us,
+            options.chart,
+        )
     return int(has_failed)
 
 

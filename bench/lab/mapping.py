@@ -1,7 +1,8 @@
 """Mapped memory between machines, beside its targets. scripts/bench-lab runs this file.
 
-Each case has a lab of its own, with the server on machine 0. It measures the installed package `mcomp`, or with
-$MCOMP_PROGRAM also another command. So this file can compare two versions. A missed target is no failure of the run.
+Each case has a lab of its own, with the server on machine 0. It measures the installed package
+`mcomp`, or with $MCOMP_PROGRAM also another command. So this file can compare two versions. A
+missed target is no failure of the run.
 """
 
 import contextlib
@@ -70,10 +71,14 @@ STEPS = {"upward": 1, "downward": -1, "of every second block": 2}
 
 
 def scans(is_quick):
-    """One load from each block. Each order has a machine of its own, because cached blocks affect read-ahead."""
+    """One load from each block. Each order has a machine of its own, because cached blocks affect
+    read-ahead.
+    """
     size = (4 if is_quick else 64) * MIB
     lab.start_cluster(f"{4 * size // MIB}MiB")
-    return [lab.on(machine, scan, order, size).result() for machine, order in enumerate(STEPS, start=1)]
+    return [
+        lab.on(machine, scan, order, size).result() for machine, order in enumerate(STEPS, start=1)
+    ]
 
 
 def scan(order, size):
@@ -81,14 +86,21 @@ def scan(order, size):
         # NumPy may reverse the order of a reduction.
         words = [pages[page, 0] for page in range(len(pages))[:: STEPS[order]]]
     assert set(words) == {1}
-    return Row(f"scan {order}: blocks for each round trip", len(words) / cost.round_trips, str(cost), at_least=64)
+    return Row(
+        f"scan {order}: blocks for each round trip",
+        len(words) / cost.round_trips,
+        str(cost),
+        at_least=64,
+    )
 
 
 LINES = ["m.sum()", "np.copyto(aligned, m)", "m[::-1].sum()", "m @ factor"]
 
 
 def libraries(_is_quick):
-    """Lines of NumPy that read all of a matrix, each on a machine of its own. The order is the choice of memcpy and BLAS."""
+    """Lines of NumPy that read all of a matrix, each on a machine of its own. The order is the
+    choice of memcpy and BLAS.
+    """
     lab.start_cluster("32MiB")
     return [lab.on(machine, evaluate, line).result() for machine, line in enumerate(LINES, start=1)]
 
@@ -99,7 +111,9 @@ def evaluate(line):
     with mcomp.put(socket.gethostname(), aligned).map("r") as m, lab.measured() as cost:
         eval(line, names | {"m": m})
     pages = aligned.nbytes / PAGE_BYTES
-    return Row(f"{line}: pages for each round trip", pages / cost.round_trips, str(cost), at_least=16)
+    return Row(
+        f"{line}: pages for each round trip", pages / cost.round_trips, str(cost), at_least=16
+    )
 
 
 def eviction(is_quick):
@@ -123,7 +137,9 @@ def pass_repeatedly(size, passes):
 
 
 def write_back(is_quick):
-    """A program rewrites its cached array all the time. Without write-back, that is as fast as plain memory."""
+    """A program rewrites its cached array all the time. Without write-back, that is as fast as
+    plain memory.
+    """
     size, seconds = (4 * MIB, 0.1) if is_quick else (128 * MIB, 10)
     lab.start_cluster(f"{2 * size // MIB}MiB")
     plain_s, mapped_s, cost = lab.on(1, rewrite_both, size, seconds).result()
@@ -133,7 +149,9 @@ def write_back(is_quick):
 
 
 def rewrite_both(size, seconds):
-    """Returns the mean times of a pass. Plain memory is measured before and after, because the speed of a machine drifts."""
+    """Returns the mean times of a pass. Plain memory is measured before and after, because the
+    speed of a machine drifts.
+    """
     plain = plain_memory(size // 8, "u8")
     before_s = rewrite(plain, seconds / 4)
     with create("busy", size).map() as pages:
@@ -152,17 +170,29 @@ def rewrite(array, seconds):
 
 
 def snapshots(is_quick):
-    """Two machines store during snapshots. The large writer waits while its blocks move, and the small one should not."""
+    """Two machines store during snapshots. The large writer waits while its blocks move, and the
+    small one should not.
+    """
     size, count = (8 * MIB, 1) if is_quick else (128 * MIB, 5)
     lab.start_cluster(f"{size // MIB + 8}MiB")
-    writers = [lab.on(1, store_until_done, "small", PAGE_BYTES, 0.001), lab.on(2, store_until_done, "large", size, 0)]
+    writers = [
+        lab.on(1, store_until_done, "small", PAGE_BYTES, 0.001),
+        lab.on(2, store_until_done, "large", size, 0),
+    ]
     lab.wait_for("small")
     lab.wait_for("large")
     periods = [take_snapshot() for _ in range(count)]
     lab.announce("done")
     small_ms, large_ms = (longest_wait_ms(writer.result(), periods) for writer in writers)
     title = f"snapshot: wait of a small writer over that of one of {size // MIB} MiB"
-    return [Row(title, small_ms / large_ms, f"longest waits: {small_ms:.1f} ms and {large_ms:.1f} ms", at_most=0.1)]
+    return [
+        Row(
+            title,
+            small_ms / large_ms,
+            f"longest waits: {small_ms:.1f} ms and {large_ms:.1f} ms",
+            at_most=0.1,
+        )
+    ]
 
 
 def store_until_done(name, size, pause_s):
@@ -182,7 +212,9 @@ def store_until_done(name, size, pause_s):
 
 
 def take_snapshot():
-    """Returns its start and its end. The pause before it lets the writers change all their pages again."""
+    """Returns its start and its end. The pause before it lets the writers change all their pages
+    again.
+    """
     time.sleep(1)
     start = time.monotonic()
     lab.command(0, "snapshot", "create")
@@ -229,7 +261,9 @@ def map_many(count, way):
 
 
 def count_resources():
-    """Threads and descriptors. The thread of the session does not count, because it belongs to the names, as to a lock."""
+    """Threads and descriptors. The thread of the session does not count, because it belongs to the
+    names, as to a lock.
+    """
     names = []
     for thread in os.listdir("/proc/self/task"):
         # A thread may end meanwhile.

@@ -15,11 +15,15 @@ DASK_PORT = 8786
 def _start(machine, *words):
     """Starts a program that runs until the lab ends. Its messages go to a file of the lab."""
     with open(lab.FOLDER / f"{machine}.log", "ab") as log:
-        return subprocess.Popen(lab.command_on(machine, *words), stdout=log, stderr=log, cwd=lab.FOLDER)
+        return subprocess.Popen(
+            lab.command_on(machine, *words), stdout=log, stderr=log, cwd=lab.FOLDER
+        )
 
 
 def start_redis(machine):
-    _start(machine, "redis-server", "--port", str(REDIS_PORT), "--protected-mode", "no", "--save", "")
+    _start(
+        machine, "redis-server", "--port", str(REDIS_PORT), "--protected-mode", "no", "--save", ""
+    )
 
 
 def redis(machine):
@@ -35,14 +39,36 @@ def redis(machine):
 
 def start_ray(machines, store_bytes):
     """Starts a node on each of the first machines. Machine 1 has the resource "m1", and so on."""
-    os.environ |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_AUTH_TOKEN": os.urandom(16).hex(), "RAY_TMPDIR": str(lab.FOLDER)}
+    os.environ |= {
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_AUTH_TOKEN": os.urandom(16).hex(),
+        "RAY_TMPDIR": str(lab.FOLDER),
+    }
     for machine in range(machines):
         head = (
-            ["--head", f"--port={RAY_PORT}", "--include-dashboard=false"] if machine == 0 else [f"--address={_ray_head()}"]
+            ["--head", f"--port={RAY_PORT}", "--include-dashboard=false"]
+            if machine == 0
+            else [f"--address={_ray_head()}"]
         )
-        resources = ["--num-cpus=1", f'--resources={{"m{machine}": 100}}', f"--object-store-memory={store_bytes}"]
+        resources = [
+            "--num-cpus=1",
+            f'--resources={{"m{machine}": 100}}',
+            f"--object-store-memory={store_bytes}",
+        ]
         address = f"--node-ip-address={socket.gethostbyname(f'm{machine}')}"
-        if _start(machine, sys.executable, "-m", "ray.scripts.scripts", "start", address, *head, *resources).wait() != 0:
+        if (
+            _start(
+                machine,
+                sys.executable,
+                "-m",
+                "ray.scripts.scripts",
+                "start",
+                address,
+                *head,
+                *resources,
+            ).wait()
+            != 0
+        ):
             raise ChildProcessError((lab.FOLDER / f"{machine}.log").read_text())
 
 
@@ -50,7 +76,11 @@ def ray():
     """The module `ray`, connected to the node of this machine."""
     import ray
 
-    ray.init(_ray_head(), _node_ip_address=socket.gethostbyname(socket.gethostname()), log_to_driver=False)
+    ray.init(
+        _ray_head(),
+        _node_ip_address=socket.gethostbyname(socket.gethostname()),
+        log_to_driver=False,
+    )
     return ray
 
 
@@ -59,12 +89,22 @@ def _ray_head():
 
 
 def start_dask(scheduler, workers):
-    """Starts the scheduler on one machine, and a worker with one thread on each of the machines `workers`."""
+    """Starts the scheduler on one machine, and a worker with one thread on each of the machines
+    `workers`.
+    """
     os.environ["DASK_TEMPORARY_DIRECTORY"] = str(lab.FOLDER)
     dask = [sys.executable, "-m", "dask"]
     _start(scheduler, *dask, "scheduler", f"--port={DASK_PORT}", "--no-dashboard")
     for machine in workers:
-        _start(machine, *dask, "worker", f"m{scheduler}:{DASK_PORT}", "--nthreads=1", "--no-nanny", "--no-dashboard")
+        _start(
+            machine,
+            *dask,
+            "worker",
+            f"m{scheduler}:{DASK_PORT}",
+            "--nthreads=1",
+            "--no-nanny",
+            "--no-dashboard",
+        )
 
 
 def dask(scheduler, workers):

@@ -1,4 +1,5 @@
-"""The build backend: maturin, and then the library of `mcomp run`. Maturin builds only one library for a wheel.
+"""The build backend: maturin, and then the library of `mcomp run`. Maturin builds only one library
+for a wheel.
 
 As a program, it adds a library that is already built: mcomp_build.py WHEEL LIBRARY.
 """
@@ -28,7 +29,16 @@ def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
 
 def build_library():
     """Builds the library, and returns its path."""
-    command = ["cargo", "build", "--release", "-p", "mcomp-preload", "--message-format", "json-render-diagnostics"]
+    command = [
+        "cargo",
+        "build",
+        "--profile",
+        "release",
+        "-p",
+        "mcomp-preload",
+        "--message-format",
+        "json-render-diagnostics",
+    ]
     messages = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()
     files = []
     for message in messages:

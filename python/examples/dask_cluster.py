@@ -1,4 +1,6 @@
-"""Dask reads one shared array and writes another. Its workers get the names, and each reads only its chunks."""
+"""Dask reads one shared array and writes another. Its workers get the names, and each reads only
+its chunks.
+"""
 
 import dask.array as da
 import mcomp
@@ -6,7 +8,11 @@ import numpy as np
 from dask.distributed import Client, LocalCluster
 
 if __name__ == "__main__":
-    with mcomp.scratch(), LocalCluster(n_workers=2, processes=True, dashboard_address=None) as workers, Client(workers):
+    with (
+        mcomp.scratch(),
+        LocalCluster(n_workers=2, processes=True, dashboard_address=None) as workers,
+        Client(workers),
+    ):
         temps = mcomp.put("temps", np.arange(1e6).reshape(1000, 1000))
         anomalies = mcomp.create("anomalies", temps.shape)
 

@@ -1,4 +1,6 @@
-"""PyTorch trains on a table in the cluster. Worker processes of a DataLoader fetch each batch in one round trip."""
+"""PyTorch trains on a table in the cluster. Worker processes of a DataLoader fetch each batch in
+one round trip.
+"""
 
 import mcomp
 import numpy as np

@@ -1,6 +1,7 @@
 """Random rows of a large table: four processes train one table of embeddings, without a lock.
 
-Each step reads its rows in one round trip, and adds its changes in another. The table may exceed the memory of any machine.
+Each step reads its rows in one round trip, and adds its changes in another. The table may exceed
+the memory of any machine.
 """
 
 from concurrent.futures import ProcessPoolExecutor
@@ -33,7 +34,8 @@ def error(table):
 
 if __name__ == "__main__":
     with mcomp.scratch(), ProcessPoolExecutor(4) as pool:
-        # A row has 192 bytes. With `align_rows`, none crosses a block, so no process reads half of a change.
+        # A row has 192 bytes. With `align_rows`, none crosses a block, so no process reads half of
+        # a change.
         table = mcomp.create("embeddings", (ITEMS, WIDTH), "f4", split=True, align_rows=True)
         before = error(table)
         list(pool.map(train, [table] * 4, range(4)))

@@ -1,6 +1,7 @@
 """Many workers build one array: a density map of points, to which each Dask task adds its share.
 
-The points of a task fall anywhere in the map. With a chunked store, tasks would overwrite each other's chunks.
+The points of a task fall anywhere in the map. With a chunked store, tasks would overwrite each
+other's chunks.
 """
 
 import sys
@@ -15,7 +16,8 @@ POINTS = 50_000
 
 
 def add_points(density, started, task):
-    # Dask runs a task again after the loss of its worker. The job then fails, and does not count any point twice.
+    # Dask runs a task again after the loss of its worker. The job then fails, and does not count
+    # any point twice.
     if started.add(task, 1):
         raise RuntimeError(f"task {task} has run before")
     points = np.random.default_rng(task).normal(SIDE / 2, SIDE / 8, (2, POINTS))
@@ -24,7 +26,10 @@ def add_points(density, started, task):
 
 
 def main(folder):
-    with Client(n_workers=2, dashboard_address=None) as client, mcomp.scratch(2, on=client, snapshots=folder):
+    with (
+        Client(n_workers=2, dashboard_address=None) as client,
+        mcomp.scratch(2, on=client, snapshots=folder),
+    ):
         density = mcomp.create("density", (SIDE, SIDE), "i4", split=True)
         started = mcomp.create("started", TASKS, "i8")
         client.gather([client.submit(add_points, density, started, task) for task in range(TASKS)])

@@ -1,4 +1,6 @@
-"""Worker processes compute the Mandelbrot set into one array. Only the name of the array is sent to them."""
+"""Worker processes compute the Mandelbrot set into one array. Only the name of the array is sent to
+them.
+"""
 
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial

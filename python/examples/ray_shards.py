@@ -1,4 +1,6 @@
-"""Ray runs a task for each shard of an array, on the machine that holds it. Without a node there, the task runs anywhere."""
+"""Ray runs a task for each shard of an array, on the machine that holds it. Without a node there,
+the task runs anywhere.
+"""
 
 import mcomp
 import ray

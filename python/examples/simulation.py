@@ -3,8 +3,9 @@
     cc simulation.c $(pkg-config --cflags --libs mcomp) -o simulation    # see capi/README.md
     python simulation.py ./simulation
 
-The simulation steps on a mapped array, and sends the temperature of one cell with a signal after each step. This program
-watches these, takes a snapshot while the simulation waits at a barrier, and reads the checkpoints from their files.
+The simulation steps on a mapped array, and sends the temperature of one cell with a signal after
+each step. This program watches these, takes a snapshot while the simulation waits at a barrier, and
+reads the checkpoints from their files.
 """
 
 import subprocess
@@ -45,4 +46,7 @@ if __name__ == "__main__":
         for saved in checkpoints:
             step = saved["sim/counters"][STEPS_DONE]
             plate = saved["sim/plate"]
-            print(f"checkpoint of step {step}: {plate.shape} cells, {plate[8, 32]:.2f} degrees at the probe")
+            print(
+                f"checkpoint of step {step}: "
+                f"{plate.shape} cells, {plate[8, 32]:.2f} degrees at the probe"
+            )

@@ -34,7 +34,9 @@ def command(*arguments):
 def program(code, *arguments, **options):
     """Runs Python code in a process with pipes, and kills it at the end of the block."""
     line = [sys.executable, "-uc", "import mcomp, sys\n" + code, *map(str, arguments)]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **options) as process:
+    with subprocess.Popen(
+        line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **options
+    ) as process:
         try:
             yield process
         finally:
@@ -49,18 +51,30 @@ def wait_until(event):
 
 
 def scratch(settings=""):
-    """A cluster of one server, with a lease that no test reaches. `settings` are further keys of `[mapping]`."""
+    """A cluster of one server, with a lease that no test reaches. `settings` are further keys of
+    `[mapping]`.
+    """
     text = f'[client]\ntimeout = "30s"\n[mapping]\nlease = "60s"\n{settings}'
     with mock.patch.object(mcomp._jobs._scratch, "_SECTIONS", text):
         return mcomp.scratch(1, "16MiB")
 
 
 def as_ordinary_user():
-    """Start of a command whose system calls fail for mapped pages that the process does not have."""
-    no_device = ["unshare", "--mount", "sh", "-c", 'mount --bind /dev/null /dev/userfaultfd; exec "$@"', "sh"]
+    """A command prefix that makes system calls fail on mapped pages that are not resident."""
+    no_device = [
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        'mount --bind /dev/null /dev/userfaultfd; exec "$@"',
+        "sh",
+    ]
     prefix = [*no_device, "setpriv", "--bounding-set=-sys_ptrace"]
     # Only a privileged user has these rights to give up.
-    is_privileged = os.geteuid() == 0 and subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode == 0
+    is_privileged = (
+        os.geteuid() == 0
+        and subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode == 0
+    )
     return prefix if is_privileged else []
 
 
@@ -68,7 +82,9 @@ def as_ordinary_user():
 def pager():
     """Runs a pager. The value of the block is its process, and the environment of its programs."""
     variables = {**os.environ, "MCOMP_PAGER": "own"}
-    with subprocess.Popen([sys.executable, "-m", "mcomp", "pager"], stdout=subprocess.PIPE, env=variables) as process:
+    with subprocess.Popen(
+        [sys.executable, "-m", "mcomp", "pager"], stdout=subprocess.PIPE, env=variables
+    ) as process:
         try:
             assert b"ready" in process.stdout.readline()
             yield process, variables
@@ -86,7 +102,9 @@ def check_exit_waits_for_the_pager(*line):
     """`line` is a command that behaves like capi/tests/exit.c."""
     with scratch(), pager() as (own_pager, variables):
         mcomp.create("word", 1, "u1")
-        with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables) as process:
+        with subprocess.Popen(
+            line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables
+        ) as process:
             assert process.stdout.readline() == b"stored\n"
             stop(own_pager)
             process.stdin.close()

@@ -13,9 +13,10 @@ from mcomp.shared_memory import ShareableList, SharedMemory
 from support import TIMEOUT, run, wait_until
 
 INDICES = [
-    ..., 0, -1, (1, 2), (1, 2, 3), slice(None), slice(None, None, -1), slice(1, 1), (slice(None), 0), (..., 2),
-    (slice(None, None, 2), slice(3, 0, -2)), (None, 1), (0, ..., None), (slice(None), slice(None), slice(0, 4, 3)),
-    (slice(None), slice(None), slice(None, None, -1)), np.int64(2), (slice(-2, None), slice(1, 2), -1),
+    ..., 0, -1, (1, 2), (1, 2, 3), slice(None), slice(None, None, -1), slice(1, 1),
+    (slice(None), 0), (..., 2), (slice(None, None, 2), slice(3, 0, -2)), (None, 1), (0, ..., None),
+    (slice(None), slice(None), slice(0, 4, 3)), (slice(None), slice(None), slice(None, None, -1)),
+    np.int64(2), (slice(-2, None), slice(1, 2), -1),
 ]  # fmt: skip
 DTYPES = ["u1", ">i2", "f4", "c16", "datetime64[s]", "S3", [("x", "i4"), ("y", "f8", (2,))]]
 
@@ -25,12 +26,20 @@ DTYPES = ["u1", ">i2", "f4", "c16", "datetime64[s]", "S3", [("x", "i4"), ("y", "
 def test_indices_are_those_of_numpy(name, dtype, order):
     dtype = np.dtype(dtype)
     shape = (4, 5, 6)
-    local = np.frombuffer(np.random.default_rng(1).bytes(120 * dtype.itemsize), dtype).reshape(shape).copy(order)
+    local = (
+        np.frombuffer(np.random.default_rng(1).bytes(120 * dtype.itemsize), dtype)
+        .reshape(shape)
+        .copy(order)
+    )
     shared = mcomp.put(name, local)
     assert (shared.order, shared.dtype, shared.shape) == (order, dtype, shape)
     for index in INDICES:
         found, expected = shared[index], local[index]
-        assert (type(found), found.dtype, found.shape) == (type(expected), expected.dtype, expected.shape), index
+        assert (type(found), found.dtype, found.shape) == (
+            type(expected),
+            expected.dtype,
+            expected.shape,
+        ), index
         assert found.tobytes() == expected.tobytes(), index
         value = np.flip(local)[index]
         shared[index] = value
@@ -150,7 +159,11 @@ def test_threads_share_a_cluster(name):
 
 
 def test_the_end_of_a_block_names_a_lost_lock(name):
-    with mcomp.connect() as client, pytest.raises(mcomp.LockLostError, match=name), client.lock(name):
+    with (
+        mcomp.connect() as client,
+        pytest.raises(mcomp.LockLostError, match=name),
+        client.lock(name),
+    ):
         client.close()
 
 
@@ -170,7 +183,9 @@ def test_threads_wait_and_meet(name):
     with pytest.raises(TimeoutError):
         flag.wait(0, 0, timeout=0.01)
     with ThreadPoolExecutor(16) as pool:
-        results = pool.map(lambda _: (flag.wait(0, 0, TIMEOUT), mcomp.barrier(name, 16, wait=TIMEOUT)), range(16))
+        results = pool.map(
+            lambda _: (flag.wait(0, 0, TIMEOUT), mcomp.barrier(name, 16, wait=TIMEOUT)), range(16)
+        )
         wait_until(lambda: flag.notify(0))
         with flag.map() as memory:
             memory[0] = -3

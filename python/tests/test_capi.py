@@ -8,7 +8,16 @@ import sys
 import mcomp
 import numpy as np
 import pytest
-from support import MACHINES, ROOT, TIMEOUT, as_ordinary_user, check_exit_waits_for_the_pager, command, run, scratch
+from support import (
+    MACHINES,
+    ROOT,
+    TIMEOUT,
+    as_ordinary_user,
+    check_exit_waits_for_the_pager,
+    command,
+    run,
+    scratch,
+)
 
 CAPI = ROOT / "capi"
 
@@ -19,8 +28,14 @@ def build(tmp_path_factory):
     run(CAPI / "install", prefix, os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug"))
 
     def build(compiler, source, is_static=False):
-        flags = run("pkg-config", "--cflags", "--libs", "--static", prefix / "lib/pkgconfig/mcomp.pc")
-        flags = flags.replace("-lmcomp", "-l:libmcomp.a") if is_static else f"{flags} -Wl,-rpath,{prefix}/lib"
+        flags = run(
+            "pkg-config", "--cflags", "--libs", "--static", prefix / "lib/pkgconfig/mcomp.pc"
+        )
+        flags = (
+            flags.replace("-lmcomp", "-l:libmcomp.a")
+            if is_static
+            else f"{flags} -Wl,-rpath,{prefix}/lib"
+        )
         options = "-Wall", "-Wextra", "-Werror", "-Wl,--as-needed"
         run(compiler, *options, CAPI / source, *flags.split(), "-o", prefix / "program", cwd=prefix)
         return prefix / "program"
@@ -49,8 +64,14 @@ def test_c_and_python_need_only_the_bundle_of_clients(build, tmp_path):
     host = "127.99.{}.{}".format(*os.getpid().to_bytes(4)[2:])
     command("init", "--hosts", host, "-k", "1MiB", "--dir", tmp_path)
     of_host, bundle = ("--config", tmp_path / f"{host}.bundle"), tmp_path / "client.bundle"
-    over_tls = {"MCOMP_CONFIG": str(bundle), "MCOMP_CLIENT_UNIX": "false", "MCOMP_CLIENT_SEGMENT": "false"}
-    with subprocess.Popen([sys.executable, "-m", "mcomp", "server", *of_host], stdout=subprocess.PIPE) as server:
+    over_tls = {
+        "MCOMP_CONFIG": str(bundle),
+        "MCOMP_CLIENT_UNIX": "false",
+        "MCOMP_CLIENT_SEGMENT": "false",
+    }
+    with subprocess.Popen(
+        [sys.executable, "-m", "mcomp", "server", *of_host], stdout=subprocess.PIPE
+    ) as server:
         try:
             assert b"ready" in server.stdout.readline()
             assert int(run(build("cc", "examples/squares.c"), env=environment(over_tls))) > 0
@@ -65,7 +86,11 @@ def test_c_and_python_need_only_the_bundle_of_clients(build, tmp_path):
 
 def environment(machine):
     """The library looks for the command in $PATH."""
-    return {**os.environ, "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]]), **machine}
+    return {
+        **os.environ,
+        "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]]),
+        **machine,
+    }
 
 
 @MACHINES
@@ -77,8 +102,15 @@ def test_source_and_target_may_overlap(build, machine):
 def test_raw_pointers_pass_between_machines(build):
     program = build("cc", "examples/list.c")
     mcomp.alloc(4096, "list")
-    for machine, words, listed in ("left", ["a", "b"], "b a"), ("right", ["c"], "c b a"), ("left", [], "c b a"):
-        assert run(program, *words, env=environment({"MCOMP_PAGER": machine}), timeout=TIMEOUT) == listed
+    for machine, words, listed in (
+        ("left", ["a", "b"], "b a"),
+        ("right", ["c"], "c b a"),
+        ("left", [], "c b a"),
+    ):
+        assert (
+            run(program, *words, env=environment({"MCOMP_PAGER": machine}), timeout=TIMEOUT)
+            == listed
+        )
     mcomp.free("list")
 
 
@@ -103,21 +135,33 @@ def test_a_mapping_continues_after_dlclose(build, machine):
     mcomp.free("word")
 
 
-@pytest.mark.skipif(not (shutil.which("gfortran") or os.getenv("MCOMP_TEST_ALL")), reason="gfortran is not installed")
+@pytest.mark.skipif(
+    not (shutil.which("gfortran") or os.getenv("MCOMP_TEST_ALL")),
+    reason="gfortran is not installed",
+)
 def test_fortran_changes_an_array_of_python(build):
     field = mcomp.put("field", np.asfortranarray(np.arange(6.0).reshape(2, 3)))
     program = build("gfortran", "examples/scale.f90")
     run(program)
-    assert (field[...].tolist(), mcomp.attach("sums")[...].tolist()) == ([[0, 2, 4], [6, 8, 10]], [6, 10, 14])
+    assert (field[...].tolist(), mcomp.attach("sums")[...].tolist()) == (
+        [[0, 2, 4], [6, 8, 10]],
+        [6, 10, 14],
+    )
     mcomp.remove("sums")
     mcomp.put("field", np.zeros((2, 3)), replace=True)
-    assert '"field" has order C' in subprocess.run(program, capture_output=True, text=True, check=False).stderr
+    assert (
+        '"field" has order C'
+        in subprocess.run(program, capture_output=True, text=True, check=False).stderr
+    )
     mcomp.remove("field")
 
 
 def test_c_and_python_have_the_same_arrays(build):
     with mcomp.scratch(3, "8MiB"):
-        matrix, counters = mcomp.create("py/matrix", (4, 3), "f8"), mcomp.create("py/counters", 2, "i8")
+        matrix, counters = (
+            mcomp.create("py/matrix", (4, 3), "f8"),
+            mcomp.create("py/counters", 2, "i8"),
+        )
         mcomp.create("py/aligned", (4, 3), "f8", align_rows=True)
         mcomp.create("py/swapped", 4, ">f8")
         mcomp.alloc(8, "py/bytes")
@@ -141,13 +185,20 @@ def test_c_and_python_have_the_same_arrays(build):
 
 def test_python_watches_a_simulation_and_reads_its_checkpoints(build):
     program = build("cc", ROOT / "python/examples/simulation.c")
-    output = run(sys.executable, ROOT / "python/examples/simulation.py", program, timeout=2 * TIMEOUT)
+    output = run(
+        sys.executable, ROOT / "python/examples/simulation.py", program, timeout=2 * TIMEOUT
+    )
     plate, expected = np.zeros((64, 64)), {}
     plate[0] = 100
     for step in range(1, 201):
-        plate[1:-1, 1:-1] = (plate[:-2, 1:-1] + plate[2:, 1:-1] + plate[1:-1, :-2] + plate[1:-1, 2:]) / 4
+        plate[1:-1, 1:-1] = (
+            plate[:-2, 1:-1] + plate[2:, 1:-1] + plate[1:-1, :-2] + plate[1:-1, 2:]
+        ) / 4
         expected[step] = f"{plate[8, 32]:.2f} degrees"
     assert output.splitlines() == [
         *(f"step {step}: the probe has {expected[step]}" for step in (100, 200)),
-        *(f"checkpoint of step {step}: (64, 64) cells, {expected[step]} at the probe" for step in (100, 200)),
+        *(
+            f"checkpoint of step {step}: (64, 64) cells, {expected[step]} at the probe"
+            for step in (100, 200)
+        ),
     ]

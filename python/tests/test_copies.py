@@ -74,7 +74,10 @@ def test_the_last_holder_removes_the_file_at_its_exit(model):
     name, path = model
     with program(HOLDER, name) as first, program(HOLDER, name) as second:
         assert first.stdout.readline() == second.stdout.readline() == "holding\n"
-        assert (path.stat().st_mode & 0o777, copy_of(name)) == (0o600, (str(path), path.stat().st_ino))
+        assert (path.stat().st_mode & 0o777, copy_of(name)) == (
+            0o600,
+            (str(path), path.stat().st_ino),
+        )
         first.communicate("\n", TIMEOUT)
         assert path.exists()
         second.communicate("\n", TIMEOUT)
@@ -95,7 +98,9 @@ def test_the_file_of_a_killed_holder_is_removed(model, cleaner):
     else:
         # The servers run, so the command keeps their files. Python's own exit must not help.
         code = "import mcomp, os; os._exit(mcomp._core.main(['mcomp', 'purge', '--yes']))"
-        purged = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+        purged = subprocess.run(
+            [sys.executable, "-c", code], capture_output=True, text=True, check=False
+        )
         assert "stop that server first" in purged.stderr
     assert not path.exists()
     assert Path(file_of(other)[0]).exists()
@@ -127,7 +132,8 @@ def test_a_worker_of_multiprocessing_removes_its_file(model):
     code = """
 import multiprocessing, os
 kept = []
-worker = multiprocessing.get_context("fork").Process(target=lambda: kept.append(mcomp.get(sys.argv[1])))
+context = multiprocessing.get_context("fork")
+worker = context.Process(target=lambda: kept.append(mcomp.get(sys.argv[1])))
 worker.start()
 worker.join()
 print(worker.exitcode, os.path.exists(sys.argv[2]))
@@ -201,7 +207,11 @@ def test_files_and_links_of_strangers_are_left_alone(model, suffix):
     try:
         victim.touch(0o600)
         os.truncate(victim, len(mcomp.read(name)))
-        for plant in foreign_file, lambda: planted.symlink_to(victim), lambda: planted.hardlink_to(victim):
+        for plant in (
+            foreign_file,
+            lambda: planted.symlink_to(victim),
+            lambda: planted.hardlink_to(victim),
+        ):
             plant()
             get_privately(name, planted.name)
             _copies.remove_unused()
@@ -227,7 +237,9 @@ with warnings.catch_warnings(record=True) as caught:
     assert list(path.parent.glob(f"{path.name}*")) == []
 
 
-@pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a mount needs root")
+@pytest.mark.skipif(
+    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a mount needs root"
+)
 def test_a_small_folder_gives_a_private_copy(model):
     code = """if True:
         import mcomp, os, subprocess, sys

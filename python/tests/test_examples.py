@@ -19,7 +19,9 @@ def blocks(document):
 def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
     [program] = blocks("README.md")
     (tmp_path / "first.py").write_text(program)
-    printed = run(sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)})
+    printed = run(
+        sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
+    )
     assert printed == program.rpartition("# ")[2].strip()
 
 
@@ -48,14 +50,23 @@ def test_the_notebook(tmp_path, monkeypatch):
     notebook = nbclient.execute(nbformat.read(EXAMPLES / "tour.ipynb", 4))
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", [])]
     status, array, doubled, of_worker = (output.data for output in outputs if "data" in output)
-    assert status["text/html"].count("<td>serving</td>") == status["text/plain"].count("serving") == 3
+    assert (
+        status["text/html"].count("<td>serving</td>") == status["text/plain"].count("serving") == 3
+    )
     assert "<td>(1000, 1000)</td>" in array["text/html"]
     assert re.fullmatch(
-        r"<mcomp.Array 'temps' shape=\(1000, 1000\) dtype=float32 server=\d size=3.815 MiB>", array["text/plain"]
+        r"<mcomp.Array 'temps' shape=\(1000, 1000\) dtype=float32 server=\d size=3.815 MiB>",
+        array["text/plain"],
     )
-    assert (doubled["text/plain"], of_worker["text/plain"]) == ("[0.0, 500.0, 1000.0, 1500.0]", "[21.5, 21.5, 21.5]")
+    assert (doubled["text/plain"], of_worker["text/plain"]) == (
+        "[0.0, 500.0, 1000.0, 1500.0]",
+        "[21.5, 21.5, 21.5]",
+    )
 
 
 def test_bytes_need_no_other_package():
-    code = "import mcomp.shared_memory, sys; mcomp.read(0, 8); print({'numpy', 'tqdm'} & set(sys.modules))"
+    code = (
+        "import mcomp.shared_memory, sys; mcomp.read(0, 8); "
+        "print({'numpy', 'tqdm'} & set(sys.modules))"
+    )
     assert run(sys.executable, "-c", code) == "set()"

@@ -32,7 +32,9 @@ def test_ctrl_c_ends_an_endless_wait(name, wait):
 
 
 def test_ctrl_c_ends_the_command():
-    with subprocess.Popen([sys.executable, "-m", "mcomp", "watch", "0"], stderr=subprocess.PIPE) as watch:
+    with subprocess.Popen(
+        [sys.executable, "-m", "mcomp", "watch", "0"], stderr=subprocess.PIPE
+    ) as watch:
         assert b"watching" in watch.stderr.readline()
         watch.send_signal(signal.SIGINT)
         assert watch.wait(TIMEOUT) == -signal.SIGINT
@@ -40,7 +42,10 @@ def test_ctrl_c_ends_the_command():
 
 def test_a_program_ends_while_a_thread_waits(name):
     mcomp.alloc(8, name)
-    code = "import threading\nthreading.Thread(target=mcomp.wait, args=(sys.argv[1], 0), daemon=True).start()\ninput()"
+    code = (
+        "import threading\nthreading.Thread(target=mcomp.wait, args=(sys.argv[1], 0), "
+        "daemon=True).start()\ninput()"
+    )
     with program(code, name) as process:
         wait_until(lambda: mcomp.notify(name))
         process.communicate("\n")

@@ -97,13 +97,21 @@ print(os.path.exists(cluster.config))
     assert output_of(code) == "False"
 
 
-@pytest.mark.parametrize(("mode", "reason"), [(0o700, "blocked 0, ignored 0"), (0o600, "not executable")])
-def test_a_pager_inherits_no_signal_settings_and_its_failure_is_reported(name, mode, reason, tmp_path):
+@pytest.mark.parametrize(
+    ("mode", "reason"), [(0o700, "blocked 0, ignored 0"), (0o600, "not executable")]
+)
+def test_a_pager_inherits_no_signal_settings_and_its_failure_is_reported(
+    name, mode, reason, tmp_path
+):
     mcomp.alloc(8, name)
     pager = tmp_path / "pager"
     pager.write_text(f"""#!{sys.executable}
 import signal, sys
-ignored = [number for number in (signal.SIGTERM, signal.SIGCHLD) if signal.getsignal(number) is signal.SIG_IGN]
+ignored = [
+    number
+    for number in (signal.SIGTERM, signal.SIGCHLD)
+    if signal.getsignal(number) is signal.SIG_IGN
+]
 sys.exit(f"blocked {{len(signal.pthread_sigmask(signal.SIG_BLOCK, []))}}, ignored {{len(ignored)}}")
 """)
     pager.chmod(mode)

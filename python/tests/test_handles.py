@@ -37,14 +37,18 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         assert old.addr in [array.addr for array in successors]
 
         uses = [
-            old.read, lambda: old[0], lambda: old[::2], lambda: old[::100], lambda: old.__setitem__(0, 1),
-            lambda: old.__setitem__(slice(None, None, 100), 1), lambda: old.add(0, 1), lambda: old.compare_exchange(0, 7, 1),
-            lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__, lambda: release.__exit__(None, None, None),
-            lambda: batch.__exit__(None), lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: tokenize(old),
-            lambda: mcomp.read(allocation), lambda: mcomp.read_into(allocation, np.ones(1)), lambda: mcomp.fill(allocation),
-            lambda: mcomp.write((allocation, 8), b"\1"), lambda: mcomp.add(allocation, 1), lambda: held.add(allocation, 1),
+            old.read, lambda: old[0], lambda: old[::2], lambda: old[::100],
+            lambda: old.__setitem__(0, 1), lambda: old.__setitem__(slice(None, None, 100), 1),
+            lambda: old.add(0, 1), lambda: old.compare_exchange(0, 7, 1),
+            lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__,
+            lambda: release.__exit__(None, None, None), lambda: batch.__exit__(None),
+            lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: tokenize(old),
+            lambda: mcomp.read(allocation), lambda: mcomp.read_into(allocation, np.ones(1)),
+            lambda: mcomp.fill(allocation), lambda: mcomp.write((allocation, 8), b"\1"),
+            lambda: mcomp.add(allocation, 1), lambda: held.add(allocation, 1),
             lambda: mcomp.wait(allocation, 7, TIMEOUT), lambda: in_batch("read", allocation, 8),
-            lambda: in_batch("add", allocation, 1), *([old.map().__enter__] if replicas == 1 else []),
+            lambda: in_batch("add", allocation, 1),
+            *([old.map().__enter__] if replicas == 1 else []),
         ]  # fmt: skip
         for use in uses:
             with pytest.raises(FileNotFoundError, match="grid"):
@@ -130,7 +134,12 @@ def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
     pickles = pickle.dumps(outer), pickle.dumps(mcomp.attach)
     with mcomp.scratch(1, "1MiB"):
         inner = pickle.dumps(mcomp.put(name, [2]))
-        assert pickle.loads(pickles[0])[0] == pickle.loads(pickles[1])(name)[0] == pickle.loads(pickle.dumps(outer))[0] == 1
+        assert (
+            pickle.loads(pickles[0])[0]
+            == pickle.loads(pickles[1])(name)[0]
+            == pickle.loads(pickle.dumps(outer))[0]
+            == 1
+        )
     with pytest.raises(ValueError, match="belongs to cluster"):
         pickle.loads(inner)
 
@@ -145,7 +154,13 @@ def test_foreign_text_drives_no_terminal(name):
     array = mcomp.create(f"{name}\u202e", 1, [("\x1b[2J\n\u202e", "i8")])
     status = mcomp._display.Status([{"error": "\x1b[2J\u202e"}])
     error = mcomp._errors.of_library("usage", "\x1b[2J\n\u202e", False)
-    for text in repr(array), array._repr_html_(), repr(status).split("\n")[1], status._repr_html_(), str(error):
+    for text in (
+        repr(array),
+        array._repr_html_(),
+        repr(status).split("\n")[1],
+        status._repr_html_(),
+        str(error),
+    ):
         assert text.isprintable(), text
         assert "202e" in text, text
     assert array.name == f"{name}\u202e"
@@ -157,7 +172,9 @@ def test_a_scratch_cluster_has_a_private_secret(name, cluster, tmp_path):
     secret = config.with_name("mcomp.secret")
     assert secret.stat().st_mode & 0o777 == 0o600
     pickled = pickle.dumps(mcomp.put(name, [1]))
-    assert not any(line.split()[1].encode() in pickled for line in secret.read_text().splitlines()[1:])
+    assert not any(
+        line.split()[1].encode() in pickled for line in secret.read_text().splitlines()[1:]
+    )
     without = tmp_path / "mcomp.cfg"
     without.write_text(config.read_text().replace("secret_file", "#secret_file"))
     with pytest.raises(mcomp.DeniedError):

@@ -42,7 +42,7 @@ def modules_in(package):
 
 
 def imports_in(node, package, for_types=False):
-    """Yield each dotted name that is imported at any depth, and whether only type checkers do so."""
+    """Yield each dotted name that is imported at any depth, and whether it is for types only."""
     match node:
         case ast.Import(names):
             for alias in names:
@@ -55,7 +55,9 @@ def imports_in(node, package, for_types=False):
             yield name, for_types
     is_type_checking = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     for child in ast.iter_child_nodes(node):
-        yield from imports_in(child, package, for_types or (is_type_checking and child in node.body))
+        yield from imports_in(
+            child, package, for_types or (is_type_checking and child in node.body)
+        )
 
 
 def dependencies(module, name, modules):

@@ -17,12 +17,25 @@ SEED = int(os.environ.get("MCOMP_TEST_SEED", "1"))
 
 RECORD = np.dtype([("x", "u1"), ("y", "f4", (2,)), ("z", "i2")], align=True)
 DTYPES = ["i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8", "f4", "f8", ">i4", "S3", "M8[s]", RECORD]
-SHAPES = [(), (1,), (7,), (3, 0), (5, 4), (4, 1, 3), (3, 4, 2, 3), (5000,), (130, 25), (40, 9, 11), (3, 1500)]
+SHAPES = [
+    (),
+    (1,),
+    (7,),
+    (3, 0),
+    (5, 4),
+    (4, 1, 3),
+    (3, 4, 2, 3),
+    (5000,),
+    (130, 25),
+    (40, 9, 11),
+    (3, 1500),
+]
 INTEGERS = ["i1", "u1", ">i2", "u2", "i4", "u4", "i8", "u8", ">u8"]
 WILD_PARTS = [
-    0.5, "x", ["x"], [0.5], [None], [[0], [0, 0]], [], [[]], np.array([]), np.array([], bool), 2**63, [2**70], ..., 10**6,
-    [10**6], [-(10**6)], np.array([2**64 - 1], "u8"), np.array([2**63], "u8"), slice(None, None, 0), slice(0.5),
-    [True, False], [True, 0], range(2), {0}, np.array(0.5), np.zeros((2, 2), bool),
+    0.5, "x", ["x"], [0.5], [None], [[0], [0, 0]], [], [[]], np.array([]), np.array([], bool),
+    2**63, [2**70], ..., 10**6, [10**6], [-(10**6)], np.array([2**64 - 1], "u8"),
+    np.array([2**63], "u8"), slice(None, None, 0), slice(0.5), [True, False], [True, 0], range(2),
+    {0}, np.array(0.5), np.zeros((2, 2), bool),
 ]  # fmt: skip
 FIELDS = ["x", "y", "z", ["z", "x"], ["y"], ["x", "x"], ["x", "w"], "w"]
 UFUNCS = {"add_at": np.add, "min_at": np.minimum, "max_at": np.maximum}
@@ -79,10 +92,19 @@ class Cases(random.Random):
 
     def value(self, shape, dtype):
         """A value that mostly broadcasts to `shape`."""
-        lengths = [self.choice([each, each, each, 1]) for each in shape[self.choice([0, 0, 1, 9]) :]]
+        lengths = [
+            self.choice([each, each, each, 1]) for each in shape[self.choice([0, 0, 1, 9]) :]
+        ]
         lengths = self.choice([[]] * 8 + [[1], [2]]) + lengths
         array = self.array(lengths, dtype)
-        return self.choice([array, array, array, array.tolist() if array.size < 100 and dtype.kind in "if" else array])
+        return self.choice(
+            [
+                array,
+                array,
+                array,
+                array.tolist() if array.size < 100 and dtype.kind in "if" else array,
+            ]
+        )
 
 
 def outcome(operation, *arguments):
@@ -95,13 +117,21 @@ def outcome(operation, *arguments):
 
 def contents(array):
     """The bytes without padding."""
-    return [contents(array[name]) for name in array.dtype.names] if array.dtype.names else array.tobytes()
+    return (
+        [contents(array[name]) for name in array.dtype.names]
+        if array.dtype.names
+        else array.tobytes()
+    )
 
 
 def assert_same(found, expected):
     assert type(found) is type(expected), (found, expected)
     if isinstance(expected, (np.ndarray, np.generic)):
-        assert (found.dtype, found.shape, contents(found)) == (expected.dtype, expected.shape, contents(expected))
+        assert (found.dtype, found.shape, contents(found)) == (
+            expected.dtype,
+            expected.shape,
+            contents(expected),
+        )
     else:
         assert found == expected
 
@@ -110,7 +140,9 @@ def compare_reads(shared, local, index, cases):
     expected = outcome(local.__getitem__, index)
     assert_same(outcome(shared.__getitem__, index), expected)
     if isinstance(expected, np.ndarray):
-        out = np.zeros((*expected.shape, cases.choice([1, 2])), expected.dtype, cases.choice("CF"))[..., 0]
+        out = np.zeros((*expected.shape, cases.choice([1, 2])), expected.dtype, cases.choice("CF"))[
+            ..., 0
+        ]
         assert_same(shared.read(index, out=out), expected)
 
 
@@ -119,10 +151,17 @@ def compare_writes(shared, local, index, cases):
     if isinstance(target, type):
         assert outcome(shared.__setitem__, index, np.zeros((), local.dtype)) is target
         return
-    value = cases.value(target.shape, target.dtype if isinstance(target, np.ndarray) else local.dtype)
+    value = cases.value(
+        target.shape, target.dtype if isinstance(target, np.ndarray) else local.dtype
+    )
     expected = outcome(local.__setitem__, index, value)
     assert outcome(shared.__setitem__, index, value) is expected
-    if expected is None and isinstance(target, np.ndarray) and target.size and not np.may_share_memory(target, local):
+    if (
+        expected is None
+        and isinstance(target, np.ndarray)
+        and target.size
+        and not np.may_share_memory(target, local)
+    ):
         assign_in_order(local, index, value)
 
 
@@ -143,7 +182,9 @@ def compare_accumulation(shared, local, index, cases):
         value = cases.value(target.shape, local.dtype)
         numbers = np.arange(local.size).reshape(local.shape)[index]
         values = outcome(np.broadcast_to, np.asarray(value, local.dtype), numbers.shape)
-        assert outcome(getattr(shared, method), index, value) is (values if isinstance(values, type) else None)
+        assert outcome(getattr(shared, method), index, value) is (
+            values if isinstance(values, type) else None
+        )
         if not isinstance(values, type):
             flat = local.flatten()
             ufunc.at(flat, numbers.ravel(), values.ravel())
@@ -161,20 +202,30 @@ def test_random_indices(servers, split, monkeypatch):
     for number in range(math.ceil(50 * SCALE)):
         cases = Cases(f"{SEED} {number} {split}")
         local = cases.array(cases.choice(SHAPES[7:] if split else SHAPES), cases.choice(DTYPES))
-        options = {"align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3}
+        options = {
+            "align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3
+        }
         if split:
             local, options["split"] = np.ascontiguousarray(local), True
         shared = servers.put("indexed", local, replace=True, **options)
         # Small arrays get several pieces too.
-        monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16]))
+        monkeypatch.setattr(
+            mcomp._array._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16])
+        )
         for _ in range(20):
-            index, compare = cases.index(local), cases.choice([compare_reads, compare_writes, compare_accumulation])
+            index, compare = (
+                cases.index(local),
+                cases.choice([compare_reads, compare_writes, compare_accumulation]),
+            )
             try:
                 with warnings.catch_warnings(action="ignore"):
                     compare(shared, local, index, cases)
                 assert_same(shared[...], local)
             except Exception as error:
-                error.add_note(f"seed {SEED}, array {number}, {compare.__name__} of {shared!r} with {options}: {index!r}")
+                error.add_note(
+                    f"seed {SEED}, array {number}, "
+                    f"{compare.__name__} of {shared!r} with {options}: {index!r}"
+                )
                 raise
 
 

@@ -14,7 +14,9 @@ BENCHMARKS = ROOT / "bench/lab"
 sys.path.append(str(BENCHMARKS))
 import lab  # noqa: E402
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root")
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
+)
 
 
 @pytest.fixture(autouse=True)

@@ -12,13 +12,17 @@ from support import ROOT, TIMEOUT
 sys.path.append(str(ROOT / "bench/lab"))
 import lab
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root")
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
+)
 
 PARTIES = 4
 
 
 def fewest_round_trips(call):
-    """Earlier calls may open connections, and a loaded machine may make a wait last longer than a second."""
+    """Earlier calls may open connections, and a loaded machine may make a wait last longer than a
+    second.
+    """
     counts = []
     for _ in range(4):
         with lab.measured() as cost:
@@ -28,7 +32,10 @@ def fewest_round_trips(call):
 
 
 def signal_and_meet():
-    near, counters = mcomp.create("near", (256, 512), "f8", server=0), mcomp.create("counters", 2, "i8", server=0)
+    near, counters = (
+        mcomp.create("near", (256, 512), "f8", server=0),
+        mcomp.create("counters", 2, "i8", server=0),
+    )
     far = mcomp.create("far", (256, 512), "f8", server=1)
     # Without its session, the process sends no heartbeats.
     mcomp._default.close()
@@ -39,7 +46,9 @@ def signal_and_meet():
             "1 MiB": lambda: near.write(..., 1, signal=(counters, 0)),
             "two servers": lambda: far.write(0, 1, signal=(counters, 0)),
             "wait": lambda: counters.wait(0, 0, TIMEOUT),
-            "barrier": lambda: list(pool.map(lambda _: counters.barrier(1, PARTIES, TIMEOUT), range(PARTIES))),
+            "barrier": lambda: list(
+                pool.map(lambda _: counters.barrier(1, PARTIES, TIMEOUT), range(PARTIES))
+            ),
         }
         return {name: fewest_round_trips(call) for name, call in calls.items()}
 
@@ -50,6 +59,17 @@ def serve():
 
 
 def test_signals_take_one_round_trip_and_barriers_two(monkeypatch):
-    monkeypatch.setenv("PATH", os.environ.get("MCOMP_TEST_LIBRARIES", str(ROOT / "target/debug")), prepend=os.pathsep)
+    monkeypatch.setenv(
+        "PATH",
+        os.environ.get("MCOMP_TEST_LIBRARIES", str(ROOT / "target/debug")),
+        prepend=os.pathsep,
+    )
     # The last party of a barrier does not wait.
-    assert lab.run(serve) == {"row": 1, "column": 1, "1 MiB": 1, "two servers": 2, "wait": 1, "barrier": 2 * PARTIES - 1}
+    assert lab.run(serve) == {
+        "row": 1,
+        "column": 1,
+        "1 MiB": 1,
+        "two servers": 2,
+        "wait": 1,
+        "barrier": 2 * PARTIES - 1,
+    }

@@ -44,7 +44,15 @@ def moved_bytes():
 
 
 def start_dask_workers():
-    line = sys.executable, "-m", "distributed.cli.dask_worker", "m3:8786", "--no-nanny", "--no-dashboard", "--nthreads=1"
+    line = (
+        sys.executable,
+        "-m",
+        "distributed.cli.dask_worker",
+        "m3:8786",
+        "--no-nanny",
+        "--no-dashboard",
+        "--nthreads=1",
+    )
     for machine in range(3):
         subprocess.Popen(lab.command_on(machine, *line), stdout=subprocess.DEVNULL)
 
@@ -55,7 +63,11 @@ def sum_with_dask():
 
     # An idle worker may steal a task. A loaded machine would make that a matter of chance.
     dask.config.set({"distributed.scheduler.work-stealing": False})
-    options = {"host": socket.gethostbyname("m3"), "scheduler_port": 8786, "dashboard_address": None}
+    options = {
+        "host": socket.gethostbyname("m3"),
+        "scheduler_port": 8786,
+        "dashboard_address": None,
+    }
     with LocalCluster(n_workers=0, **options) as scheduler, Client(scheduler) as client:
         client.wait_for_workers(3, timeout=lab.TIMEOUT_S)
         array, found = mcomp.attach("array"), []
@@ -66,7 +78,10 @@ def sum_with_dask():
 
 
 def use_three_machines():
-    os.environ |= {"DASK_TEMPORARY_DIRECTORY": str(lab.FOLDER), "DASK_LOGGING__DISTRIBUTED": "error"}
+    os.environ |= {
+        "DASK_TEMPORARY_DIRECTORY": str(lab.FOLDER),
+        "DASK_LOGGING__DISTRIBUTED": "error",
+    }
     lab.start_cluster("16MiB", servers=3)
     lab.on(3, create).result()
     filled = [lab.on(machine, fill_local_rows).result() for machine in range(3)]

@@ -1,4 +1,6 @@
-"""Mapped arrays on several machines. Processes with different pagers share no page, as on different machines."""
+"""Mapped arrays on several machines. Processes with different pagers share no page, as on different
+machines.
+"""
 
 import functools
 import json
@@ -9,7 +11,8 @@ import numpy as np
 import pytest
 from support import TIMEOUT, command, program, wait_until
 
-# Writer 0 counts, and writer 1 copies its last page. So at each instant, no page has a greater number than an earlier page.
+# Writer 0 counts, and writer 1 copies its last page. So at each instant, no page has a greater
+# number than an earlier page.
 WRITER = """
 import time
 own = int(sys.argv[1])
@@ -29,7 +32,9 @@ with mcomp.attach("pages").map("r") as pages:
 
 def on_machine(machine, code, *arguments):
     """Runs code without a $PATH, so the package has to find its own command for the pager."""
-    return program(code, *arguments, env={"MCOMP_CONFIG": os.environ["MCOMP_CONFIG"], "MCOMP_PAGER": machine})
+    return program(
+        code, *arguments, env={"MCOMP_CONFIG": os.environ["MCOMP_CONFIG"], "MCOMP_PAGER": machine}
+    )
 
 
 def check_instant(pages):
@@ -74,9 +79,14 @@ with numbers.map() as memory:
 """
     consumer = """
 numbers = mcomp.attach(sys.argv[1])
-mcomp.shared_memory.ShareableList(name=sys.argv[2])[0] = sum(numbers.wait(at, 0) for at in range(100))
+mcomp.shared_memory.ShareableList(name=sys.argv[2])[0] = sum(
+    numbers.wait(at, 0) for at in range(100)
+)
 """
-    with on_machine("a", producer, name) as first, on_machine("b", consumer, name, sums.shm.name) as second:
+    with (
+        on_machine("a", producer, name) as first,
+        on_machine("b", consumer, name, sums.shm.name) as second,
+    ):
         assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0)
     assert sums[0] == 5050
     sums.shm.unlink()
@@ -116,6 +126,8 @@ sys.stdin.read()
         assert value == 1
 
         def mapping_processes():
-            return {mapping["pid"] for mapping in json.loads(command("map", "ls", "--json"))["mappings"]}
+            return {
+                mapping["pid"] for mapping in json.loads(command("map", "ls", "--json"))["mappings"]
+            }
 
         wait_until(lambda: mapping_processes() & {parent.pid, child} == {child})

@@ -71,7 +71,11 @@ def test_views_pickle_by_name(array, protocol):
         assert len(data) < 1000
         assert not buffers
         assert type(loaded) is type(mapped) is not np.ndarray
-        assert (loaded.ctypes.data, loaded.shape, loaded.dtype) == (view.ctypes.data, view.shape, view.dtype)
+        assert (loaded.ctypes.data, loaded.shape, loaded.dtype) == (
+            view.ctypes.data,
+            view.shape,
+            view.dtype,
+        )
         assert np.array_equal(loaded, view)
 
 
@@ -80,7 +84,9 @@ def test_copies_and_results_are_plain(array):
     for number, make in enumerate(COPIES):
         assert type(make(mapped)) is np.ndarray, number
         assert np.array_equal(make(mapped), make(private)), number
-    assert {type(result) for result in (mapped.sum(), np.average(mapped), mapped[1, 2], mapped.max())} == {np.float64}
+    assert {
+        type(result) for result in (mapped.sum(), np.average(mapped), mapped[1, 2], mapped.max())
+    } == {np.float64}
     same = mapped
     same += 1
     assert same is mapped is np.add(mapped, 1, out=mapped)
@@ -103,7 +109,9 @@ def test_a_pickle_keeps_the_mode_and_the_generation(array):
 
 def test_other_processes_store_to_views(array):
     with array.map() as mapped:
-        joblib.Parallel(2, max_nbytes=1)(joblib.delayed(np.copyto)(column, -1) for column in mapped.T[::-200])
+        joblib.Parallel(2, max_nbytes=1)(
+            joblib.delayed(np.copyto)(column, -1) for column in mapped.T[::-200]
+        )
     joblib.externals.loky.get_reusable_executor().shutdown()
     assert np.flatnonzero((array[...] == -1).all(0)).tolist() == [199, 399]
 
@@ -114,9 +122,14 @@ def test_dask_neither_copies_views_nor_confuses_equal_ones(name, tmp_path):
         import mcomp, numpy as np, sys
         rows = mcomp.attach(sys.argv[1]).mapped()
         import distributed
-        options = {"n_workers": 1, "processes": False, "protocol": "tcp://", "dashboard_address": None}
+        options = {
+            "n_workers": 1, "processes": False, "protocol": "tcp://", "dashboard_address": None
+        }
         with distributed.Client(local_directory=sys.argv[2], **options) as client:
-            tasks = [client.submit(np.copyto, row, 1) for row in (rows[0], rows[1], client.scatter(rows[2]))]
+            tasks = [
+                client.submit(np.copyto, row, 1)
+                for row in (rows[0], rows[1], client.scatter(rows[2]))
+            ]
             client.gather(tasks)
     """
     run(sys.executable, "-c", code, name, tmp_path)

@@ -40,7 +40,9 @@ def test_a_store_through_a_reader_ends_the_process(name, machine):
     code = """
 def is_protected(memory):
     with open("/proc/self/maps") as areas:
-        (rights,) = (area.split()[1] for area in areas if int(area.split("-")[0], 16) == memory.ctypes.data)
+        (rights,) = (
+            area.split()[1] for area in areas if int(area.split("-")[0], 16) == memory.ctypes.data
+        )
     if os.fork() == 0:
         PR_SET_DUMPABLE = 4
         assert memory.all() and ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0) == 0
@@ -61,7 +63,8 @@ except mcomp.UsageError as error:
 with warnings.catch_warnings(record=True, action="always") as caught:
     memory = writer.mapped()
     assert is_protected(reader.mapped())
-assert [warning.category for warning in caught if warning.filename == "<string>"].count(mcomp.OverlapWarning) == 2
+categories = [warning.category for warning in caught if warning.filename == "<string>"]
+assert categories.count(mcomp.OverlapWarning) == 2
 assert np.shares_memory(memory, early) and not early.flags.writeable
 memory[1] = 2
 if os.fork() == 0:
@@ -92,7 +95,8 @@ def test_a_mapping_lasts_without_a_block(name):
 @MACHINES
 def test_an_ordinary_user_passes_mapped_memory_to_calls(machine, tmp_path):
     code = """
-import subprocess, zarr.core.buffer.cpu
+import subprocess
+from zarr.core.buffer import cpu
 first, second = mcomp.create("first", 1 << 16, "u1"), mcomp.create("second", 1 << 16, "u1")
 memory, store = first.mapped(), mcomp.zarr.Store("store")
 
@@ -105,7 +109,7 @@ writes = [
     ("second", lambda: second.__setitem__(..., memory)),
     ("second", in_batch),
     ("copy", lambda: mcomp.put("copy", memory)),
-    ("store/chunk", lambda: store.set_sync("chunk", zarr.core.buffer.cpu.Buffer.from_array_like(memory))),
+    ("store/chunk", lambda: store.set_sync("chunk", cpu.Buffer.from_array_like(memory))),
 ]
 for byte, (name, write) in enumerate(writes, 1):
     first[...] = byte
@@ -124,7 +128,11 @@ def pinned():
 
 # A read with a fencing token always uses a socket.
 with mcomp.lock("lock") as held:
-    reads = [lambda: held.read_into("second", memory), lambda: held.attach("second").read(out=memory), pinned]
+    reads = [
+        lambda: held.read_into("second", memory),
+        lambda: held.attach("second").read(out=memory),
+        pinned,
+    ]
     for byte, read in enumerate(reads, 10):
         second[...] = byte
         read()
@@ -147,11 +155,18 @@ with mcomp.attach("small").map("r", prefetch=True) as memory:
     input()
     print(memory.sum())
 """
-    with scratch('cache = "4MiB"'), pager() as (own_pager, variables), warnings.catch_warnings(action="error"):
+    with (
+        scratch('cache = "4MiB"'),
+        pager() as (own_pager, variables),
+        warnings.catch_warnings(action="error"),
+    ):
         mcomp.create("large", 5 << 20, "u1").mapped()
         mcomp.put("small", np.ones(1 << 20, "u1"))
         with program(START + code, env=variables) as process:
-            assert "'large' has 5 MiB, and the cache of this machine 4 MiB" in process.stdout.readline()
+            assert (
+                "'large' has 5 MiB, and the cache of this machine 4 MiB"
+                in process.stdout.readline()
+            )
             assert process.stdout.readline() == "fetched\n"
             stop(own_pager)
             print(file=process.stdin, flush=True)
@@ -180,11 +195,19 @@ dropper.start()
 dropper.join(0.2)
 print(dropper.is_alive() and time.monotonic() - began < 40)
 """
-    with scratch(), pager() as (own_pager, variables), program(START + code, env=variables) as process:
+    with (
+        scratch(),
+        pager() as (own_pager, variables),
+        program(START + code, env=variables) as process,
+    ):
         assert process.stdout.readline() == "stored\n"
         stop(own_pager)
         print(file=process.stdin, flush=True)
-        assert [process.stdout.readline().strip() for _ in range(3)] == ["interrupted", "interrupted", "True"]
+        assert [process.stdout.readline().strip() for _ in range(3)] == [
+            "interrupted",
+            "interrupted",
+            "True",
+        ]
         own_pager.send_signal(signal.SIGCONT)
         assert process.wait(TIMEOUT) == 0
         assert mcomp.attach("first")[0] == 7
@@ -200,7 +223,11 @@ if os.fork() == 0:
     os._exit(int(memory[0]))
 print(os.waitstatus_to_exitcode(os.wait()[1]))
 """
-    with scratch(), pager() as (_, variables), program(START + code, env=variables, stderr=subprocess.STDOUT) as process:
+    with (
+        scratch(),
+        pager() as (_, variables),
+        program(START + code, env=variables, stderr=subprocess.STDOUT) as process,
+    ):
         assert process.stdout.readline() == "stored\n"
         command("freeze", "0")
         print(file=process.stdin, flush=True)

@@ -1,4 +1,6 @@
-"""Random operations have the same results on a shared array and on an ndarray. $MCOMP_TEST_SEED selects other ones."""
+"""Random operations have the same results on a shared array and on an ndarray. $MCOMP_TEST_SEED
+selects other ones.
+"""
 
 import contextlib
 import copy
@@ -16,14 +18,37 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 SIMPLE = st.sampled_from(
-    ["?", "u1", ">i2", "i8", "u8", "f4", ">f8", "c8", "S3", "U2", "M8[s]", "m8[5ms]", ml_dtypes.bfloat16]
+    [
+        "?",
+        "u1",
+        ">i2",
+        "i8",
+        "u8",
+        "f4",
+        ">f8",
+        "c8",
+        "S3",
+        "U2",
+        "M8[s]",
+        "m8[5ms]",
+        ml_dtypes.bfloat16,
+    ]
 )
 FIELDS = st.lists(st.tuples(SIMPLE, st.sampled_from([(), (), (2,)])), min_size=1, max_size=3)
 RECORDS = st.builds(
-    lambda fields, align: np.dtype([(f"f{at}", *field) for at, field in enumerate(fields)], align=align),
+    lambda fields, align: np.dtype(
+        [(f"f{at}", *field) for at, field in enumerate(fields)], align=align
+    ),
     FIELDS,
     st.booleans(),
 )
@@ -31,25 +56,47 @@ DTYPES = SIMPLE.map(np.dtype) | RECORDS
 SHAPES = st.sampled_from([(5,), (4, 6), (3, 1, 4), (3000,), (40, 50), (), (1,), (2, 0)])
 SEEDS = st.integers(0, 255)
 SCALARS = st.sampled_from(
-    [0, 1, -1, 300, 2**63, 2**70, 1.5, math.nan, 1j, True, "7", b"x", None, (1, 2), [1], [], [[1], [0]]]
+    [
+        0,
+        1,
+        -1,
+        300,
+        2**63,
+        2**70,
+        1.5,
+        math.nan,
+        1j,
+        True,
+        "7",
+        b"x",
+        None,
+        (1, 2),
+        [1],
+        [],
+        [[1], [0]],
+    ]
 )
-WILD_PARTS = st.integers(-7, 7) | st.sampled_from([..., None, slice(None, None, 0), slice(9, -9, -(2**70)), np.int8(1), 0.5])
+WILD_PARTS = st.integers(-7, 7) | st.sampled_from(
+    [..., None, slice(None, None, 0), slice(9, -9, -(2**70)), np.int8(1), 0.5]
+)
 
 READERS = [
-    len, bool, list, lambda a: list(reversed(a)), lambda a: 1 in a, lambda a: [1, 0] in a, copy.copy, copy.deepcopy,
-    np.array, np.asarray, np.transpose, np.count_nonzero, np.shape, np.size, lambda a: np.asarray(a, "c16"),
-    lambda a: np.ones(a.shape) + a, lambda a: np.concatenate([a, a]),
+    len, bool, list, lambda a: list(reversed(a)), lambda a: 1 in a, lambda a: [1, 0] in a,
+    copy.copy, copy.deepcopy, np.array, np.asarray, np.transpose, np.count_nonzero, np.shape,
+    np.size, lambda a: np.asarray(a, "c16"), lambda a: np.ones(a.shape) + a,
+    lambda a: np.concatenate([a, a]),
 ]  # fmt: skip
 OPTIONAL_READERS = [
-    int, float, complex, bytes, bytearray, memoryview, hash, round, abs, operator.index, operator.neg, np.from_dlpack,
-    lambda a: a == 0, lambda a: a != 0, lambda a: a < 1, lambda a: operator.eq(0, a), lambda a: a == a, lambda a: 2 * a,
-    lambda a: a @ a, lambda a: np.ones(a.shape) == a,
-    lambda a: f"{a:.1f}", lambda a: int.from_bytes(a),
+    int, float, complex, bytes, bytearray, memoryview, hash, round, abs, operator.index,
+    operator.neg, np.from_dlpack, lambda a: a == 0, lambda a: a != 0, lambda a: a < 1,
+    lambda a: operator.eq(0, a), lambda a: a == a, lambda a: 2 * a, lambda a: a @ a,
+    lambda a: np.ones(a.shape) == a, lambda a: f"{a:.1f}", lambda a: int.from_bytes(a),
 ]  # fmt: skip
 OPTIONAL_WRITERS = [
-    lambda a: operator.iadd(a, np.ones(a.shape, "?")), lambda a: operator.imul(a, np.uint8(2)), lambda a: np.copyto(a, 1),
-    lambda a: np.add(a, a, out=a), lambda a: np.add.at(a, [0], 1), lambda a: np.put(a, 0, 1),
-    lambda a: np.fill_diagonal(a, 1), lambda a: np.putmask(a, np.ones(a.shape, "?"), 1), lambda a: np.asarray(a).fill(1),
+    lambda a: operator.iadd(a, np.ones(a.shape, "?")), lambda a: operator.imul(a, np.uint8(2)),
+    lambda a: np.copyto(a, 1), lambda a: np.add(a, a, out=a), lambda a: np.add.at(a, [0], 1),
+    lambda a: np.put(a, 0, 1), lambda a: np.fill_diagonal(a, 1),
+    lambda a: np.putmask(a, np.ones(a.shape, "?"), 1), lambda a: np.asarray(a).fill(1),
     lambda a: [row.fill(1) for row in a], lambda a: np.random.default_rng(1).shuffle(a),
     lambda a: copy.copy(a).__setitem__(..., 1),
 ]  # fmt: skip
@@ -88,7 +135,11 @@ def assert_same(found, expected):
 
 def contents(array):
     """The bytes without padding."""
-    return [contents(array[name]) for name in array.dtype.names] if array.dtype.names else array.tobytes()
+    return (
+        [contents(array[name]) for name in array.dtype.names]
+        if array.dtype.names
+        else array.tobytes()
+    )
 
 
 class SharedAndLocal(RuleBasedStateMachine):
@@ -105,7 +156,12 @@ class SharedAndLocal(RuleBasedStateMachine):
         return valid | st.sampled_from(self.local.dtype.names or [...])
 
     def any_indices(self):
-        return self.indices() | WILD_PARTS | st.lists(WILD_PARTS, max_size=4).map(tuple) | st.just("f2")
+        return (
+            self.indices()
+            | WILD_PARTS
+            | st.lists(WILD_PARTS, max_size=4).map(tuple)
+            | st.just("f2")
+        )
 
     @initialize(dtype=DTYPES, shape=SHAPES, order=st.sampled_from("CF"))
     def create(self, dtype, shape, order):
@@ -113,7 +169,12 @@ class SharedAndLocal(RuleBasedStateMachine):
         self.shared = mcomp.create(self.name, shape, dtype, order=order)
         self.local[...] = self.shared[...] = random_array(dtype, shape, 0)
 
-    @rule(dtype=DTYPES, shape=SHAPES, number=SEEDS, arrange=st.sampled_from([np.asarray, np.transpose, np.flip]))
+    @rule(
+        dtype=DTYPES,
+        shape=SHAPES,
+        number=SEEDS,
+        arrange=st.sampled_from([np.asarray, np.transpose, np.flip]),
+    )
     def replace(self, dtype, shape, number, arrange):
         old, self.local = self.shared, np.asarray(arrange(random_array(dtype, shape, number)))
         self.shared = mcomp.put(self.name, self.local, replace=True)
@@ -123,12 +184,17 @@ class SharedAndLocal(RuleBasedStateMachine):
 
     @rule(by_pickle=st.booleans())
     def open_again(self, by_pickle):
-        self.shared = pickle.loads(pickle.dumps(self.shared)) if by_pickle else mcomp.attach(self.name)
+        self.shared = (
+            pickle.loads(pickle.dumps(self.shared)) if by_pickle else mcomp.attach(self.name)
+        )
 
     @rule(data=st.data())
     def get(self, data):
         index = data.draw(self.any_indices())
-        assert_same(outcome(operator.getitem, self.shared, index), outcome(operator.getitem, self.local, index))
+        assert_same(
+            outcome(operator.getitem, self.shared, index),
+            outcome(operator.getitem, self.local, index),
+        )
 
     @rule(data=st.data(), value=SCALARS)
     def set_anything(self, data, value):
@@ -138,7 +204,12 @@ class SharedAndLocal(RuleBasedStateMachine):
         if expected is None:
             self.local = changed
 
-    @rule(data=st.data(), number=SEEDS, dropped=st.integers(0, 2), way=st.sampled_from(["direct", "batch", "release"]))
+    @rule(
+        data=st.data(),
+        number=SEEDS,
+        dropped=st.integers(0, 2),
+        way=st.sampled_from(["direct", "batch", "release"]),
+    )
     def set_array(self, data, number, dropped, way):
         index = data.draw(self.indices())
         target = self.local[index]
@@ -161,7 +232,9 @@ class SharedAndLocal(RuleBasedStateMachine):
         length = len(self.local)
         step = data.draw(st.sampled_from([1, 1, 2, 9]))
         pair = [slice(1, length, step), slice(0, max(length - 1, 0), step)]
-        target, source = data.draw(st.permutations(pair) | st.just([slice(None), slice(None, None, -1)]))
+        target, source = data.draw(
+            st.permutations(pair) | st.just([slice(None), slice(None, None, -1)])
+        )
         self.local[target] = self.local[source].copy()
         with mcomp.attach(self.name).map() as memory:
             if way == "write":

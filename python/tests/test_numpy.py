@@ -1,4 +1,4 @@
-"""An array gives the result of NumPy, or raises. test_model.py combines the operations at random."""
+"""An array returns NumPy's result or raises. test_model.py combines the operations at random."""
 
 import copy
 import ctypes
@@ -65,7 +65,13 @@ def test_operators_raise(name):
 
 def test_errors_say_how_to_compute(name):
     array = mcomp.put(name, np.array([1, 2]))
-    for call in (lambda: array.sum(), lambda: array.T, lambda: array + 1, lambda: 2.0 * array, lambda: array < 1):
+    for call in (
+        lambda: array.sum(),
+        lambda: array.T,
+        lambda: array + 1,
+        lambda: 2.0 * array,
+        lambda: array < 1,
+    ):
         with pytest.raises((AttributeError, TypeError), match=r"a\[\.\.\.\].*map"):
             call()
     assert not hasattr(array, "astype")
@@ -102,12 +108,22 @@ def test_atomic_operations_reject_values_outside_the_type(name):
 
 
 def test_types_come_back_exactly(name):
-    small = [kind for kind in vars(ml_dtypes).values() if isinstance(kind, type) and issubclass(kind, np.generic)]
-    spread = {"names": ["b", "a", ""], "formats": ["i2", "i4", "u1"], "offsets": [8, 0, 1], "itemsize": 20}
+    small = [
+        kind
+        for kind in vars(ml_dtypes).values()
+        if isinstance(kind, type) and issubclass(kind, np.generic)
+    ]
+    spread = {
+        "names": ["b", "a", ""],
+        "formats": ["i2", "i4", "u1"],
+        "offsets": [8, 0, 1],
+        "itemsize": 20,
+    }
     for dtype in map(np.dtype, [
-        *small, BFLOAT.newbyteorder(), PADDED, Point, spread, "(3,)f4", ("(2,)f4", (3,)), ">U3", "V5", "g", "M8", ">m8[25s]",
-        [("weight", BFLOAT, (2,)), ("inner", PADDED)], [("a", ("f4", (2,)), (3,))], [(("Title", "é"), "i4")],
-        (np.record, PADDED), np.dtype("f8").newbyteorder("<"), [("none", "i4", (0,)), ("one", "u1")],
+        *small, BFLOAT.newbyteorder(), PADDED, Point, spread, "(3,)f4", ("(2,)f4", (3,)), ">U3",
+        "V5", "g", "M8", ">m8[25s]", [("weight", BFLOAT, (2,)), ("inner", PADDED)],
+        [("a", ("f4", (2,)), (3,))], [(("Title", "é"), "i4")], (np.record, PADDED),
+        np.dtype("f8").newbyteorder("<"), [("none", "i4", (0,)), ("one", "u1")],
     ]):  # fmt: skip
         for order in "CF":
             expected = np.zeros((2, 4), dtype, order)
@@ -115,8 +131,15 @@ def test_types_come_back_exactly(name):
             created = mcomp.attach(name)[...]
             stored = mcomp.put(name, expected, replace=True)[...]
             for found in (created, stored):
-                assert (found.dtype, found.shape, found.strides) == (expected.dtype, expected.shape, expected.strides)
-                assert (found.dtype.type, found.dtype.alignment) == (expected.dtype.type, expected.dtype.alignment)
+                assert (found.dtype, found.shape, found.strides) == (
+                    expected.dtype,
+                    expected.shape,
+                    expected.strides,
+                )
+                assert (found.dtype.type, found.dtype.alignment) == (
+                    expected.dtype.type,
+                    expected.dtype.alignment,
+                )
             mcomp.remove(name)
 
 
@@ -132,7 +155,10 @@ def test_a_field_can_have_no_bytes(name, empty):
 
 def test_another_process_imports_the_package_of_a_type(name):
     mcomp.put(name, np.array([(1.5,)], [("weight", BFLOAT)]))
-    assert run(sys.executable, "-c", f"import mcomp; print(mcomp.attach({name!r})['weight'])") == "[1.5]"
+    assert (
+        run(sys.executable, "-c", f"import mcomp; print(mcomp.attach({name!r})['weight'])")
+        == "[1.5]"
+    )
 
 
 def test_padding_gets_no_bytes_of_the_heap(name):
@@ -147,10 +173,23 @@ def test_padding_gets_no_bytes_of_the_heap(name):
 @pytest.mark.parametrize("lifetime", ["forever", "process"])
 def test_a_rejected_type_or_shape_leaves_nothing(name, lifetime):
     dtypes = [
-        "O", "T", "S", [], [("a", "O")], np.dtype("i4", metadata={"unit": "m"}), ("i4", "i2,i2"), [(((1, 2), "a"), "i4")],
-        [(f"field {at}", "u1") for at in range(1000)],
+        "O", "T", "S", [], [("a", "O")], np.dtype("i4", metadata={"unit": "m"}), ("i4", "i2,i2"),
+        [(((1, 2), "a"), "i4")], [(f"field {at}", "u1") for at in range(1000)],
     ]  # fmt: skip
-    shapes = [-1, True, (2, True), 2.0, (2, 1.5), "3", None, {2, 3}, (2**62, 2**62), (0, 2**63), (1,) * 65, [[2]]]
+    shapes = [
+        -1,
+        True,
+        (2, True),
+        2.0,
+        (2, 1.5),
+        "3",
+        None,
+        {2, 3},
+        (2**62, 2**62),
+        (0, 2**63),
+        (1,) * 65,
+        [[2]],
+    ]
     for shape, dtype in [(3, dtype) for dtype in dtypes] + [(shape, "f8") for shape in shapes]:
         with pytest.raises((TypeError, ValueError)):
             mcomp.create(name, shape, dtype, lifetime=lifetime)
@@ -158,7 +197,9 @@ def test_a_rejected_type_or_shape_leaves_nothing(name, lifetime):
 
 @pytest.mark.usefixtures("no_new_allocation")
 def test_an_interrupted_allocation_is_freed(name):
-    """The signal is pending when the call begins, because `starmap` runs no handler between two functions of C."""
+    """The signal is pending when the call begins, because `starmap` runs no handler between two
+    functions of C.
+    """
     core = mcomp._default._core
     calls = [(ctypes.CDLL(None)["raise"], signal.SIGINT), (core.allocate, 8, name, [], False)]
     with pytest.raises(KeyboardInterrupt):
@@ -169,8 +210,9 @@ def test_an_interrupted_allocation_is_freed(name):
 def test_put_rejects_values_that_would_change(name):
     masked = np.ma.array([1, 2], mask=[0, 1])
     for value in [
-        masked, [masked], np.zeros(2).view(Metres), [np.zeros(2).view(Metres)], np.array([None]), [np.array([None])],
-        pd.Series([1, None], dtype="Int64"), pd.date_range("2020", periods=2, tz="UTC"), dask.array.from_array(masked),
+        masked, [masked], np.zeros(2).view(Metres), [np.zeros(2).view(Metres)], np.array([None]),
+        [np.array([None])], pd.Series([1, None], dtype="Int64"),
+        pd.date_range("2020", periods=2, tz="UTC"), dask.array.from_array(masked),
     ]:  # fmt: skip
         with pytest.raises(TypeError):
             mcomp.put(name, value)
@@ -179,11 +221,16 @@ def test_put_rejects_values_that_would_change(name):
 def test_put_accepts_values_that_stay(name):
     other = mcomp.put(name + "/other", np.arange(2))
     for value in [
-        other, other.mapped(), np.eye(2).view(np.matrix), np.rec.array([(1, 2.5)]), np.array(5), np.array([0.5], BFLOAT),
-        np.broadcast_to(np.arange(3), (2, 3)), [[1, 2], [3, 2**63 - 1]], [0.5, float("nan")], [True],
+        other, other.mapped(), np.eye(2).view(np.matrix), np.rec.array([(1, 2.5)]), np.array(5),
+        np.array([0.5], BFLOAT), np.broadcast_to(np.arange(3), (2, 3)), [[1, 2], [3, 2**63 - 1]],
+        [0.5, float("nan")], [True],
     ]:  # fmt: skip
         found, expected = mcomp.put(name, value, replace=True)[...], np.asarray(value)
-        assert (found.dtype, found.shape, found.tobytes()) == (expected.dtype, expected.shape, expected.tobytes())
+        assert (found.dtype, found.shape, found.tobytes()) == (
+            expected.dtype,
+            expected.shape,
+            expected.tobytes(),
+        )
     mcomp.remove(other.name)
 
 
@@ -191,16 +238,41 @@ def test_a_label_cannot_lead_outside_the_allocation(name):
     def record(*field):
         return {"fields": [["a", *field]], "itemsize": 8, "aligned": False, "record": False}
 
-    shapes = [[9], [-1], [-2, -4], [2**61, 8], [2**32, 2**32], [0, 2**63], [1.0], [True], 1, "1", None, [1] * 65]
+    shapes = [
+        [9],
+        [-1],
+        [-2, -4],
+        [2**61, 8],
+        [2**32, 2**32],
+        [0, 2**63],
+        [1.0],
+        [True],
+        1,
+        "1",
+        None,
+        [1] * 65,
+    ]
     dtypes = [
-        "O", "T", "S0", "V-8", "(9,)f8", "V2147483647,V9", "nothing", 8, None, {"name": "object", "byteorder": "|"},
-        {"base": "f8", "shape": [9]}, {"base": "O", "shape": [1]}, record("f8", 1), record("f8", -8), record("O", 0),
-        record("f8", 2**32), "M8[s/0]", "<m8[0s]", {"name": "M8[s/0]", "byteorder": "<"}, record("m8[D/0]", 0),
-        "U1073741825",
+        "O", "T", "S0", "V-8", "(9,)f8", "V2147483647,V9", "nothing", 8, None,
+        {"name": "object", "byteorder": "|"}, {"base": "f8", "shape": [9]},
+        {"base": "O", "shape": [1]}, record("f8", 1), record("f8", -8), record("O", 0),
+        record("f8", 2**32), "M8[s/0]", "<m8[0s]", {"name": "M8[s/0]", "byteorder": "<"},
+        record("m8[D/0]", 0), "U1073741825",
     ]  # fmt: skip
     valid = {"dtype": "<f8", "shape": [8], "order": "C"}
-    changes = [{"shape": shape} for shape in shapes] + [{"dtype": dtype} for dtype in dtypes] + [{"order": "K"}]
-    for text in ["", "{", "[]", "{}", "[" * 4000, *(json.dumps(valid | change) for change in changes)]:
+    changes = (
+        [{"shape": shape} for shape in shapes]
+        + [{"dtype": dtype} for dtype in dtypes]
+        + [{"order": "K"}]
+    )
+    for text in [
+        "",
+        "{",
+        "[]",
+        "{}",
+        "[" * 4000,
+        *(json.dumps(valid | change) for change in changes),
+    ]:
         mcomp._default._core.allocate(64, name, [("array", text)], False)
         with pytest.raises(mcomp.UsageError, match=name):
             mcomp.attach(name)
@@ -251,7 +323,8 @@ with array.map() as memory, mcomp.lock(sys.argv[1]) as held:
 try:
     array[...] = [1, 2]
 except ValueError as error:
-    values += [value for frame, _ in traceback.walk_tb(error.__traceback__.tb_next) for value in frame.f_locals.values()]
+    for frame, _ in traceback.walk_tb(error.__traceback__.tb_next):
+        values += frame.f_locals.values()
 mcomp.remove(array.name)
 for value in values:
     look(value, 3)

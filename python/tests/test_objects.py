@@ -28,11 +28,34 @@ from mcomp.shared_memory import SharedMemory
 from support import program, run
 
 ODD_NAN = struct.unpack(">d", bytes.fromhex("fff8000000000123"))[0]
-SCALARS = [None, True, 0, 2**53 + 1, -(10**5000), 0.1, -0.0, 5e-324, float("inf"), ODD_NAN, "", "é\0", b"", b"a\0"]
-NUMPY_SCALARS = [np.float64(0.1), np.int8(-1), np.bool_(1), np.datetime64("NaT", "s"), np.str_("a"), ml_dtypes.bfloat16(1)]
+SCALARS = [
+    None,
+    True,
+    0,
+    2**53 + 1,
+    -(10**5000),
+    0.1,
+    -0.0,
+    5e-324,
+    float("inf"),
+    ODD_NAN,
+    "",
+    "é\0",
+    b"",
+    b"a\0",
+]
+NUMPY_SCALARS = [
+    np.float64(0.1),
+    np.int8(-1),
+    np.bool_(1),
+    np.datetime64("NaT", "s"),
+    np.str_("a"),
+    ml_dtypes.bfloat16(1),
+]
 ARRAYS = [
-    np.arange(6).reshape(2, 3), np.arange(6.0).reshape(2, 3).T, np.arange(9)[::-2], np.array(7), np.zeros((0, 3)),
-    np.arange(3, dtype=">u2"), np.array(["a", "bc"]), np.ones(3, ml_dtypes.bfloat16), np.zeros(2, "M8[ms]"),
+    np.arange(6).reshape(2, 3), np.arange(6.0).reshape(2, 3).T, np.arange(9)[::-2], np.array(7),
+    np.zeros((0, 3)), np.arange(3, dtype=">u2"), np.array(["a", "bc"]),
+    np.ones(3, ml_dtypes.bfloat16), np.zeros(2, "M8[ms]"),
     np.array([(1, 2)], np.dtype("i1,i4", align=True)), np.broadcast_to(1, (2, 2)),
 ]  # fmt: skip
 
@@ -47,7 +70,11 @@ def assert_same(found, expected):
     elif isinstance(expected, (np.ndarray, np.generic, float)):
         found, expected = np.asarray(found), np.asarray(expected)
         assert (found.dtype, found.shape) == (expected.dtype, expected.shape)
-        assert np.array_equal(found, expected) if found.dtype.names else found.tobytes() == expected.tobytes()
+        assert (
+            np.array_equal(found, expected)
+            if found.dtype.names
+            else found.tobytes() == expected.tobytes()
+        )
     else:
         assert found == expected
 
@@ -59,9 +86,27 @@ def returned(name, value, **options):
 
 def test_values_return_exactly(name):
     keys = {1: 0, "1": 1, None: 2, 0.5: 3, (1, (b"a",)): 4, np.int64(7): 5}
-    lists = [[], [[], []], [1, 2.5], [True, 1], [2**63], [[1], [1, 2]], ["leaf", 0], ["pickle", 0], (1, 2)]
+    lists = [
+        [],
+        [[], []],
+        [1, 2.5],
+        [True, 1],
+        [2**63],
+        [[1], [1, 2]],
+        ["leaf", 0],
+        ["pickle", 0],
+        (1, 2),
+    ]
     ordered = collections.OrderedDict(b=1, a=[{}])
-    for value in [*SCALARS, *NUMPY_SCALARS, *lists, "\ud83d" + "\ude00", keys, ordered, {"all": (SCALARS, ARRAYS)}]:
+    for value in [
+        *SCALARS,
+        *NUMPY_SCALARS,
+        *lists,
+        "\ud83d" + "\ude00",
+        keys,
+        ordered,
+        {"all": (SCALARS, ARRAYS)},
+    ]:
         assert_same(returned(name, value), value)
 
 
@@ -107,7 +152,11 @@ def test_get_waits_and_put_replaces_only_on_demand(name):
 
 
 def test_put_makes_no_copy_of_a_large_value(name):
-    value = [[np.full(1 << 19, at, "u1") for at in range(32)], np.ones(16 << 20, "u1"), pa.table({"a": np.ones(2 << 20)})]
+    value = [
+        [np.full(1 << 19, at, "u1") for at in range(32)],
+        np.ones(16 << 20, "u1"),
+        pa.table({"a": np.ones(2 << 20)}),
+    ]
     tracemalloc.start()
     try:
         mcomp.put(name, value)
@@ -123,16 +172,32 @@ def test_other_values_need_allow_pickle_in_both_calls(name):
     cycle += [cycle, cycle]
     labelled = collections.OrderedDict()
     labelled.unit = "m"
-    for value in point(1), colour.red, cycle, labelled, np.str_("a\0"), bytearray(1), 1j, np.array([{1}]), {1}:
+    for value in (
+        point(1),
+        colour.red,
+        cycle,
+        labelled,
+        np.str_("a\0"),
+        bytearray(1),
+        1j,
+        np.array([{1}]),
+        {1},
+    ):
         with pytest.raises(TypeError, match="allow_pickle"):
             mcomp.put(name, value)
     with pytest.raises(TypeError):
         mcomp.put(name, lambda: 0, allow_pickle=True)
     assert mcomp.ls(name) == []
 
-    found = returned(name, types.SimpleNamespace(cycle=cycle, weights=np.arange(999)), allow_pickle=True)
+    found = returned(
+        name, types.SimpleNamespace(cycle=cycle, weights=np.arange(999)), allow_pickle=True
+    )
     assert found.cycle[0] is found.cycle
-    assert (found.weights[-1], found.weights.ctypes.data % 64, found.weights.flags.writeable) == (998, 0, False)
+    assert (found.weights[-1], found.weights.ctypes.data % 64, found.weights.flags.writeable) == (
+        998,
+        0,
+        False,
+    )
     with pytest.raises(ValueError, match="allow_pickle"):
         mcomp.get(name)
     assert returned(name, np.array([{1}]), allow_pickle=True)[0] == {1}
@@ -141,8 +206,17 @@ def test_other_values_need_allow_pickle_in_both_calls(name):
 
 
 def test_tables_return_without_a_copy(name):
-    table = pa.table({"n": range(10_000), "s": pa.array(["a", None] * 5000).dictionary_encode()}, metadata={"a": "b"})
-    for value in table, table.slice(7, 3), table.slice(0, 0), pa.concat_tables([table, pa.table(table[:1])]), pa.table({}):
+    table = pa.table(
+        {"n": range(10_000), "s": pa.array(["a", None] * 5000).dictionary_encode()},
+        metadata={"a": "b"},
+    )
+    for value in (
+        table,
+        table.slice(7, 3),
+        table.slice(0, 0),
+        pa.concat_tables([table, pa.table(table[:1])]),
+        pa.table({}),
+    ):
         assert returned(name, value).equals(value, check_metadata=True)
     before = pa.total_allocated_bytes()
     found = returned(name, {"table": table})["table"]
@@ -153,20 +227,25 @@ def test_tables_return_without_a_copy(name):
 def test_data_frames_return_exactly_or_are_rejected(name):
     days = pd.date_range("2020", periods=2, tz="Europe/Berlin", name="day")
     columns = {
-        "id": [2**53 + 1, 0], "x": [0.5, np.nan], "s": ["a", None], "c": pd.Categorical(["b", "a"], ordered=True),
-        "n": pd.array([1, None]), "when": days, "lists": [[1], []], "arrays": [np.ones(2), np.ones(1)],
+        "id": [2**53 + 1, 0], "x": [0.5, np.nan], "s": ["a", None],
+        "c": pd.Categorical(["b", "a"], ordered=True), "n": pd.array([1, None]), "when": days,
+        "lists": [[1], []], "arrays": [np.ones(2), np.ones(1)],
         "date": [datetime.date(2020, 1, 1), None], "price": [decimal.Decimal("1.5"), None],
     }  # fmt: skip
     for frame in [
-        pd.DataFrame(columns, days), pd.DataFrame(np.eye(2)), pd.DataFrame({"a": [2**60 + 1, None], "b": "x"}, dtype=object),
-        pd.DataFrame(columns).set_index(["id", "c"]), pd.DataFrame(columns)[["c"]][:0], pd.DataFrame(),
-        pd.DataFrame({"a": [1, 2]}, pd.period_range("2020", periods=2, freq="M")), pd.DataFrame({"a": [[1], None]}, [7, 7]),
+        pd.DataFrame(columns, days), pd.DataFrame(np.eye(2)),
+        pd.DataFrame({"a": [2**60 + 1, None], "b": "x"}, dtype=object),
+        pd.DataFrame(columns).set_index(["id", "c"]), pd.DataFrame(columns)[["c"]][:0],
+        pd.DataFrame(), pd.DataFrame({"a": [1, 2]}, pd.period_range("2020", periods=2, freq="M")),
+        pd.DataFrame({"a": [[1], None]}, [7, 7]),
     ]:  # fmt: skip
         pd.testing.assert_frame_equal(returned(name, frame), frame, check_exact=True)
     for frame in [
-        pd.DataFrame({"a": [1, "b"]}), pd.DataFrame([[1, 2]], columns=["a", "a"]), pd.DataFrame({"a": [1j]}),
-        pd.DataFrame({"a": [{"x": 1}, {"y": 2}]}), pd.DataFrame({"a": [(1, 2)]}), pd.DataFrame({"a": [b"a", "b"]}),
-        pd.DataFrame({"a": [1], 2: [3]}), pd.DataFrame({"a": [2.5, True]}), pd.DataFrame({"a": [decimal.Decimal("NaN")]}),
+        pd.DataFrame({"a": [1, "b"]}), pd.DataFrame([[1, 2]], columns=["a", "a"]),
+        pd.DataFrame({"a": [1j]}), pd.DataFrame({"a": [{"x": 1}, {"y": 2}]}),
+        pd.DataFrame({"a": [(1, 2)]}), pd.DataFrame({"a": [b"a", "b"]}),
+        pd.DataFrame({"a": [1], 2: [3]}), pd.DataFrame({"a": [2.5, True]}),
+        pd.DataFrame({"a": [decimal.Decimal("NaN")]}),
     ]:  # fmt: skip
         with pytest.raises(TypeError, match="allow_pickle"):
             mcomp.put(name, frame, replace=True)
@@ -203,7 +282,10 @@ def test_a_pickle_has_the_elements_of_a_mapped_array(name):
 
 def test_a_new_process_knows_the_types_of_pandas(name):
     mcomp.put(name, pd.DataFrame({"a": [1]}, pd.period_range("2020", periods=1, freq="M")))
-    assert run(sys.executable, "-c", "import mcomp, sys; print(mcomp.get(sys.argv[1]).index[0])", name) == "2020-01"
+    assert (
+        run(sys.executable, "-c", "import mcomp, sys; print(mcomp.get(sys.argv[1]).index[0])", name)
+        == "2020-01"
+    )
 
 
 @pytest.mark.parametrize("value", [{"a": np.arange(9)}, [1, 2, 3]])
@@ -218,12 +300,15 @@ def test_nothing_writes_to_an_immutable_value(name, value):
         lambda: mcomp.write(name, b"x"), lambda: mcomp.fill(name), lambda: mcomp.add((name, 8), 1),
         lambda: mcomp.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
         lambda: write_in_batch("add", name, 1), lambda: SharedMemory(name),
-        lambda: mcomp.attach(name).__setitem__(0, 7), lambda: mcomp.attach(name).map_release().__enter__(),
+        lambda: mcomp.attach(name).__setitem__(0, 7),
+        lambda: mcomp.attach(name).map_release().__enter__(),
     ]:  # fmt: skip
         with pytest.raises(ValueError, match="immutable"):
             write()
     for words in ["write", name, "x"], ["copy", name, f"{name}+8", "8"]:
-        ended = subprocess.run([sys.executable, "-m", "mcomp", *words], capture_output=True, text=True, check=False)
+        ended = subprocess.run(
+            [sys.executable, "-m", "mcomp", *words], capture_output=True, text=True, check=False
+        )
         assert "immutable" in ended.stderr
     assert mcomp.read(name) == before
     assert_same(mcomp.get(name), value)
@@ -242,15 +327,37 @@ def forged(value, leaves=(), buffers=(64,)):
 
 def test_a_forged_tree_is_rejected():
     def array(dtype, shape):
-        return {"kind": "array", "buffer": 0, "layout": json.dumps({"dtype": dtype, "shape": shape, "order": "C"})}
+        return {
+            "kind": "array",
+            "buffer": 0,
+            "layout": json.dumps({"dtype": dtype, "shape": shape, "order": "C"}),
+        }
 
     assert _codec.decode(forged(["leaf", 0], [array("<i8", [8])]), False).tolist() == [0] * 8
-    leaves = [array("<i8", [9]), array("O", [8]), array("M8[s/0]", [8]), array("u1", [-64]), {"kind": "os.system"}, 1]
-    nodes = [["leaf", 0], ["leaf", -1], ["dict", 1], ["dict", ["list"], 1], {}, [], ["float", "00"], ["pickle", 0]]
+    leaves = [
+        array("<i8", [9]),
+        array("O", [8]),
+        array("M8[s/0]", [8]),
+        array("u1", [-64]),
+        {"kind": "os.system"},
+        1,
+    ]
+    nodes = [
+        ["leaf", 0],
+        ["leaf", -1],
+        ["dict", 1],
+        ["dict", ["list"], 1],
+        {},
+        [],
+        ["float", "00"],
+        ["pickle", 0],
+    ]
     for memory in [
         b"", b"mcomp.o1" + bytes([255] * 8), b"mcomp.o1" + struct.pack("<Q", 10**5) + b"[" * 10**5,
-        *(forged(None, [leaf]) for leaf in leaves), *map(forged, nodes), forged(None, [{"kind": "bytes", "buffer": 0}] * 2),
-        *(forged(None, buffers=[size]) for size in (-1, 2**70, 1.0, 999)), forged(None, [{"kind": "table", "buffer": 0}]),
+        *(forged(None, [leaf]) for leaf in leaves), *map(forged, nodes),
+        forged(None, [{"kind": "bytes", "buffer": 0}] * 2),
+        *(forged(None, buffers=[size]) for size in (-1, 2**70, 1.0, 999)),
+        forged(None, [{"kind": "table", "buffer": 0}]),
         forged(["ordered", ["dict"], ["dict", "items", 1]]),
     ]:  # fmt: skip
         with pytest.raises(mcomp.UsageError):
@@ -258,7 +365,9 @@ def test_a_forged_tree_is_rejected():
 
 
 def test_a_forged_table_is_rejected():
-    stored = b"".join(_codec.encode(pd.DataFrame({"s": ["abc", "de"], "t": np.zeros(2, "M8[ms]")}), False))
+    stored = b"".join(
+        _codec.encode(pd.DataFrame({"s": ["abc", "de"], "t": np.zeros(2, "M8[ms]")}), False)
+    )
     offsets = struct.pack("<3q", 0, 3, 5), struct.pack("<3q", 0, 1 << 30, 5)
     for old, new in offsets, (b'"datetime64[ms]"', b'"M8[s/0]"       '):
         assert old in stored
@@ -267,7 +376,9 @@ def test_a_forged_table_is_rejected():
 
 
 def test_random_damage_gives_a_value_or_an_error():
-    stored = b"".join(_codec.encode([SCALARS[:4], ARRAYS[:3], b"a", pa.table({"s": [["a"], None]})], False))
+    stored = b"".join(
+        _codec.encode([SCALARS[:4], ARRAYS[:3], b"a", pa.table({"s": [["a"], None]})], False)
+    )
     choices = random.Random(1)
     for _ in range(1000):
         damaged = bytearray(stored)
@@ -291,7 +402,10 @@ print(mcomp.get(sys.argv[1]))
 
 def test_a_reader_of_a_replaced_model_always_gets_one_version(name):
     def model(version):
-        return {"version": version, "layers": [np.full(20_000 + version % 3, version) for _ in range(8)]}
+        return {
+            "version": version,
+            "layers": [np.full(20_000 + version % 3, version) for _ in range(8)],
+        }
 
     code = """
 version = mcomp.get(sys.argv[1])["version"]

@@ -14,7 +14,9 @@ def test_the_source_package_has_all_files_of_the_build(tmp_path):
         source.parent / file
         for source in tmp_path.glob("**/src/**/*.rs")
         if not source.match("*tests.rs")
-        for file in re.findall(r'include_\w+!\("(.*?)"', source.read_text().split("#[cfg(test)]")[0])
+        for file in re.findall(
+            r'include_\w+!\("(.*?)"', source.read_text().split("#[cfg(test)]")[0]
+        )
     ]
     assert included
     assert [file for file in included if not file.is_file()] == []
@@ -24,7 +26,16 @@ def test_the_source_package_has_all_files_of_the_build(tmp_path):
 
 def test_the_command_of_the_package_shares_memory_of_other_programs():
     start = "run", "--share", "t-package", "--", sys.executable, "-c"
-    attach = "import _posixshmem as shm, mmap, os; file = shm.shm_open('/t-package', os.O_RDWR | os.O_CREAT, 0o600); "
+    attach = (
+        "import _posixshmem as shm, mmap, os; "
+        "file = shm.shm_open('/t-package', os.O_RDWR | os.O_CREAT, 0o600); "
+    )
     command(*start, attach + "os.ftruncate(file, 5); mmap.mmap(file, 5).write(b'hello')")
     assert "shm/t-package" in command("ls")
-    assert command(*start, attach + "print(mmap.mmap(file, 5).read().decode()); shm.shm_unlink('/t-package')") == "hello"
+    assert (
+        command(
+            *start,
+            attach + "print(mmap.mmap(file, 5).read().decode()); shm.shm_unlink('/t-package')",
+        )
+        == "hello"
+    )

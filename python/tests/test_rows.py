@@ -1,4 +1,6 @@
-"""Rows by index arrays: their atomicity, memory and errors. test_indices.py compares the results with NumPy."""
+"""Rows by index arrays: their atomicity, memory and errors. test_indices.py compares the results
+with NumPy.
+"""
 
 import json
 import pickle
@@ -44,7 +46,11 @@ def test_a_late_error_changes_nothing(name):
 @pytest.mark.parametrize("method", ["__setitem__", "add_at"])
 def test_an_error_after_the_first_piece_has_an_unknown_outcome(name, method, monkeypatch):
     array, send = mcomp.create(name, 100), mcomp._array._transfer._send_piece
-    monkeypatch.setattr(mcomp._array._transfer, "_send_piece", lambda *arguments: (send(*arguments), mcomp.remove(name)))
+    monkeypatch.setattr(
+        mcomp._array._transfer,
+        "_send_piece",
+        lambda *arguments: (send(*arguments), mcomp.remove(name)),
+    )
     with pytest.raises(mcomp.UnknownOutcomeError):
         getattr(array, method)(range(100), 1)
     with pytest.raises(FileNotFoundError):
@@ -100,12 +106,22 @@ def test_only_rows_inside_a_block_can_be_aligned(name):
         with pytest.raises(ValueError, match="rows"):
             mcomp.create(name, shape, "u1", order=order, align_rows=True)
     for shape in ((2, 4096), (0, 3), (3, 0), (3,)):
-        assert mcomp.create(name, shape, "u1", align_rows=True, lifetime="process")[...].shape == shape
+        assert (
+            mcomp.create(name, shape, "u1", align_rows=True, lifetime="process")[...].shape == shape
+        )
         mcomp.remove(name)
 
 
 def test_the_stride_of_a_label_is_checked(name):
-    for size, stride in ((63, 32), (64, 24), (64, 16), (64, -32), (64, "32"), (64, None), (128, 64)):
+    for size, stride in (
+        (63, 32),
+        (64, 24),
+        (64, 16),
+        (64, -32),
+        (64, "32"),
+        (64, None),
+        (128, 64),
+    ):
         label = {"dtype": "<f8", "shape": [2, 3], "order": "C", "row_stride": stride}
         mcomp._default._core.allocate(size, name, [("array", json.dumps(label))], False)
         with pytest.raises(mcomp.UsageError, match=name):
@@ -113,12 +129,19 @@ def test_the_stride_of_a_label_is_checked(name):
         mcomp.remove(name)
 
 
-@pytest.mark.parametrize(("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)])
+@pytest.mark.parametrize(
+    ("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)]
+)
 def test_rows_do_not_tear(name, rows, length, monkeypatch):
     monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 150)
     monkeypatch.setattr(mcomp._display, "PART", 25 * 4096)
     array = mcomp.create(name, (rows, length), "u1", align_rows=length.bit_count() > 1)
-    indices = [np.random.default_rng(1).permutation(rows), slice(1, None), np.arange(rows) > 0, slice(None, None, -1)]
+    indices = [
+        np.random.default_rng(1).permutation(rows),
+        slice(1, None),
+        np.arange(rows) > 0,
+        slice(None, None, -1),
+    ]
     has_ended = threading.Event()
 
     def write():
@@ -143,7 +166,11 @@ def test_accumulated_values_are_cast_by_kind(name):
     for values in (0.5, [1.0], np.int8(1), np.ones(2, int), "1", None, 1j):
         with pytest.raises(TypeError):
             array.add_at(..., values)
-    for method, value in ((array.min_at, 256), (array.max_at, -1), (array.max_at, np.array([0, 300], "u2"))):
+    for method, value in (
+        (array.min_at, 256),
+        (array.max_at, -1),
+        (array.max_at, np.array([0, 300], "u2")),
+    ):
         with pytest.raises(OverflowError):
             method(..., value)
     with pytest.raises(ValueError, match="mode"):

@@ -1,4 +1,6 @@
-"""Scratch clusters on one machine, from Python and from the command. ecosystem/test_jobs.py has several machines."""
+"""Scratch clusters on one machine, from Python and from the command. ecosystem/test_jobs.py has
+several machines.
+"""
 
 import os
 import pickle
@@ -65,7 +67,10 @@ sys.stdin.read()
 
 
 def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path):
-    with program("print(mcomp.scratch(1, '1MiB').config); input()") as owner, mcomp.scratch(1, "1MiB") as living:
+    with (
+        program("print(mcomp.scratch(1, '1MiB').config); input()") as owner,
+        mcomp.scratch(1, "1MiB") as living,
+    ):
         mcomp.write(0, b"kept")
         command("kill", "0")
         config = owner.stdout.readline().strip()
@@ -91,7 +96,11 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         ({"servers": 2, "replicas": 3}, ValueError, "replicas"),
         ({"on": "host"}, ValueError, "list of ssh hosts"),
         ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
-        ({"servers": 1, "snapshots": "/dev/null/folder"}, ConnectionError, f"{NO_START}.*/dev/null"),
+        (
+            {"servers": 1, "snapshots": "/dev/null/folder"},
+            ConnectionError,
+            f"{NO_START}.*/dev/null",
+        ),
         ({"servers": 1, "size": "64TiB"}, ConnectionError, f"{NO_START}.*server 0"),
     ],
 )
@@ -114,7 +123,10 @@ raise SystemExit(7)
 """
     terminal, far = pty.openpty()
     line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job]
-    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, stdin=far, stdout=subprocess.PIPE, text=True) as controller:
+    with (
+        open(terminal, "wb", 0) as keys,
+        subprocess.Popen(line, stdin=far, stdout=subprocess.PIPE, text=True) as controller,
+    ):
         os.close(far)
         config, has_terminal = controller.stdout.readline().split()
         keys.write(b"\x03")
@@ -132,7 +144,11 @@ def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
     line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job, str(reader)]
     options = {"stdin": far, "stdout": subprocess.PIPE, "pass_fds": [reader]}
     # The end of the pipe ends the job after a failure.
-    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, **options) as controller, open(writer, "wb"):
+    with (
+        open(terminal, "wb", 0) as keys,
+        subprocess.Popen(line, **options) as controller,
+        open(writer, "wb"),
+    ):
         os.close(far)
         os.close(reader)
         controller.stdout.readline()
@@ -153,11 +169,19 @@ print(flush=True)
 input()
 print(mcomp.snapshot().get("state"))
 """
-    line = [*([*SCRATCH, "--"] if is_command else ["env", "-u", "MCOMP_CONFIG"]), sys.executable, "-c", job]
+    line = [
+        *([*SCRATCH, "--"] if is_command else ["env", "-u", "MCOMP_CONFIG"]),
+        sys.executable,
+        "-c",
+        job,
+    ]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(line, text=True, **pipes) as controller:
         controller.stdout.readline()
-        for process in [psutil.Process(controller.pid), *psutil.Process(controller.pid).children(recursive=True)]:
+        for process in [
+            psutil.Process(controller.pid),
+            *psutil.Process(controller.pid).children(recursive=True),
+        ]:
             process.send_signal(signal.SIGUSR1)
         assert controller.communicate("\n", TIMEOUT)[0] == "b'kept'\n"
 
@@ -192,7 +216,12 @@ def test_two_workers_of_dask_fill_an_array(cluster, client):
         assert len(own.status()) == 1
         rows = mcomp.create("rows", (2, 3))
         mcomp.put("values", [7, 8])
-        client.gather([client.submit(fill, row, workers=[worker]) for row, worker in enumerate(client.nthreads())])
+        client.gather(
+            [
+                client.submit(fill, row, workers=[worker])
+                for row, worker in enumerate(client.nthreads())
+            ]
+        )
         assert client.submit(np.sum, rows).result() == 45
         saved = mcomp.snapshot()
         assert client.submit(np.sum, saved["rows"]).result() == 45
@@ -207,7 +236,9 @@ def test_a_snapshot_outlasts_its_cluster_also_on_workers(client, tmp_path):
     with mcomp.scratch(2, "1MiB", on=client, snapshots=tmp_path) as own:
         mcomp.put("rows", np.ones((4, 1024)), split=True)
         saved = own.snapshot()
-        assert client.submit(lambda saved: saved.restore("rows", to="copy"), saved).result() == ["copy"]
+        assert client.submit(lambda saved: saved.restore("rows", to="copy"), saved).result() == [
+            "copy"
+        ]
         assert own.ls() == ["copy", "rows"]
     assert client.submit(lambda saved: saved["rows"][...].sum(), saved).result() == 4096
     assert mcomp.open_snapshot(saved.path, unsigned=True)["rows"].to_dask().sum().compute() == 4096
@@ -216,8 +247,15 @@ def test_a_snapshot_outlasts_its_cluster_also_on_workers(client, tmp_path):
 
 
 def test_workers_of_dask_forget_the_cluster_of_a_killed_owner(cluster, client):
-    code = "import distributed; print(mcomp.scratch(size='1MiB', on=distributed.Client(sys.argv[1])).config); input()"
+    code = (
+        "import distributed; "
+        "print(mcomp.scratch(size='1MiB', on=distributed.Client(sys.argv[1])).config); input()"
+    )
     with program(code, client.scheduler.address) as owner:
         config = owner.stdout.readline().strip()
         assert {path for _, path in defaults_of_workers(client)} == {config}
-    wait_until(lambda: defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config))
+    wait_until(
+        lambda: (
+            defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config)
+        )
+    )

@@ -15,7 +15,9 @@ def seed(cluster, monkeypatch):
     """The address of the last server. The secret is in its variable."""
     path = Path(cluster.config)
     config = tomllib.loads(path.read_text())
-    monkeypatch.setenv("MCOMP_SECURITY_SECRET_FILE", str(path.parent / config["security"]["secret_file"]))
+    monkeypatch.setenv(
+        "MCOMP_SECURITY_SECRET_FILE", str(path.parent / config["security"]["secret_file"])
+    )
     monkeypatch.setenv("MCOMP_CONFIG", "/no/such/file")
     return config["server"][-1]["address"]
 

@@ -57,7 +57,12 @@ def test_shards_tile_the_rows(name, shape, options, expected):
 def test_an_array_without_dimensions_has_one_shard(name):
     array = mcomp.put(name, np.array(7), server=2)
     [shard] = array.shards
-    assert (shard.server, shard.array[()], array.local[()], array.to_dask().compute()) == (2, 7, 7, 7)
+    assert (shard.server, shard.array[()], array.local[()], array.to_dask().compute()) == (
+        2,
+        7,
+        7,
+        7,
+    )
 
 
 @pytest.mark.parametrize(
@@ -103,7 +108,9 @@ def test_an_object_is_placed_by_its_bytes():
 
 def test_local_rows_must_be_adjacent(name):
     array = mcomp.create(name, (3, 512), split=True)
-    handle = mock.Mock(shard_ends=array._handle.shard_ends, is_on_this_machine=lambda server: server != 1)
+    handle = mock.Mock(
+        shard_ends=array._handle.shard_ends, is_on_this_machine=lambda server: server != 1
+    )
     with pytest.raises(ValueError, match="0:1, 2:3 .* not adjacent"):
         _shards.local_rows(handle, array._whole, name)
 
@@ -163,7 +170,9 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
 def test_threads_use_extents_in_opposite_orders(name):
     orders = [[0, 1, 2], [2, 1, 0]]
     with mcomp.scratch(3, "1MiB"), ThreadPoolExecutor(100) as threads:
-        arrays = [mcomp.create(f"{name}/{order[0]}", (3, 512), "i8", split=order) for order in orders]
+        arrays = [
+            mcomp.create(f"{name}/{order[0]}", (3, 512), "i8", split=order) for order in orders
+        ]
 
         def count(number):
             array = arrays[number % 2]
@@ -214,7 +223,8 @@ def test_a_shard_is_mapped_while_another_server_is_down():
 
 def test_a_mapped_buffer_may_overlap_the_extents():
     with mcomp.scratch(2, "5MiB"):
-        # The second extent has the lower addresses, and a call with a mapped buffer has parts of 4 MiB.
+        # The second extent has the lower addresses, and a call with a mapped buffer has parts of 4
+        # MiB.
         model = numbers(10 << 17)
         array = mcomp.put("array", model, split=[1, 0])
         memory, half = array.mapped(), len(model) // 2
@@ -272,7 +282,9 @@ def test_a_client_gets_an_anchor_for_each_chunk(name, tmp_path):
             assert len(client.futures_of(lazy)) == lazy.npartitions
             np.testing.assert_array_equal(lazy.compute(), data)
         [worker] = client.nthreads()
-        assert client.cluster.scheduler.tasks[client.futures_of(lazy)[0].key].worker_restrictions >= {worker}
+        assert client.cluster.scheduler.tasks[
+            client.futures_of(lazy)[0].key
+        ].worker_restrictions >= {worker}
 
         array[...] = 1
         assert lazy.sum().compute() == array.size

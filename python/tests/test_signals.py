@@ -8,7 +8,16 @@ import pytest
 from mcomp._array import _signals
 from support import TIMEOUT
 
-INDICES = [3, ..., (2, 1), (slice(None), 1), slice(None, None, -2), [4, 0, 4], np.arange(6) > 3, slice(0, 0)]
+INDICES = [
+    3,
+    ...,
+    (2, 1),
+    (slice(None), 1),
+    slice(None, None, -2),
+    [4, 0, 4],
+    np.arange(6) > 3,
+    slice(0, 0),
+]
 
 
 @pytest.fixture
@@ -19,7 +28,9 @@ def counters(name):
 
 @pytest.mark.parametrize("max_bytes", [_signals._MAX_BYTES, 0], ids=["short", "long"])
 @pytest.mark.parametrize("order", ["C", "F"])
-def test_each_index_writes_as_numpy_does_and_signals_once(name, counters, order, max_bytes, monkeypatch):
+def test_each_index_writes_as_numpy_does_and_signals_once(
+    name, counters, order, max_bytes, monkeypatch
+):
     monkeypatch.setattr(_signals, "_MAX_BYTES", max_bytes)
     array, expected = mcomp.create(name, (6, 4), "f4", order=order), np.zeros((6, 4), "f4")
     for count, index in enumerate(INDICES, 1):
@@ -46,7 +57,12 @@ def test_wrong_arguments_change_nothing(name, counters):
     ]:
         with pytest.raises(error):
             array.write(index, values, signal=signal)
-    for error, parties in [(ValueError, 0), (ValueError, -1), (ValueError, 2**32), (TypeError, 1.0)]:
+    for error, parties in [
+        (ValueError, 0),
+        (ValueError, -1),
+        (ValueError, 2**32),
+        (TypeError, 1.0),
+    ]:
         with pytest.raises(error):
             counters.barrier(0, parties)
     with pytest.raises(ValueError, match="mode='r'"):
@@ -78,7 +94,10 @@ def test_a_party_that_times_out_has_left(counters):
 @pytest.mark.parametrize(("replicas", "threads"), [(1, 200), (3, 8)])
 def test_threads_pass_rows_around_a_ring(replicas, threads):
     with mcomp.scratch(3, "4MiB", replicas=replicas):
-        rows, counters = mcomp.create("rows", (threads, 600), "f8"), mcomp.create("counters", threads + 1, "i8")
+        rows, counters = (
+            mcomp.create("rows", (threads, 600), "f8"),
+            mcomp.create("counters", threads + 1, "i8"),
+        )
 
         def run(own):
             after = (own + 1) % threads

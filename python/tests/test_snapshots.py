@@ -70,7 +70,9 @@ def bytes_read():
 
 
 def test_names(saved):
-    assert saved.ls() == list(saved) == ["plain", "sim/columns", "sim/empty", "sim/grid", "sim/zeros"]
+    assert (
+        saved.ls() == list(saved) == ["plain", "sim/columns", "sim/empty", "sim/grid", "sim/zeros"]
+    )
     assert (saved.ls("sim/g"), saved.ls("x")) == (["sim/grid"], [])
     assert ["plain" in saved, "sim/" in saved] == [True, False]
     assert json.loads(command("snapshot", "show", saved.path, "--json"))["names"] == saved.ls()
@@ -91,7 +93,15 @@ def test_values(saved):
 
 @pytest.mark.parametrize(
     "index",
-    [..., np.s_[10:20], np.s_[::-7, 3], (5, 5), [1199, 0, 600, 0], GRID[:, 0] % 9 == 0, np.s_[[3, 900], 2:5]],
+    [
+        ...,
+        np.s_[10:20],
+        np.s_[::-7, 3],
+        (5, 5),
+        [1199, 0, 600, 0],
+        GRID[:, 0] % 9 == 0,
+        np.s_[[3, 900], 2:5],
+    ],
     ids=type,
 )
 def test_indices(saved, index):
@@ -102,10 +112,20 @@ def test_a_saved_array_has_no_writes_and_no_memory(saved):
     grid = saved["sim/grid"]
     assert isinstance(grid, mcomp.Array)
     assert saved.path in repr(grid)
-    for call in (lambda: grid.__setitem__(0, 1), lambda: grid.add((0, 0), 1), lambda: grid.add_at([0], 1)):
+    for call in (
+        lambda: grid.__setitem__(0, 1),
+        lambda: grid.add((0, 0), 1),
+        lambda: grid.add_at([0], 1),
+    ):
         with pytest.raises(ValueError, match="read-only"):
             call()
-    for call in (grid.map, grid.mapped, lambda: grid.wait((0, 0), 0), lambda: grid.addr, lambda: grid.shards):
+    for call in (
+        grid.map,
+        grid.mapped,
+        lambda: grid.wait((0, 0), 0),
+        lambda: grid.addr,
+        lambda: grid.shards,
+    ):
         with pytest.raises((mcomp.Error, AttributeError), match="snapshot file"):
             call()
 
@@ -199,7 +219,10 @@ def test_files_and_pickles_need_no_cluster(saved, tmp_path, monkeypatch):
     shutil.copy(saved.path, tmp_path / "copy.mcs")
     monkeypatch.chdir(tmp_path)
     pickled = pickle.dumps(mcomp.open_snapshot("copy.mcs")["sim/grid"])
-    code = f"import mcomp, pickle; print(pickle.loads({pickled!r})[7, 7], mcomp.open_snapshot({saved.path!r}).get('plain'))"
+    code = (
+        "import mcomp, pickle; "
+        f"print(pickle.loads({pickled!r})[7, 7], mcomp.open_snapshot({saved.path!r}).get('plain'))"
+    )
     assert run(sys.executable, "-c", code, env=NO_CLUSTER, cwd="/") == f"{GRID[7, 7]} b'abc'"
     os.replace(mcomp.snapshot().path, tmp_path / "copy.mcs")
     with pytest.raises(FileNotFoundError, match="different snapshot"):
@@ -210,7 +233,10 @@ def test_dask(saved):
     grid = saved["sim/grid"]
     for lazy in (dask.array.from_array(grid, chunks=300), grid.to_dask(chunks=300)):
         assert lazy.sum().compute() == GRID.sum()
-    tokens = [dask.base.tokenize(each) for each in (grid, mcomp.open_snapshot(saved.path)["sim/grid"], saved["sim/zeros"])]
+    tokens = [
+        dask.base.tokenize(each)
+        for each in (grid, mcomp.open_snapshot(saved.path)["sim/grid"], saved["sim/zeros"])
+    ]
     assert tokens[0] == tokens[1] != tokens[2]
 
 
@@ -246,7 +272,10 @@ def test_a_file_on_another_machine_is_reported_at_its_first_use(monkeypatch, tmp
 def test_ctrl_c_ends_the_wait_for_a_frozen_master():
     command("freeze", "0", "--snapshotter")
     try:
-        code = "import signal\nsignal.signal(signal.SIGALRM, signal.default_int_handler)\nsignal.alarm(1)\nmcomp.snapshot()"
+        code = (
+            "import signal\nsignal.signal(signal.SIGALRM, "
+            "signal.default_int_handler)\nsignal.alarm(1)\nmcomp.snapshot()"
+        )
         with program(code, stderr=subprocess.PIPE) as process:
             assert "KeyboardInterrupt" in process.communicate(timeout=TIMEOUT)[1]
     finally:
@@ -313,10 +342,14 @@ def test_an_exception_during_the_copy_changes_nothing(saved):
 
 
 def test_the_command(saved, tmp_path):
-    assert command("restore", saved.path, "--prefix", "sim/", "--dry-run").split() == saved.ls("sim/")
+    assert command("restore", saved.path, "--prefix", "sim/", "--dry-run").split() == saved.ls(
+        "sim/"
+    )
     assert allocations() == []
     other = mcomp.put("other", np.ones(3))
-    assert json.loads(command("restore", saved.path, "--prefix", "sim/g", "--to", "G", "--json"))["names"] == ["Grid"]
+    assert json.loads(command("restore", saved.path, "--prefix", "sim/g", "--to", "G", "--json"))[
+        "names"
+    ] == ["Grid"]
     assert np.array_equal(mcomp.get("Grid"), GRID)
     mcomp.snapshot()
     assert command("restore", "latest", "--prefix", "other", "--to", "copy") == "copy"
@@ -363,5 +396,7 @@ def test_quiet_restores_are_one_instant_and_disturb_no_other_name():
             done.set()
     assert counted.result() == counter[0]
     seen = set(generations)
-    assert len(frozenset().union(*seen)) == len(names) * len(seen), "no allocation belongs to two versions"
+    assert len(frozenset().union(*seen)) == len(names) * len(seen), (
+        "no allocation belongs to two versions"
+    )
     assert len({mcomp.get(name)[0] for name in names}) == 1

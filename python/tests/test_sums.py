@@ -1,4 +1,6 @@
-"""Processes on three machines add to one split array, while servers are killed and connections break."""
+"""Processes on three machines add to one split array, while servers are killed and connections
+break.
+"""
 
 import contextlib
 import os
@@ -28,7 +30,9 @@ def break_connections():
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
             if link.is_socket():
-                with socket.fromfd(int(link.name), socket.AF_INET, socket.SOCK_STREAM) as connection:
+                with socket.fromfd(
+                    int(link.name), socket.AF_INET, socket.SOCK_STREAM
+                ) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
 
 
@@ -53,7 +57,9 @@ def kill(server):
 
 def kill_and_start(server):
     lab.on(server, kill, server).result()
-    started = subprocess.Popen(lab.command_on(server, *lab.MCOMP, "server", "--id", str(server)), stdout=subprocess.PIPE)
+    started = subprocess.Popen(
+        lab.command_on(server, *lab.MCOMP, "server", "--id", str(server)), stdout=subprocess.PIPE
+    )
     assert started.stdout.readline(), "the server is ready"
 
 

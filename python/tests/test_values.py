@@ -1,4 +1,4 @@
-"""Named values and zarr keys behave as in an object store: a reader gets one version or an error."""
+"""Named values and zarr keys act like an object store: a reader gets one version or an error."""
 
 import pickle
 import sys
@@ -71,13 +71,20 @@ def test_the_ranges_of_one_call_have_one_version(core, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "pipeline", [name for name in ("BatchedCodecPipeline", "FusedCodecPipeline") if hasattr(codec_pipeline, name)]
+    "pipeline",
+    [
+        name
+        for name in ("BatchedCodecPipeline", "FusedCodecPipeline")
+        if hasattr(codec_pipeline, name)
+    ],
 )
 @pytest.mark.parametrize("location", ["start", "end"])
 def test_a_shard_is_not_read_with_an_old_index(core, monkeypatch, location, pipeline):
     shards = {"shape": (8,), "index_location": location}
     with zarr.config.set({"codec_pipeline.path": f"{codec_pipeline.__name__}.{pipeline}"}):
-        array = zarr.create_array(Store("z"), shape=(8,), chunks=(2,), shards=shards, dtype="u1", compressors=None)
+        array = zarr.create_array(
+            Store("z"), shape=(8,), chunks=(2,), shards=shards, dtype="u1", compressors=None
+        )
     array[:2] = 1
     other = mcomp.get("z/c/0")
     array[:] = [0, 0, 2, 2, 0, 0, 0, 0]
@@ -101,12 +108,21 @@ def test_readers_by_name_get_no_error_beside_writers(core):
 
 def test_deletes_get_no_error_beside_writers(core):
     store, value = Store("z"), cpu.Buffer.from_bytes(b"value")
-    in_threads(8, lambda number: [store.set_sync("k", value) if number % 2 else store.delete_sync("k") for _ in range(20)])
+    in_threads(
+        8,
+        lambda number: [
+            store.set_sync("k", value) if number % 2 else store.delete_sync("k") for _ in range(20)
+        ],
+    )
 
 
 def test_the_tokens_of_a_zarr_array_follow_its_values(core):
     def tokens():
-        return [dask.array.from_zarr(array).name, dask.base.tokenize(array.store), joblib.hash(array)]
+        return [
+            dask.array.from_zarr(array).name,
+            dask.base.tokenize(array.store),
+            joblib.hash(array),
+        ]
 
     seen = []
     for value in (1, 2):
@@ -158,7 +174,9 @@ class Failing:
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, mcomp.UnknownOutcomeError])
-@pytest.mark.parametrize(("call", "is_done"), [("allocate", True), ("open", True), ("publish", False), ("publish", True)])
+@pytest.mark.parametrize(
+    ("call", "is_done"), [("allocate", True), ("open", True), ("publish", False), ("publish", True)]
+)
 def test_a_failed_store_leaves_one_version(core, error, call, is_done):
     replace("file", b"old")
     with pytest.raises(error):
@@ -168,7 +186,9 @@ def test_a_failed_store_leaves_one_version(core, error, call, is_done):
 
 
 def test_shared_memory_that_cannot_be_mapped_leaves_no_name(core, monkeypatch):
-    monkeypatch.setattr(mcomp._default._client, "opened", Failing(core, "open", mcomp.MapError, False))
+    monkeypatch.setattr(
+        mcomp._default._client, "opened", Failing(core, "open", mcomp.MapError, False)
+    )
     with pytest.raises(mcomp.MapError):
         SharedMemory(create=True, size=10)
     assert mcomp.ls() == []

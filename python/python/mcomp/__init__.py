@@ -8,9 +8,9 @@
     temps = mcomp.attach("temps")    # in any process on any machine
     row = temps[3, ::2]              # a NumPy array of your own
 
-The functions of this module use the cluster of `$MCOMP_SEEDS`, `$MCOMP_CONFIG` (also a bundle), `./mcomp.cfg` or
-`mcomp join`. For another one, `connect` returns a `Cluster` with the same methods. `scratch` starts a cluster for a
-`with` block.
+The functions of this module use the cluster of `$MCOMP_SEEDS`, `$MCOMP_CONFIG` (also a bundle),
+`./mcomp.cfg` or `mcomp join`. For another one, `connect` returns a `Cluster` with the same methods.
+`scratch` starts a cluster for a `with` block.
 """
 
 from __future__ import annotations
@@ -67,8 +67,9 @@ def connect(
 ) -> Cluster:
     """Returns a client of the cluster that the file `config` describes. The first call connects it.
 
-    `seeds` replaces the file: "host:port" of any server, or several of them. This call then asks them for the cluster.
-    A server that takes longer than `timeout` seconds for one step raises `WaitError`.
+    `seeds` replaces the file: "host:port" of any server, or several of them. This call then asks
+    them for the cluster. A server that takes longer than `timeout` seconds for one step raises
+    `WaitError`.
     """
     return Cluster(config, seeds=seeds, timeout=timeout)
 
@@ -83,12 +84,14 @@ def scratch(
 ) -> Cluster:
     """Starts a temporary cluster. `size` is the memory of each server.
 
-    `on` names the machines: a `Client` of Dask, "ray", "slurm" or a list of ssh hosts. Each gets one server, unless
-    `servers` gives another total. Without `on`, this machine gets three. `snapshots` is a folder for snapshots that stays.
+    `on` names the machines: a `Client` of Dask, "ray", "slurm" or a list of ssh hosts. Each gets
+    one server, unless `servers` gives another total. Without `on`, this machine gets three.
+    `snapshots` is a folder for snapshots that stays.
 
-    The functions of this module then use that cluster, also in processes that the program starts, and in the workers of
-    Dask or Ray. The cluster and its memory end with the `with` block, with `close()`, or with this process, even if it is
-    killed. It has a secret, so other users have no access.
+    The functions of this module then use that cluster, also in processes that the program starts,
+    and in the workers of Dask or Ray. The cluster and its memory end with the `with` block, with
+    `close()`, or with this process, even if it is killed. It has a secret, so other users have no
+    access.
 
     A failed start raises `ConnectionError` with the name of the machine.
     """
@@ -144,10 +147,11 @@ local_server = _default.local_server
 reconnect = _default.reconnect
 
 __all__ = [
-    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "CopyWarning", "DeniedError", "Error",
-    "ExistsError", "FileError", "FullError", "Held", "LockLostError", "MapError", "MemoryLostError", "NotFoundError",
-    "OverlapWarning", "RangeError", "RestoredError", "Shard", "Snapshot", "UnavailableError", "UnknownOutcomeError",
-    "UsageError", "WaitError", "add", "alloc", "attach", "barrier", "batch", "compare_exchange", "connect", "create",
-    "fill", "free", "get", "local_server", "lock", "ls", "notify", "open_snapshot", "pin", "put", "read", "read_into",
-    "reconnect", "remove", "scratch", "snapshot", "status", "sync", "wait", "write",
+    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "CopyWarning",
+    "DeniedError", "Error", "ExistsError", "FileError", "FullError", "Held", "LockLostError",
+    "MapError", "MemoryLostError", "NotFoundError", "OverlapWarning", "RangeError", "RestoredError",
+    "Shard", "Snapshot", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError",
+    "add", "alloc", "attach", "barrier", "batch", "compare_exchange", "connect", "create", "fill",
+    "free", "get", "local_server", "lock", "ls", "notify", "open_snapshot", "pin", "put", "read",
+    "read_into", "reconnect", "remove", "scratch", "snapshot", "status", "sync", "wait", "write",
 ]  # fmt: skip

@@ -22,9 +22,11 @@ class _Cluster(Protocol):
 
 
 class Batch:
-    """Operations that are sent together at the end of a `with` block. They are independent of each other.
+    """Operations that are sent together at the end of a `with` block. They are independent of each
+    other.
 
-    `results` then has one entry for each operation: its value, or its exception. The block raises if any has failed.
+    `results` then has one entry for each operation: its value, or its exception. The block raises
+    if any has failed.
     """
 
     def __init__(self, cluster: _Cluster) -> None:
@@ -48,7 +50,10 @@ class Batch:
             return
         if len(errors) == len(items) and all(error.outcome == "fail" for error in errors):
             raise errors[0]
-        text = f"{len(errors)} of {len(items)} operations failed (first error: {errors[0]}): see `results` for the outcome of each"
+        text = (
+            f"{len(errors)} of {len(items)} operations failed (first error: {errors[0]}): "
+            "see `results` for the outcome of each"
+        )
         raise make("unknown", text, is_unknown=True) from errors[0]
 
     def read(self, place: Place, length: int | None = None) -> None:
@@ -70,9 +75,15 @@ class Batch:
         """Does `array[index] = value` for one element or for contiguous ones."""
         if array._handle.name != self._core.name:
             raise make(
-                "usage", f"{array.name!r} belongs to cluster {array._handle.name!r}: create the batch on that cluster"
+                "usage",
+                f"{array.name!r} belongs to cluster {array._handle.name!r}: "
+                "create the batch on that cluster",
             )
         if array._handle.fence not in (None, self._core.fence):
-            raise make("usage", f"{array.name!r} was attached under a lock: create the batch on the same `Held` cluster")
+            raise make(
+                "usage",
+                f"{array.name!r} was attached under a lock: "
+                "create the batch on the same `Held` cluster",
+            )
         offset, data = array._as_write(index, value)
         self._items.append(("write", handle_of(self._core, array._allocation), offset, data))

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 
 class Cluster:
-    """A client of one cluster. Any thread may use it, also after a fork. Addresses and lengths are in bytes.
+    """A client of one cluster. Any thread may use it, also after a fork. Addresses and lengths are
+    in bytes.
 
     A call inside one block of 4 KiB is atomic. A longer one is a sequence of such parts.
     """
@@ -77,11 +78,15 @@ class Cluster:
 
     @property
     def size(self) -> int:
-        """Size of the address space. It asks the servers, because some may have been added or removed."""
+        """Size of the address space. It asks the servers, because some may have been added or
+        removed.
+        """
         return self._core.size
 
     def close(self) -> None:
-        """Releases the locks of this client, and its arrays with lifetime "process". The next call connects again."""
+        """Releases the locks of this client, and its arrays with lifetime "process". The next call
+        connects again.
+        """
         opened = self._client.opened
         if opened is not None:
             opened.close()
@@ -130,12 +135,16 @@ class Cluster:
         handle.fill(addr, length, byte)
 
     def add(self, place: Place, delta: int) -> int:
-        """Adds to an unsigned integer of 8 bytes, and returns the value before. Atomic, and done exactly once."""
+        """Adds to an unsigned integer of 8 bytes, and returns the value before. Atomic, and done
+        exactly once.
+        """
         handle, addr, _ = locate(self._core, place, 8)
         return handle.add(addr, operator.index(delta) % 2**64)
 
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
-        """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic, and done once."""
+        """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic,
+        and done once.
+        """
         handle, addr, _ = locate(self._core, place, 8)
         swapped, _ = handle.compare_exchange(addr, expected, new)
         return swapped
@@ -143,8 +152,8 @@ class Cluster:
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
 
-        Each call that changes the integer ends the wait. A store through a mapping needs `notify`, or is found within a
-        second. Raises `TimeoutError` after `timeout` seconds.
+        Each call that changes the integer ends the wait. A store through a mapping needs `notify`,
+        or is found within a second. Raises `TimeoutError` after `timeout` seconds.
         """
         handle, addr, _ = locate(self._core, place, 8)
         value = handle.wait(addr, operator.index(seen) % 2**64, timeout)
@@ -153,7 +162,9 @@ class Cluster:
         return value
 
     def notify(self, place: Place) -> bool:
-        """Lets all callers of `wait` for this place read it again. Returns whether any of them was asleep."""
+        """Lets all callers of `wait` for this place read it again. Returns whether any of them was
+        asleep.
+        """
         handle, addr, _ = locate(self._core, place, 8)
         return handle.notify(addr)
 
@@ -188,13 +199,15 @@ class Cluster:
     ) -> Array:
         """Creates an array of zeros. Raises `FileExistsError` if the name is taken.
 
-        With lifetime "process", the array is freed at `close`, or 10 seconds after this process was killed or stopped.
+        With lifetime "process", the array is freed at `close`, or 10 seconds after this process was
+        killed or stopped.
 
-        `align_rows` pads each row to a power of two, so that no read sees half of a row's write. It needs order "C" and rows
-        of at most 4 KiB.
+        `align_rows` pads each row to a power of two, so that no read sees half of a row's write. It
+        needs order "C" and rows of at most 4 KiB.
 
-        `server` puts the array on that server. `split=True` divides axis 0 equally among all servers, and a list of ids
-        among those; it needs order "C". Both are demands: `MemoryError` names the full server. See `Array.shards`.
+        `server` puts the array on that server. `split=True` divides axis 0 equally among all
+        servers, and a list of ids among those; it needs order "C". Both are demands: `MemoryError`
+        names the full server. See `Array.shards`.
         """
         from mcomp import _array, _shards
 
@@ -237,16 +250,19 @@ class Cluster:
         server: int | None = None,
         split: bool | Iterable[int] = False,
     ) -> Array | None:
-        """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array` for an array.
+        """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array`
+        for an array.
 
-        A value is an ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a scalar of JSON or NumPy, or dicts, lists
-        and tuples of these. Anything else raises `TypeError`, or is pickled with `allow_pickle`. Only a bare ndarray is
-        mutable. A list of numbers of one type is a read-only array. `align_rows` is that of `create`, and needs an array.
+        A value is an ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a scalar of JSON or
+        NumPy, or dicts, lists and tuples of these. Anything else raises `TypeError`, or is pickled
+        with `allow_pickle`. Only a bare ndarray is mutable. A list of numbers of one type is a
+        read-only array. `align_rows` is that of `create`, and needs an array.
 
-        With `replace`, a value that has the name is freed at the same instant, so the cluster needs space for both. Handles
-        of an old array then raise `FileNotFoundError`: attach again.
+        With `replace`, a value that has the name is freed at the same instant, so the cluster needs
+        space for both. Handles of an old array then raise `FileNotFoundError`: attach again.
 
-        `align_rows`, `server` and `split` are those of `create`. `split` divides the bytes of a value that is no array.
+        `align_rows`, `server` and `split` are those of `create`. `split` divides the bytes of a
+        value that is no array.
         """
         from mcomp import _shards, _store
 
@@ -257,16 +273,19 @@ class Cluster:
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Returns one version of a value, and waits for the name up to `wait` seconds.
 
-        The arrays, tensors and tables of an immutable value are read-only views of one copy for this machine. They stay
-        valid whatever happens to the name or the cluster. For a mutable array, the result is that of `Array.read`, and for
-        a file it is its bytes. A pickle raises `ValueError` without `allow_pickle`, because it can run code.
+        The arrays, tensors and tables of an immutable value are read-only views of one copy for
+        this machine. They stay valid whatever happens to the name or the cluster. For a mutable
+        array, the result is that of `Array.read`, and for a file it is its bytes. A pickle raises
+        `ValueError` without `allow_pickle`, because it can run code.
         """
         from mcomp import _store
 
         return _store.get(self._core, name, allow_pickle, wait)
 
     def attach(self, name: str, *, mode: str = "r+", wait: float = 0) -> Array:
-        """Returns the array with this name, and waits for it up to `wait` seconds. Mode "r" refuses writes."""
+        """Returns the array with this name, and waits for it up to `wait` seconds. Mode "r" refuses
+        writes.
+        """
         from mcomp import _array
 
         return _array.attach(self._core, name, mode, wait)
@@ -281,27 +300,35 @@ class Cluster:
 
     def ls(self, prefix: str = "") -> list[str]:
         """The names that begin with `prefix`."""
-        return [allocation.name for allocation in self._core.with_prefix(prefix) if allocation.name is not None]
+        return [
+            allocation.name
+            for allocation in self._core.with_prefix(prefix)
+            if allocation.name is not None
+        ]
 
     # Snapshots
 
     def snapshot(self) -> Snapshot:
-        """Saves all memory as of one instant in a file, while writers continue. Needs the role admin.
+        """Saves all memory as of one instant in a file, while writers continue. Needs the role
+        admin.
 
-        The file is in the snapshot folder of the master, and stays until it is deleted. If this process cannot read that
-        folder, the call succeeds, and each use of the result except `path` raises. A `RuntimeWarning` reports names that
-        changed during the cut, and so have no value in the file.
+        The file is in the snapshot folder of the master, and stays until it is deleted. If this
+        process cannot read that folder, the call succeeds, and each use of the result except `path`
+        raises. A `RuntimeWarning` reports names that changed during the cut, and so have no value
+        in the file.
         """
         from mcomp import _snapshots
 
         return _snapshots.create(self._client)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
-        """Opens a snapshot file. This needs no server, and `mcomp.open_snapshot` needs no mcomp.cfg.
+        """Opens a snapshot file. This needs no server, and `mcomp.open_snapshot` needs no
+        mcomp.cfg.
 
-        If there is a mcomp.cfg with a secret, a node key of that secret must have signed the file. Otherwise this raises
-        `PermissionError`, unless `unsigned` is set. So a file of another cluster needs `unsigned`, and so does one of an
-        earlier `scratch()`. Without a secret, only checksums are checked. A wrong signature always raises `mcomp.FileError`.
+        If there is a mcomp.cfg with a secret, a node key of that secret must have signed the file.
+        Otherwise this raises `PermissionError`, unless `unsigned` is set. So a file of another
+        cluster needs `unsigned`, and so does one of an earlier `scratch()`. Without a secret, only
+        checksums are checked. A wrong signature always raises `mcomp.FileError`.
         """
         from mcomp import _snapshots
 
@@ -311,10 +338,11 @@ class Cluster:
 
     @contextmanager
     def lock(self, name: str, *, wait: float | None = None) -> Iterator[Held]:
-        """Holds a lock during a `with` block. `wait` limits the time in seconds until the lock is free.
+        """Holds a lock during a `with` block. `wait` limits the time in seconds until the lock is
+        free.
 
-        The value of the block is a `Cluster`. Its writes carry the token of the lock, so the servers reject them if the lock
-        was lost, for example because this machine has slept.
+        The value of the block is a `Cluster`. Its writes carry the token of the lock, so the
+        servers reject them if the lock was lost, for example because this machine has slept.
         """
         deadline = None if wait is None else time.monotonic() + wait
         while True:
@@ -349,7 +377,10 @@ def _release(lock: _core.Lock, name: str) -> None:
     try:
         lock.release()
     except LockLostError as error:
-        text = f"the lock {name!r} was lost before its `with` block finished: acquire it again, and check the data that it protects"
+        text = (
+            f"the lock {name!r} was lost before its `with` block finished: "
+            "acquire it again, and check the data that it protects"
+        )
         raise make(error.kind, text) from error
 
 

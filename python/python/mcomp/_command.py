@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 def path() -> str:
     """The script that was installed with this package. Without one, the name for a search in $PATH."""
     packages = os.path.dirname(os.path.dirname(__file__))
-    # pip installs into PREFIX/lib/pythonX.Y/site-packages, or into the folder of --target. An editable package is elsewhere.
+    # pip installs into PREFIX/lib/pythonX.Y/site-packages, or into the folder of --target. An
+    # editable package is elsewhere.
     prefix = f"{packages}/../../.." if packages.endswith("-packages") else packages
     for folder in (f"{prefix}/bin", f"{packages}/bin", os.path.dirname(sys.executable)):
         script = os.path.abspath(f"{folder}/mcomp")
@@ -26,10 +27,12 @@ def path() -> str:
 
 
 def spawn(words: list[str], streams: socket.socket) -> int:
-    """Starts a program in a new session, with a socket as its standard streams. Returns its process id.
+    """Starts a program in a new session, with a socket as its standard streams. Returns its process
+    id.
 
-    It gets neither the signal settings of this process, nor its other files, nor the variables of another cluster.
-    It ignores SIGUSR1 and SIGUSR2, which Slurm sends to all processes of a job, for example to ask for a checkpoint.
+    It gets neither the signal settings of this process, nor its other files, nor the variables of
+    another cluster. It ignores SIGUSR1 and SIGUSR2, which Slurm sends to all processes of a job,
+    for example to ask for a checkpoint.
     """
     import signal
 
@@ -43,11 +46,14 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]
-    start = functools.partial(os.posix_spawn, line[0], line, variables, file_actions=actions, setsigmask=())
+    start = functools.partial(
+        os.posix_spawn, line[0], line, variables, file_actions=actions, setsigmask=()
+    )
     try:
         return start(setsigdef=signals, setsid=True)
     except NotImplementedError:
-        # Python was built for a glibc before 2.26, as that of conda is. A process group also keeps Ctrl-C away.
+        # Python was built for a glibc before 2.26, as that of conda is. A process group also keeps
+        # Ctrl-C away.
         return start(setsigdef=signals, setpgroup=0)
 
 

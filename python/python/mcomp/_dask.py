@@ -1,9 +1,9 @@
 """An array as a Dask array whose chunks are read on the machines that hold them.
 
-Dask's optimization drops annotations, but its scheduler runs a task where its input is. So with a `Client`, each chunk
-depends on an *anchor*: a future on the host of its shard, which contains the pickle of the array. Chunks that shared an
-anchor would count as root tasks, which the scheduler hands to any worker. Anchors may run elsewhere, so a computation
-outlasts the workers of a machine.
+Dask's optimization drops annotations, but its scheduler runs a task where its input is. So with a
+`Client`, each chunk depends on an *anchor*: a future on the host of its shard, which contains the
+pickle of the array. Chunks that shared an anchor would count as root tasks, which the scheduler
+hands to any worker. Anchors may run elsewhere, so a computation outlasts the workers of a machine.
 """
 
 from __future__ import annotations
@@ -71,10 +71,11 @@ def without_shards(array: Array, chunks: Any) -> dask.array.Array:
 
 @dataclass
 class _Anchor:
-    """The input of one chunk. It reports the size of that chunk, because a read on another machine moves as many bytes.
+    """The input of one chunk. It reports the size of that chunk, because a read on another machine
+    moves as many bytes.
 
-    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is short of memory spills
-    anchors first, which costs little.
+    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is
+    short of memory spills anchors first, which costs little.
     """
 
     pickled: bytes
@@ -103,8 +104,12 @@ def _load(pickled: bytes) -> Array:
     return pickle.loads(pickled)
 
 
-def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tuple[tuple[int, ...], ...]:
-    """The lengths that Dask gives the chunks in each dimension, with a further border between any two shards."""
+def _chunk_lengths(
+    array: Array, shards: tuple[Shard, ...], chunks: Any
+) -> tuple[tuple[int, ...], ...]:
+    """The lengths that Dask gives the chunks in each dimension, with a further border between any
+    two shards.
+    """
     if not array.shape or 0 in array.shape:
         return tuple((length,) for length in array.shape)
     # Dask grows automatic chunks from this shape, which is contiguous in the memory.
@@ -122,7 +127,9 @@ def _current_client() -> Any:
     return client if isinstance(client, sys.modules["distributed"].Client) else None
 
 
-def _anchors(client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]) -> list[Any]:
+def _anchors(
+    client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]
+) -> list[Any]:
     """A future for each chunk, on a worker beside its shard if there is one."""
     pickled = pickle.dumps(array)
     starts = [shard.rows.start for shard in shards]
@@ -134,18 +141,24 @@ def _anchors(client: Any, array: Array, shards: tuple[Shard, ...], indices: list
 
     anchors = []
     for shard, group in itertools.groupby(indices, shard_of):
-        sizes = [array.dtype.itemsize * math.prod(part.stop - part.start for part in index) for index in group]
+        sizes = [
+            array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
+            for index in group
+        ]
         placement = {"workers": workers[hosts[shard]], "allow_other_workers": True}
         anchors += client.map(_Anchor, [pickled] * len(sizes), sizes, pure=False, **placement)
     return anchors
 
 
 def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
-    """Names that Dask knows for the workers of each host. Dask may use another network than mcomp, so workers are asked."""
+    """Names that Dask knows for the workers of each host. Dask may use another network than mcomp,
+    so workers are asked.
+    """
     workers = {host: [host] for host in hosts}
     if client.asynchronous:
         return workers
-    # This also imports the package there. Otherwise that would delay the anchors, and idle workers would steal them.
+    # This also imports the package there. Otherwise that would delay the anchors, and idle workers
+    # would steal them.
     for worker, own in client.run(_own_addresses, hosts, on_error="ignore").items():
         for host in own:
             workers[host].append(worker)
@@ -157,7 +170,9 @@ def _own_addresses(hosts: set[str]) -> list[str]:
     own = []
     for host in hosts:
         try:
-            with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            with socket.socket(
+                socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
+            ) as probe:
                 probe.bind((host, 0))
         except OSError:
             continue

@@ -45,7 +45,9 @@ class DefaultClient(Client):
         """Return the value last assigned to `opened`, which a subclass might hide."""
         return self.opened
 
-    def _use(self, opened: _core.Cluster | None, config: str | None, seeds: str | None = None) -> None:
+    def _use(
+        self, opened: _core.Cluster | None, config: str | None, seeds: str | None = None
+    ) -> None:
         self.opened = opened
         for variable, value in (("MCOMP_CONFIG", config), ("MCOMP_SEEDS", seeds)):
             if value is None:

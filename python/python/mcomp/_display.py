@@ -42,7 +42,11 @@ def table(head: Iterable[object], *rows: Iterable[object]) -> str:
     from html import escape
 
     def line(tag: str, cells: Iterable[object]) -> str:
-        return "<tr>" + "".join(f"<{tag}>{escape(printable(str(cell)))}</{tag}>" for cell in cells) + "</tr>"
+        return (
+            "<tr>"
+            + "".join(f"<{tag}>{escape(printable(str(cell)))}</{tag}>" for cell in cells)
+            + "</tr>"
+        )
 
     return f"<table>{line('th', head)}{''.join(line('td', row) for row in rows)}</table>"
 
@@ -59,8 +63,12 @@ def size(count: int) -> str:
     return f"{value:.4g} {unit}"
 
 
-def transfer(copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str, *, writes: bool = False) -> None:
-    """Calls `copy(address, part)` for the parts of a contiguous buffer. A long transfer gets a progress bar."""
+def transfer(
+    copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str, *, writes: bool = False
+) -> None:
+    """Calls `copy(address, part)` for the parts of a contiguous buffer. A long transfer gets a
+    progress bar.
+    """
     memory = memoryview(buffer).cast("B")
     done = 0
     with progress(name, len(memory), writes=writes) as advance:
@@ -118,4 +126,12 @@ def _bar(name: str, done: int, total: int) -> Any:
     # The monitor of tqdm is a thread, which would take signals of the program.
     bar = type("Bar", (tqdm,), {"monitor_interval": 0})
     name = printable(name)
-    return bar(desc=name, initial=done, total=total, unit="B", unit_scale=True, unit_divisor=1024, leave=False)
+    return bar(
+        desc=name,
+        initial=done,
+        total=total,
+        unit="B",
+        unit_scale=True,
+        unit_divisor=1024,
+        leave=False,
+    )

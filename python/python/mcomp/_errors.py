@@ -1,4 +1,6 @@
-"""Errors. Each one is an `Error`, and also the built-in exception that programs catch for such a failure."""
+"""Errors. Each one is an `Error`, and also the built-in exception that programs catch for such a
+failure.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,9 @@ from mcomp._core import printable
 class Error(Exception):
     """An operation of mcomp has failed.
 
-    `kind` is a stable word, the same as in the JSON of the command `mcomp`. `outcome` is "fail" if the operation had no
-    effect, and "unknown" if it may have had one: then read the memory before you repeat the operation.
+    `kind` is a stable word, the same as in the JSON of the command `mcomp`. `outcome` is "fail" if
+    the operation had no effect, and "unknown" if it may have had one: then read the memory before
+    you repeat the operation.
     """
 
     kind: str = "usage"
@@ -61,7 +64,9 @@ class MapError(Error, OSError):
 
 
 class MemoryLostError(Error, OSError):
-    """A server has lost the bytes, or a snapshot has no value for them. Restore a snapshot that has them."""
+    """A server has lost the bytes, or a snapshot has no value for them. Restore a snapshot that has
+    them.
+    """
 
 
 class FileError(Error, OSError, ValueError):
@@ -75,7 +80,8 @@ class RestoredError(Error, ConnectionResetError):
 class UnknownOutcomeError(Error, OSError):
     """The operation may have had an effect.
 
-    This is neither a `TimeoutError` nor a `ConnectionError`, because many programs repeat an operation after those.
+    This is neither a `TimeoutError` nor a `ConnectionError`, because many programs repeat an
+    operation after those.
     """
 
 
@@ -84,11 +90,15 @@ class CacheWarning(RuntimeWarning):
 
 
 class CopyWarning(RuntimeWarning):
-    """An object is in the memory of this process alone, because the machine cannot have a shared copy of it."""
+    """An object is in the memory of this process alone, because the machine cannot have a shared
+    copy of it.
+    """
 
 
 class OverlapWarning(RuntimeWarning):
-    """An array is mapped at two addresses of this process, so NumPy cannot see that the two overlap."""
+    """An array is mapped at two addresses of this process, so NumPy cannot see that the two
+    overlap.
+    """
 
 
 _CLASSES = {
@@ -119,9 +129,17 @@ _CLASSES = {
 }
 
 _REMEDIES = {
-    "full": "Free memory with remove() (ls() lists the names), spread the value over all servers with split=True, or pass a larger size to scratch()",
-    "unavailable": "Check the servers with status(), and start them with `mcomp up`. A scratch() cluster stops when its `with` block exits",
-    "stale_epoch": "Call reconnect() if you have not done so since the restore, then attach your arrays again",
+    "full": (
+        "Free memory with remove() (ls() lists the names), "
+        "spread the value over all servers with split=True, or pass a larger size to scratch()"
+    ),
+    "unavailable": (
+        "Check the servers with status(), and start them with `mcomp up`. "
+        "A scratch() cluster stops when its `with` block exits"
+    ),
+    "stale_epoch": (
+        "Call reconnect() if you have not done so since the restore, then attach your arrays again"
+    ),
     "config": "To start a temporary cluster without a configuration file, call mcomp.scratch()",
 }
 

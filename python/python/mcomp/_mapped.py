@@ -1,7 +1,9 @@
-"""`MappedArray`: a NumPy array in mapped memory. Its views pickle by name, and its copies and results are plain arrays.
+"""`MappedArray`: a NumPy array in mapped memory. Its views pickle by name, and its copies and
+results are plain arrays.
 
-NumPy gives the class of an array to everything that it derives from it. So the hooks below turn each array outside the
-mapping into a plain one. An array that escapes them still pickles by value, because `_place` decides by its memory.
+NumPy gives the class of an array to everything that it derives from it. So the hooks below turn
+each array outside the mapping into a plain one. An array that escapes them still pickles by value,
+because `_place` decides by its memory.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ DLPACK_CPU = 1, 0
 """Type and number of the device of all arrays."""
 
 _COPYING_METHODS = (
-    "__copy__", "__deepcopy__", "argmax", "argmin", "argpartition", "argsort", "astype", "byteswap", "choose", "compress",
-    "conj", "conjugate", "copy", "cumprod", "cumsum", "dot", "flatten", "repeat", "round", "searchsorted", "take", "trace",
+    "__copy__", "__deepcopy__", "argmax", "argmin", "argpartition", "argsort", "astype", "byteswap",
+    "choose", "compress", "conj", "conjugate", "copy", "cumprod", "cumsum", "dot", "flatten",
+    "repeat", "round", "searchsorted", "take", "trace",
 )  # fmt: skip
 """The methods of ndarray that return a copy or the array itself, and are no ufuncs."""
 
@@ -51,13 +54,17 @@ class _Place(NamedTuple):
 
 
 _dask_rules: dict[tuple[str, str], Callable[[Any], Any]] = {}
-"""Functions for `MappedArray` that are not registered yet, by the module and the name of their table."""
+"""Functions for `MappedArray` that are not registered yet, by the module and the name of their
+table.
+"""
 
 
 class _KnownToDask(type):
-    """Registers a class with Dask at the moment at which Dask looks it up, so the order of imports does not matter.
+    """Registers a class with Dask at the moment at which Dask looks it up, so the order of imports
+    does not matter.
 
-    Dask applies its rules for ndarray to all subclasses. It would send copies, and merge the tasks of equal views.
+    Dask applies its rules for ndarray to all subclasses. It would send copies, and merge the tasks
+    of equal views.
     """
 
     def __hash__(cls) -> int:
@@ -72,7 +79,9 @@ class _KnownToDask(type):
 
 
 class MappedArray(_PlainCopies, metaclass=_KnownToDask):
-    """The result of `Array.map`, or a view of it. Another process that loads its pickle maps the same elements."""
+    """The result of `Array.map`, or a view of it. Another process that loads its pickle maps the
+    same elements.
+    """
 
     __array_priority__ = -100.0
 
@@ -94,7 +103,9 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         # A plain array iterates faster, and elements have no class to keep.
         return iter(np.asarray(self)) if self.ndim == 1 else super().__iter__()
 
-    def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool | None = None) -> Any:
+    def __array_wrap__(
+        self, array: Any, context: Any = None, return_scalar: bool | None = None
+    ) -> Any:
         if array is self:
             return self
         # NumPy 1 has no third argument.
@@ -138,12 +149,19 @@ def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options
     except Error as error:
         if error.kind not in ("map", "usage"):
             raise
-        raise BufferError(f"{error}; pass copy=True to export a private copy through DLPack") from error
+        raise BufferError(
+            f"{error}; pass copy=True to export a private copy through DLPack"
+        ) from error
     return memory.__dlpack__(**options)
 
 
 def _map_again(
-    source: Source, mode: str, dtype: np.dtype[Any], shape: tuple[int, ...], strides: tuple[int, ...], offset: int
+    source: Source,
+    mode: str,
+    dtype: np.dtype[Any],
+    shape: tuple[int, ...],
+    strides: tuple[int, ...],
+    offset: int,
 ) -> MappedArray:
     whole = source.mapped(mode)
     assert isinstance(whole, MappedArray)
@@ -163,7 +181,9 @@ def _place(array: MappedArray) -> _Place | None:
     offset = address - memory.__array_interface__["data"][0]
     if not 0 <= offset < memory.size:
         return None
-    return _Place(source, "r" if is_read_only else "r+", array.dtype, array.shape, array.strides, offset)
+    return _Place(
+        source, "r" if is_read_only else "r+", array.dtype, array.shape, array.strides, offset
+    )
 
 
 def _plain_if_copy(result: Any) -> Any:

@@ -1,11 +1,12 @@
 """The mappings of this process. Each stays mapped while its object exists, also after a fork.
 
-NumPy compares pointers to detect an overlap of two arrays, and one address has one protection. So all arrays of an
-allocation share one mapping, which is read-only until one of them is mapped for writing. *Readers* are the exception: arrays
-that were attached with mode "r". They share a second mapping, which always stays read-only.
+NumPy compares pointers to detect an overlap of two arrays, and one address has one protection. So
+all arrays of an allocation share one mapping, which is read-only until one of them is mapped for
+writing. *Readers* are the exception: arrays that were attached with mode "r". They share a second
+mapping, which always stays read-only.
 
-A shard is a view of that mapping too. If the whole array cannot be mapped, the shard gets a mapping of its own bytes. So
-local rows need no other server, no pager and no userfaultfd.
+A shard is a view of that mapping too. If the whole array cannot be mapped, the shard gets a mapping
+of its own bytes. So local rows need no other server, no pager and no userfaultfd.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
 
 class _Key(NamedTuple):
-    """Identifies a mapping of arrays. `memory` is the name of the cluster, the generation and the fencing token."""
+    """Identifies a mapping of arrays. `memory` is the name of the cluster, the generation and the
+    fencing token.
+    """
 
     memory: tuple[str, int, int | None]
     is_reader: bool
@@ -46,9 +49,11 @@ _partial: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDi
 
 
 def sync(memory: Any) -> None:
-    """Waits until the servers have all earlier stores to a mapping. `memory` is a mapped array or buffer, or a part of it.
+    """Waits until the servers have all earlier stores to a mapping. `memory` is a mapped array or
+    buffer, or a part of it.
 
-    The call waits through an outage, and Ctrl-C ends it. Raises `MapError` if the mapping has ended.
+    The call waits through an outage, and Ctrl-C ends it. Raises `MapError` if the mapping has
+    ended.
     """
     mapping = _mapping_of(memory)
     if mapping is not None:
@@ -57,10 +62,12 @@ def sync(memory: Any) -> None:
 
 @contextmanager
 def pin(memory: Any) -> Iterator[None]:
-    """Keeps a contiguous part of a writable mapping with this process, so that system calls in the `with` block can use it.
+    """Keeps a contiguous part of a writable mapping with this process, so that system calls in the
+    `with` block can use it.
 
-    Others that need its pages wait meanwhile. A pin lasts 1.5 s, or two fifths of `mapping.lease` if that is less. The end
-    of a longer block raises `MapError`: repeat the input or output then, with fewer bytes.
+    Others that need its pages wait meanwhile. A pin lasts 1.5 s, or two fifths of `mapping.lease`
+    if that is less. The end of a longer block raises `MapError`: repeat the input or output then,
+    with fewer bytes.
     """
     mapping = _mapping_of(memory)
     if mapping is None:
@@ -80,13 +87,27 @@ def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.M
     mapping = _register(handle.map(is_read_only))
     cache = mapping.exceeded_cache
     if cache is not None:
-        sizes = f"{name!r} ({_display.size(handle.size)}) is larger than this machine's cache ({_display.size(cache)})"
-        _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or raise mapping.cache"))
+        sizes = (
+            f"{name!r} ({_display.size(handle.size)}) is larger than this machine's cache "
+            f"({_display.size(cache)})"
+        )
+        _warn(
+            CacheWarning(
+                f"{sizes}, so each pass fetches pages again: "
+                "work on one part at a time, or raise mapping.cache"
+            )
+        )
     return mapping
 
 
 def shared(
-    handle: _core.Cluster, allocation: _core.Allocation, used: range, *, is_reader: bool, is_read_only: bool, prefetch: bool
+    handle: _core.Cluster,
+    allocation: _core.Allocation,
+    used: range,
+    *,
+    is_reader: bool,
+    is_read_only: bool,
+    prefetch: bool,
 ) -> memoryview:
     """The `used` bytes of an allocation, in the mapping of other arrays if there is one."""
     name = allocation.name or ""
@@ -119,7 +140,9 @@ def renew_after_fork() -> None:
         try:
             mapping.after_fork()
         except Error as error:
-            print(f"mcomp: mapped memory is not available in this process: {error}", file=sys.stderr)
+            print(
+                f"mcomp: mapped memory is not available in this process: {error}", file=sys.stderr
+            )
             _shared.clear()
             _partial.clear()
 
@@ -129,7 +152,9 @@ def _register(mapping: _core.Mapping) -> _core.Mapping:
     return mapping
 
 
-def _new_shared(handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool) -> _core.Mapping:
+def _new_shared(
+    handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool
+) -> _core.Mapping:
     """Returns the mapping of another thread if that was faster."""
     if len(key.bytes) < handle.size:
         mapping = _register(handle.map(is_read_only, used.start, len(used)))
@@ -168,10 +193,14 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
         other = _shared.get(other_key) or _partial.get(other_key)
         if other is not None and not (mapping.is_read_only and other.is_read_only):
             cause = "attach(mode='r')" if other_key.is_reader != key.is_reader else "a shard"
-            facts = f"{name!r} is mapped at two addresses because of {cause}, and at least one is writable"
+            facts = (
+                f"{name!r} is mapped at two addresses because of {cause}, "
+                "and at least one is writable"
+            )
             _warn(
                 OverlapWarning(
-                    f"{facts}: NumPy cannot detect overlaps between them, so copy() a source that overlaps its target"
+                    f"{facts}: NumPy cannot detect overlaps between them, "
+                    "so copy() a source that overlaps its target"
                 )
             )
             return
@@ -194,7 +223,9 @@ def _mapping_of(memory: Any) -> _core.Mapping | None:
         if mapping.contains(address):
             return mapping
     raise make(
-        "usage", f"this {type(memory).__name__} is private memory: pass the result of map() or mapped(), or a view of it"
+        "usage",
+        f"this {type(memory).__name__} is private memory: "
+        "pass the result of map() or mapped(), or a view of it",
     )
 
 
@@ -202,7 +233,10 @@ def _warn(warning: Warning) -> None:
     """Warns at the line of the program that has called this package."""
     frame: FrameType | None = sys._getframe()
     level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in ("mcomp", "contextlib"):
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        "mcomp",
+        "contextlib",
+    ):
         frame = frame.f_back
         level += 1
     warnings.warn(warning, stacklevel=level)

@@ -25,7 +25,9 @@ Identity = tuple[str, str]
 
 _SEEDS = "seeds:"
 
-_open_snapshots: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = weakref.WeakValueDictionary()
+_open_snapshots: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = (
+    weakref.WeakValueDictionary()
+)
 """The snapshots that this process has accepted, by path and fingerprint.
 
 A pickle can still be loaded from here after its files have been pruned from the disk.
@@ -36,7 +38,8 @@ def identity_of(core: _core.Cluster) -> Identity:
     """Return the identity of a cluster. Refuses a lock holder, which must stay in its process."""
     if core.fence is not None:
         raise TypeError(
-            "cannot pickle an object that carries a lock's fencing token: send the lock's name, and acquire it in the other process"
+            "cannot pickle an object that carries a lock's fencing token: "
+            "send the lock's name, and acquire it in the other process"
         )
     return core.name, str(core.config)
 
@@ -58,9 +61,13 @@ def client_of(name: str, config: str) -> Client:
         if default_name == name:
             return default_client
         remedy = (
-            "load it while that cluster is running" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
+            "load it while that cluster is running"
+            if name.startswith("scratch-")
+            else "set $MCOMP_CONFIG to its mcomp.cfg"
         )
-        raise make("usage", f"the pickle belongs to cluster {name!r}, which was not found: {remedy}") from error
+        raise make(
+            "usage", f"the pickle belongs to cluster {name!r}, which was not found: {remedy}"
+        ) from error
 
 
 @functools.lru_cache(16)
@@ -111,7 +118,13 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
     try:
         dataset = _core.Dataset(path)
     except NotFoundError as error:
-        raise make("not_found", f"{error}: to unpickle a snapshot, make its file available at the same path") from error
+        raise make(
+            "not_found",
+            f"{error}: to unpickle a snapshot, make its file available at the same path",
+        ) from error
     if dataset.fingerprint != fingerprint:
-        raise make("not_found", f"{path} is a different snapshot from the one that was pickled: open it again")
+        raise make(
+            "not_found",
+            f"{path} is a different snapshot from the one that was pickled: open it again",
+        )
     return _open_snapshots.setdefault((path, fingerprint), dataset)

@@ -1,6 +1,7 @@
 """Places in the memory, as programs name them.
 
-A name or an allocation leads to a handle, whose requests stay in that allocation. A plain address is not checked.
+A name or an allocation leads to a handle, whose requests stay in that allocation. A plain address
+is not checked.
 """
 
 from __future__ import annotations
@@ -20,8 +21,12 @@ Place = int | str | Allocation | tuple[str | Allocation, int]
 _MAX_HANDLES = 256
 _POLL = 0.05
 
-_handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _core.Cluster]] = weakref.WeakKeyDictionary()
-"""Recent handles of each client. They are kept because the first call of a handle needs an additional request."""
+_handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _core.Cluster]] = (
+    weakref.WeakKeyDictionary()
+)
+"""Recent handles of each client. They are kept because the first call of a handle needs an
+additional request.
+"""
 
 
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
@@ -37,9 +42,14 @@ def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
 
 
 def locate(
-    core: _core.Cluster, place: Place, length: int | None, find: Callable[[_core.Cluster, str], Allocation] = find
+    core: _core.Cluster,
+    place: Place,
+    length: int | None,
+    find: Callable[[_core.Cluster, str], Allocation] = find,
 ) -> tuple[_core.Cluster, int, int]:
-    """The handle for bytes at a place, their address in it, and their length. By default, they end with the allocation."""
+    """The handle for bytes at a place, their address in it, and their length. By default, they end
+    with the allocation.
+    """
     if not isinstance(place, (str, tuple, Allocation)):
         if length is None:
             raise make("usage", f"no length given for address {place}: pass the number of bytes")
@@ -49,7 +59,10 @@ def locate(
     allocation = find(core, whole) if isinstance(whole, str) else whole
     length = allocation.size - offset if length is None else operator.index(length)
     if min(offset, length) < 0 or offset + length > allocation.size:
-        text = f"bytes {offset} to {offset + length} are outside {whole!r}, which has {allocation.size} bytes"
+        text = (
+            f"bytes {offset} to {offset + length} are outside {whole!r}, "
+            f"which has {allocation.size} bytes"
+        )
         raise make("out_of_range", text)
     return handle_of(core, allocation), offset, length
 

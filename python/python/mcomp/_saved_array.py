@@ -1,7 +1,7 @@
 """`SavedArray`: an array in a snapshot file.
 
-It is an `Array` with mode "r", whose handle reads the file. So indices have one implementation for both. All that needs a
-server or an address raises.
+It is an `Array` with mode "r", whose handle reads the file. So indices have one implementation for
+both. All that needs a server or an address raises.
 """
 
 from __future__ import annotations
@@ -49,7 +49,12 @@ class SavedArray(Array):
 
     def _facts(self) -> dict[str, object]:
         file = repr(str(self._dataset.path))
-        return {"shape": self.shape, "dtype": self.dtype, "file": file, "size": _display.size(self.nbytes)}
+        return {
+            "shape": self.shape,
+            "dtype": self.dtype,
+            "file": file,
+            "size": _display.size(self.nbytes),
+        }
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickle, (str(self._dataset.path), self._dataset.fingerprint, self.name)
@@ -61,7 +66,9 @@ class SavedArray(Array):
         return "mcomp.Snapshot", self._dataset.fingerprint, self.name
 
     def _check_writable(self) -> NoReturn:
-        raise make("usage", f"{self.name!r} is in a snapshot, which is read-only: restore() it to write")
+        raise make(
+            "usage", f"{self.name!r} is in a snapshot, which is read-only: restore() it to write"
+        )
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NoReturn:
         """Raises `mcomp.MapError`, because the file is compressed."""
@@ -78,18 +85,26 @@ class SavedArray(Array):
 
     def __getattr__(self, name: str) -> NoReturn:
         if name in ("addr", "shards", "local"):
-            raise AttributeError(f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it")
-        raise AttributeError(f"a saved array has no attribute {name!r}: compute with a[...], which is a copy")
+            raise AttributeError(
+                f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it"
+            )
+        raise AttributeError(
+            f"a saved array has no attribute {name!r}: compute with a[...], which is a copy"
+        )
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
-        """A Dask array that reads this one when it is computed. Workers need the file at the same path."""
+        """A Dask array that reads this one when it is computed. Workers need the file at the same
+        path.
+        """
         from mcomp import _dask
 
         return _dask.without_shards(self, chunks)
 
 
 def _not_in_memory(kind: str, name: str) -> Exception:
-    return make(kind, f"{name!r} is in a snapshot file, not in a server's memory: read() or restore() it")
+    return make(
+        kind, f"{name!r} is in a snapshot file, not in a server's memory: read() or restore() it"
+    )
 
 
 def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:

@@ -1,7 +1,7 @@
 """Placement of arrays: the arguments `server` and `split`, and the rows that each server holds.
 
-The client library has the rule for the cuts. Shards are computed from addresses, so every array has them, also after a
-restore onto other servers. A row belongs to the shard of its first byte.
+The client library has the rule for the cuts. Shards are computed from addresses, so every array has
+them, also after a restore onto other servers. A row belongs to the shard of its first byte.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ class Shard:
 
     @property
     def host(self) -> str:
-        """IP address of the server's machine, as in the address of a Dask worker or a Ray node there."""
+        """IP address of the server's machine, as in the address of a Dask worker or a Ray node
+        there.
+        """
         return self.array._handle.host(self.server)
 
     @property
@@ -59,11 +61,15 @@ class Placement:
         if split is False:
             return cls(None if server is None else [_server_id(server)], False)
         if server is not None:
-            raise make("usage", f"server={server!r} conflicts with split={split!r}: pass only one of them")
+            raise make(
+                "usage", f"server={server!r} conflicts with split={split!r}: pass only one of them"
+            )
         return cls([] if split is True else _server_ids(split), True)
 
     def parts(self, core: _core.Cluster, rows: int, row_bytes: int) -> list[tuple[int, int]]:
-        """The server and the bytes of each part of a new allocation. Without parts, it may be anywhere."""
+        """The server and the bytes of each part of a new allocation. Without parts, it may be
+        anywhere.
+        """
         return [] if self.servers is None else core.split_rows(rows, row_bytes, self.servers)
 
     def parts_of_array(self, core: _core.Cluster, view: View, order: str) -> list[tuple[int, int]]:
@@ -71,7 +77,11 @@ class Placement:
         if not self.is_split:
             return self.parts(core, 1, view.padded_bytes)
         if order == "F":
-            raise make("usage", "an array in order 'F' cannot be split by rows: use order 'C', or np.ascontiguousarray")
+            raise make(
+                "usage",
+                "an array in order 'F' cannot be split by rows: "
+                "use order 'C', or np.ascontiguousarray",
+            )
         if not view.shape:
             raise make("usage", "a 0-dimensional array has no rows to split: use server=")
         return self.parts(core, view.shape[0], view.strides[0])
@@ -95,7 +105,9 @@ def _server_id(server: Any) -> int:
 
 
 def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]:
-    """The servers on which rows begin, with these rows. An array without elements or dimensions has one entry."""
+    """The servers on which rows begin, with these rows. An array without elements or dimensions has
+    one entry.
+    """
     ends = handle.shard_ends()
     count = view.shape[0] if view.shape else 1
     if view.size == 0 or not view.shape:
@@ -114,11 +126,14 @@ def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]
 
 def local_rows(handle: _core.Cluster, view: View, name: str) -> slice:
     """The rows on this machine."""
-    found = [rows for server, rows in rows_by_server(handle, view) if handle.is_on_this_machine(server)]
+    found = [
+        rows for server, rows in rows_by_server(handle, view) if handle.is_on_this_machine(server)
+    ]
     if any(before.stop != after.start for before, after in itertools.pairwise(found)):
         ranges = ", ".join(f"{rows.start}:{rows.stop}" for rows in found)
         raise make(
             "usage",
-            f"the rows {ranges} of {name!r} on this machine are not adjacent: iterate over `shards` and check `is_local` instead",
+            f"the rows {ranges} of {name!r} on this machine are not adjacent: "
+            "iterate over `shards` and check `is_local` instead",
         )
     return slice(found[0].start, found[-1].stop) if found else slice(0, 0)

@@ -1,7 +1,8 @@
 """`Snapshot`: the names of a snapshot file, for reading and for a restore of some of them.
 
-The extension has the files (`_core.Dataset`). A pickle names them by their path and their fingerprint. So its receiver reads
-the very files that the sender has accepted, and needs neither a cluster nor a secret.
+The extension has the files (`_core.Dataset`). A pickle names them by their path and their
+fingerprint. So its receiver reads the very files that the sender has accepted, and needs neither a
+cluster nor a secret.
 """
 
 from __future__ import annotations
@@ -43,21 +44,30 @@ class _Unopened:
             dataset = _core.Dataset(self.path)
         except (NotFoundError, DeniedError) as error:
             place = f"The snapshot was saved on the machine of {self._master}"
-            raise make(error.kind, f"{error}. {place}: read it there, or copy it for open_snapshot()") from error
+            raise make(
+                error.kind, f"{error}. {place}: read it there, or copy it for open_snapshot()"
+            ) from error
         if dataset.cut != self._cut:
-            raise make("not_found", f"{self.path} is a different snapshot from the one that {self._master} saved there")
+            raise make(
+                "not_found",
+                f"{self.path} is a different snapshot from the one that {self._master} saved there",
+            )
         return _accept(dataset, self._core, False)
 
 
 class Snapshot:
-    """The names of a cluster at one instant, in a file. See `Cluster.snapshot` and `Cluster.open_snapshot`.
+    """The names of a cluster at one instant, in a file. See `Cluster.snapshot` and
+    `Cluster.open_snapshot`.
 
-    A read checks the parts of the file that it needs, and raises `mcomp.FileError` if they are damaged. Bytes that have no
-    value raise `mcomp.MemoryLostError`: those of a name that changed during the cut, and torn or lost blocks. The file stays
-    open while this object or one of its arrays exists, so it may be deleted meanwhile.
+    A read checks the parts of the file that it needs, and raises `mcomp.FileError` if they are
+    damaged. Bytes that have no value raise `mcomp.MemoryLostError`: those of a name that changed
+    during the cut, and torn or lost blocks. The file stays open while this object or one of its
+    arrays exists, so it may be deleted meanwhile.
     """
 
-    def __init__(self, files: _core.Dataset | _Unopened, client: Client | _pickles.Identity, unsigned: bool) -> None:
+    def __init__(
+        self, files: _core.Dataset | _Unopened, client: Client | _pickles.Identity, unsigned: bool
+    ) -> None:
         self._files = files
         # After unpickling, this is only the cluster's identity. The files can outlive the cluster,
         # so we don't open a client until `restore` needs one.
@@ -93,7 +103,9 @@ class Snapshot:
         return "mcomp.Snapshot", self._dataset.fingerprint
 
     def ls(self, prefix: str = "") -> list[str]:
-        """The names that begin with `prefix`, sorted. They include those that changed during the cut."""
+        """The names that begin with `prefix`, sorted. They include those that changed during the
+        cut.
+        """
         return self._dataset.names(prefix)
 
     def __iter__(self) -> Iterator[str]:
@@ -103,7 +115,9 @@ class Snapshot:
         return isinstance(name, str) and self.ls(name)[:1] == [name]
 
     def __getitem__(self, name: str) -> Array:
-        """The array with this name. Each index reads only its part of the file. It has no writes, and no `map`."""
+        """The array with this name. Each index reads only its part of the file. It has no writes,
+        and no `map`.
+        """
         from mcomp._saved_array import SavedArray
 
         dataset = self._dataset
@@ -126,14 +140,16 @@ class Snapshot:
         return memory[: _values.size_of(allocation)]
 
     def restore(self, prefix: str, *, to: str | None = None) -> list[str]:
-        """Puts the names that begin with `prefix` into the cluster, and returns their new names. `to` replaces the prefix.
+        """Puts the names that begin with `prefix` into the cluster, and returns their new names.
+        `to` replaces the prefix.
 
-        All are replaced at one instant or none is, so the cluster needs space for both versions. Handles of the old values
-        then raise `FileNotFoundError`, and mappings keep the old memory. All other names stay, also those with the prefix
-        that the file lacks. Arrays return to their servers if these have space.
+        All are replaced at one instant or none is, so the cluster needs space for both versions.
+        Handles of the old values then raise `FileNotFoundError`, and mappings keep the old memory.
+        All other names stay, also those with the prefix that the file lacks. Arrays return to their
+        servers if these have space.
 
-        Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and their labels exceed 64 KiB,
-        which is about 700 arrays.
+        Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and
+        their labels exceed 64 KiB, which is about 700 arrays.
         """
         client = self._client
         if not isinstance(client, Client):
@@ -153,27 +169,38 @@ def create(client: Client) -> Snapshot:
         created = _core.create_snapshot(core, report)
     flaw = _flaw_of(created)
     if flaw is not None:
-        warnings.warn(_core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3)
+        warnings.warn(
+            _core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3
+        )
     files = _Unopened(created, core)
     try:
         return Snapshot(files.open(), client, False)
     except Error:
-        # A program that only saves needs no access to the file. Any other one gets the error at its first use.
+        # A program that only saves needs no access to the file. Any other one gets the error at its
+        # first use.
         return Snapshot(files, client, False)
 
 
 def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
     """See `Cluster.open_snapshot`."""
     if "://" in os.fsdecode(path):
-        raise make("usage", f"{path!r} is not a local path: copy the snapshot file and its ancestors into a local folder")
+        raise make(
+            "usage",
+            f"{path!r} is not a local path: "
+            "copy the snapshot file and its ancestors into a local folder",
+        )
     if os.path.isdir(path):
         raise make("bad_data", f"{os.fsdecode(path)} is a folder: pass one of the .mcs files in it")
     dataset = _core.Dataset(os.path.realpath(path))
     return Snapshot(_accept(dataset, client.opened, unsigned), client, unsigned)
 
 
-def _unpickle(path: str, fingerprint: str, identity: _pickles.Identity | None, unsigned: bool) -> Snapshot:
-    return Snapshot(_pickles.reopen_snapshot(path, fingerprint), identity or default_client, unsigned)
+def _unpickle(
+    path: str, fingerprint: str, identity: _pickles.Identity | None, unsigned: bool
+) -> Snapshot:
+    return Snapshot(
+        _pickles.reopen_snapshot(path, fingerprint), identity or default_client, unsigned
+    )
 
 
 def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) -> _core.Dataset:
@@ -187,7 +214,10 @@ def _flaw_of(created: _core.Created) -> str | None:
     if created.missing is None:
         return "contains no names, because the metadata was unavailable: take another snapshot"
     if created.missing:
-        return f"lacks {created.missing}, which changed during its cut: take another snapshot if you need them"
+        return (
+            f"lacks {created.missing}, which changed during its cut: "
+            "take another snapshot if you need them"
+        )
     if created.poisoned_blocks:
         return f"has {created.poisoned_blocks} poisoned (torn or lost) blocks: run `mcomp health`"
     return None

@@ -2,7 +2,8 @@
 
 - An ndarray becomes a mutable `Array`.
 - A list of numbers of one type becomes an immutable `Array`, which `get` turns into the list again.
-- Every other value becomes an immutable object (`_objects`), of which each machine has one copy (`_copies`).
+- Every other value becomes an immutable object (`_objects`), of which each machine has one copy
+  (`_copies`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,13 @@ _MAX_DIMENSIONS = 32
 
 
 def put(
-    core: _core.Cluster, name: str, value: Any, replace: bool, allow_pickle: bool, align_rows: bool, placement: Placement
+    core: _core.Cluster,
+    name: str,
+    value: Any,
+    replace: bool,
+    allow_pickle: bool,
+    align_rows: bool,
+    placement: Placement,
 ) -> Array | None:
     """See `Cluster.put`."""
     _values.check_name(name)
@@ -37,7 +44,10 @@ def put(
         labels = (_values.IMMUTABLE,) if is_list else ()
         return _array.put(core, name, value, replace, labels, align_rows, placement)
     if align_rows:
-        raise make("usage", f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray")
+        raise make(
+            "usage",
+            f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray",
+        )
     pieces = _codec.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))
@@ -91,7 +101,11 @@ def _is_array(value: Any) -> bool:
     from mcomp import _array
     from mcomp._array import _transfer
 
-    is_array = _transfer.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
+    is_array = (
+        _transfer.is_plain(value)
+        or type(value) in (np.matrix, np.recarray)
+        or isinstance(value, _array.Array)
+    )
     return is_array and not value.dtype.hasobject
 
 

@@ -1,7 +1,7 @@
 """Bytes under a name. Arrays, objects and zarr store their data with these functions.
 
-New contents are written to an allocation without a name, which then takes the name at one instant. So each allocation is
-one `Version` of its value, and a handle reads that version or raises.
+New contents are written to an allocation without a name, which then takes the name at one instant.
+So each allocation is one `Version` of its value, and a handle reads that version or raises.
 """
 
 from __future__ import annotations
@@ -24,10 +24,14 @@ OBJECT = "object"
 """Key of the label of an object. Its value is random."""
 
 IMMUTABLE = ("access", "immutable")
-"""Label of an object, and of an array that holds a list of numbers. The client library rejects writes to them."""
+"""Label of an object, and of an array that holds a list of numbers. The client library rejects
+writes to them.
+"""
 
 _STAGED = 4 << 20
-"""Pieces below this number of bytes are sent together, because their copy costs less than a round trip for each."""
+"""Pieces below this number of bytes are sent together, because their copy costs less than a round
+trip for each.
+"""
 
 WHOLE = slice(None)
 
@@ -45,14 +49,19 @@ class Version:
         try:
             return self._handle.read(start, max(end - start, 0))
         except NotFoundError as error:
-            text = f"{self.allocation.name!r} was replaced or removed while it was being read: read it again from the start"
+            text = (
+                f"{self.allocation.name!r} was replaced or removed while it was being read: "
+                "read it again from the start"
+            )
             raise make("not_found", text) from error
 
 
 def check_name(name: object) -> None:
     """Raises for a forgotten name, before the other arguments cause an error that would mislead."""
     if not isinstance(name, str):
-        raise TypeError(f"the first argument has type {type(name).__name__}: pass the name first, as a str")
+        raise TypeError(
+            f"the first argument has type {type(name).__name__}: pass the name first, as a str"
+        )
 
 
 def size_of(allocation: _core.Allocation) -> int:
@@ -63,10 +72,16 @@ def size_of(allocation: _core.Allocation) -> int:
 def check_mutable(allocation: _core.Allocation) -> None:
     """Raises for an immutable value."""
     if IMMUTABLE in allocation.labels:
-        raise make("usage", f"{allocation.name!r} is immutable: replace it with put(replace=True), or put() an ndarray")
+        raise make(
+            "usage",
+            f"{allocation.name!r} is immutable: "
+            "replace it with put(replace=True), or put() an ndarray",
+        )
 
 
-def load(core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)) -> tuple[Version, list[bytes]] | None:
+def load(
+    core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)
+) -> tuple[Version, list[bytes]] | None:
     """One version of a value, with slices of its bytes; None if there is no such value."""
     while True:
         allocation = core.find(name)
@@ -86,13 +101,17 @@ def store(
     replace: bool = False,
     parts: Sequence[tuple[int, int]] = (),
 ) -> _core.Allocation:
-    """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none.
+    """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of
+    them or none.
 
     `data` is a contiguous buffer, or a list of pieces.
     `parts` are servers with their bytes; without them, the value may be anywhere.
     """
     if not replace and core.find(name) is not None:
-        text = f"{name!r} already exists: attach() to it, remove() it, or overwrite it with put(replace=True)"
+        text = (
+            f"{name!r} already exists: "
+            "attach() to it, remove() it, or overwrite it with put(replace=True)"
+        )
         raise make("exists", text)
     # Until it has the name, the memory ends with this process, and has this label.
     draft = "draft", os.urandom(16).hex()

@@ -1,7 +1,7 @@
 """`SharedMemory` and `ShareableList` with the interface of `multiprocessing.shared_memory`.
 
-Only `unlink` removes memory, never the end of a process. The memory is in snapshots, and processes on other machines can
-attach to it.
+Only `unlink` removes memory, never the end of a process. The memory is in snapshots, and processes
+on other machines can attach to it.
 """
 
 from __future__ import annotations
@@ -102,7 +102,8 @@ class SharedMemory:
         return self._size
 
     def close(self) -> None:
-        """Ends the access through `buf`. Raises `BufferError` while a slice of it or another view exists.
+        """Ends the access through `buf`. Raises `BufferError` while a slice of it or another view
+        exists.
 
         `np.ndarray(buffer=...)` holds no view. The memory stays mapped for such an array.
         """
@@ -110,7 +111,9 @@ class SharedMemory:
             self._buf.release()
             self._buf = None
         if self._mapping is not None and self._mapping.views > 0:
-            raise BufferError(f"a view or an array still uses {self._name!r}: delete it, and call close() again")
+            raise BufferError(
+                f"a view or an array still uses {self._name!r}: delete it, and call close() again"
+            )
         self._mapping = None
 
     def unlink(self) -> None:
@@ -120,14 +123,17 @@ class SharedMemory:
 
 _COUNT = struct.Struct("<Q")
 _ENTRY = struct.Struct("<QQQQ")
-"""Entry of an item: its offset, its room and its length in bytes, and the position of its type in `_TYPES`."""
+"""Entry of an item: its offset, its room and its length in bytes, and the position of its type in
+`_TYPES`.
+"""
 
 _TYPES = (int, float, bool, type(None), str, bytes)
 _FORMATS: dict[type, str] = {int: "q", float: "d", bool: "xxxxxxx?", type(None): "xxxxxx?x"}
 
 
 class ShareableList(Sequence[Any]):
-    """A list of numbers, strings, bytes and None with a fixed length, in memory that other processes can attach to.
+    """A list of numbers, strings, bytes and None with a fixed length, in memory that other
+    processes can attach to.
 
     Unlike in the standard library, strings and bytes keep zeros at their end.
     """
@@ -135,7 +141,11 @@ class ShareableList(Sequence[Any]):
     # The memory has the number of items, their entries, and their bytes.
 
     def __init__(
-        self, sequence: Iterable[Any] | None = None, *, name: str | None = None, cluster: Cluster | None = None
+        self,
+        sequence: Iterable[Any] | None = None,
+        *,
+        name: str | None = None,
+        cluster: Cluster | None = None,
     ) -> None:
         """Creates a list. With a name alone, attaches to one."""
         if sequence is None and name is not None:
@@ -147,7 +157,9 @@ class ShareableList(Sequence[Any]):
         for position, item in enumerate(items):
             kind, data = _encode(item)
             room = 8 if _TYPES[kind] in _FORMATS else max(len(item), len(data) - 1) // 8 * 8 + 8
-            _ENTRY.pack_into(memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind)
+            _ENTRY.pack_into(
+                memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind
+            )
             memory += data.ljust(room, b"\0")
         self.shm = SharedMemory(name, create=True, size=len(memory), cluster=cluster)
         self._buf[:] = memory
@@ -177,7 +189,9 @@ class ShareableList(Sequence[Any]):
         return _decode(_TYPES[kind], bytes(memory[offset : offset + length]))
 
     def _copy(self) -> bytes:
-        """The memory, for calls that a debugger makes. A request raises where a load would end the process."""
+        """The memory, for calls that a debugger makes. A request raises where a load would end the
+        process.
+        """
         return self.shm._handle.read(0, self.shm.size)
 
     def __setitem__(self, position: int, value: Any) -> None:
@@ -185,7 +199,10 @@ class ShareableList(Sequence[Any]):
         kind, data = _encode(value)
         offset, room, _, _ = _ENTRY.unpack_from(self._buf, entry)
         if len(data) > room:
-            raise ValueError(f"an item of {len(data)} bytes exceeds available storage: item {position} has {room} bytes")
+            raise ValueError(
+                f"an item of {len(data)} bytes exceeds available storage: "
+                f"item {position} has {room} bytes"
+            )
         self._buf[offset : offset + len(data)] = data
         # `pack_into` would first clear the entry, which other processes read.
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
@@ -215,7 +232,9 @@ class ShareableList(Sequence[Any]):
 def _encode(item: Any) -> tuple[int, bytes]:
     kind = type(item)
     if kind not in _TYPES:
-        raise TypeError(f"a {kind.__name__} cannot be shared: use int, float, bool, str, bytes or None")
+        raise TypeError(
+            f"a {kind.__name__} cannot be shared: use int, float, bool, str, bytes or None"
+        )
     if kind in _FORMATS:
         return _TYPES.index(kind), struct.pack("<" + _FORMATS[kind], item)
     return _TYPES.index(kind), item.encode() if kind is str else item

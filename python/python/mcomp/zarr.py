@@ -1,10 +1,11 @@
-"""A store for zarr. Processes on many machines can write the chunks of one array, and read them at once.
+"""A store for zarr. Processes on many machines can write the chunks of one array, and read them at
+once.
 
     import zarr, mcomp.zarr
     array = zarr.create_array(mcomp.zarr.Store("weather"), shape=(1000, 1000), chunks=(100, 100), dtype="f4")
 
-Each key is an allocation with the name PREFIX/KEY. zarr rewrites a whole chunk or shard for each change, so each one needs
-a single writer at a time.
+Each key is an allocation with the name PREFIX/KEY. zarr rewrites a whole chunk or shard for each
+change, so each one needs a single writer at a time.
 """
 
 from __future__ import annotations
@@ -37,18 +38,24 @@ class _Index(NamedTuple):
 
 
 _LAST_INDEX: ContextVar[_Index | None] = ContextVar("mcomp.zarr.index", default=None)
-"""zarr reads a shard in one task: first its index, and then ranges that are right only for the version of that index."""
+"""zarr reads a shard in one task: first its index, and then ranges that are right only for the
+version of that index.
+"""
 
 
 class Store(_Store):
-    """The values whose names begin with `prefix` and a slash. `cluster` is that of the module's functions by default."""
+    """The values whose names begin with `prefix` and a slash. `cluster` is that of the module's
+    functions by default.
+    """
 
     supports_writes = True
     supports_deletes = True
     supports_listing = True
     supports_partial_writes = False
 
-    def __init__(self, prefix: str, *, cluster: Cluster | None = None, read_only: bool = False) -> None:
+    def __init__(
+        self, prefix: str, *, cluster: Cluster | None = None, read_only: bool = False
+    ) -> None:
         super().__init__(read_only=read_only)
         self._prefix = prefix.strip("/")
         self._cluster = cluster or default_cluster
@@ -79,7 +86,9 @@ class Store(_Store):
     def _token(self, folder: str) -> tuple[object, ...]:
         """A key for caches. It changes when a value in the folder is set or deleted."""
         prefix = self._name(f"{folder}/" if folder else "")
-        versions = [(each.name, each.generation) for each in self._cluster._core.with_prefix(prefix)]
+        versions = [
+            (each.name, each.generation) for each in self._cluster._core.with_prefix(prefix)
+        ]
         return "mcomp.zarr.Store", self._cluster.name, prefix, self.read_only, versions
 
     def with_read_only(self, read_only: bool = False) -> Store:
@@ -87,15 +96,26 @@ class Store(_Store):
         return Store(self._prefix, cluster=self._cluster, read_only=read_only)
 
     async def get(
-        self, key: str, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
+        self,
+        key: str,
+        prototype: BufferPrototype | None = None,
+        byte_range: ByteRequest | None = None,
     ) -> Buffer | None:
-        """See `zarr.abc.store.Store`. A range that follows an index is from the version of that index, or raises."""
+        """See `zarr.abc.store.Store`. A range that follows an index is from the version of that
+        index, or raises.
+        """
         await self._ensure_open()
         part = _slice_of(byte_range)
         index = _LAST_INDEX.get()
         _LAST_INDEX.set(None)
         is_range = isinstance(byte_range, RangeByteRequest)
-        if is_range and index is not None and index.store is self and index.key == key and index.request != byte_range:
+        if (
+            is_range
+            and index is not None
+            and index.store is self
+            and index.key == key
+            and index.request != byte_range
+        ):
             data = await asyncio.to_thread(index.version.read, part)
             _LAST_INDEX.set(index)
             return _buffer(prototype, data)
@@ -107,7 +127,11 @@ class Store(_Store):
         return _buffer(prototype, data)
 
     def get_sync(
-        self, key: str, *, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
+        self,
+        key: str,
+        *,
+        prototype: BufferPrototype | None = None,
+        byte_range: ByteRequest | None = None,
     ) -> Buffer | None:
         """Reads the present version of a value, in the calling thread."""
         _LAST_INDEX.set(None)
@@ -119,15 +143,24 @@ class Store(_Store):
         return _buffer(prototype, data)
 
     def _note_index(self, key: str, request: ByteRequest | None, version: _values.Version) -> None:
-        if isinstance(request, SuffixByteRequest) or (isinstance(request, RangeByteRequest) and request.start == 0):
+        if isinstance(request, SuffixByteRequest) or (
+            isinstance(request, RangeByteRequest) and request.start == 0
+        ):
             _LAST_INDEX.set(_Index(self, key, request, version))
 
     async def get_ranges(
-        self, key: str, byte_ranges: Sequence[ByteRequest | None], *, prototype: BufferPrototype, **_: Any
+        self,
+        key: str,
+        byte_ranges: Sequence[ByteRequest | None],
+        *,
+        prototype: BufferPrototype,
+        **_: Any,
     ) -> AsyncIterator[Sequence[tuple[int, Buffer | None]]]:
         """Like `get_ranges_sync`, as one batch."""
         try:
-            found = await asyncio.to_thread(self.get_ranges_sync, key, byte_ranges, prototype=prototype)
+            found = await asyncio.to_thread(
+                self.get_ranges_sync, key, byte_ranges, prototype=prototype
+            )
         finally:
             # The thread has changed only a copy of the context.
             _LAST_INDEX.set(None)
@@ -135,20 +168,30 @@ class Store(_Store):
             yield found
 
     def get_ranges_sync(
-        self, key: str, byte_ranges: Sequence[ByteRequest | None], *, prototype: BufferPrototype, **_: Any
+        self,
+        key: str,
+        byte_ranges: Sequence[ByteRequest | None],
+        *,
+        prototype: BufferPrototype,
+        **_: Any,
     ) -> Sequence[tuple[int, Buffer | None]]:
-        """Numbered ranges of one version. After an index, they are from the version of that index, or the call raises."""
+        """Numbered ranges of one version. After an index, they are from the version of that index,
+        or the call raises.
+        """
         index = _LAST_INDEX.get()
         _LAST_INDEX.set(None)
         if index is not None and index.store is self and index.key == key:
-            # This error must stay outside a group. Otherwise zarr would return fill values for the shard.
+            # This error must stay outside a group. Otherwise zarr would return fill values for the
+            # shard.
             buffers = []
             for request in byte_ranges:
                 buffers.append(_buffer(prototype, index.version.read(_slice_of(request))))
             return [*enumerate(buffers)]
         parts = self._get_parts(key, prototype, byte_ranges)
         if any(part is None for part in parts):
-            raise ExceptionGroup("failed to read byte ranges", [NotFoundError(f"{self} has no key {key!r}")])
+            raise ExceptionGroup(
+                "failed to read byte ranges", [NotFoundError(f"{self} has no key {key!r}")]
+            )
         return [*enumerate(parts)]
 
     async def get_partial_values(
@@ -159,7 +202,10 @@ class Store(_Store):
         requests: dict[str, list[ByteRequest | None]] = {}
         for key, request in key_ranges:
             requests.setdefault(key, []).append(request)
-        reads = (asyncio.to_thread(self._get_parts, key, prototype, of_key) for key, of_key in requests.items())
+        reads = (
+            asyncio.to_thread(self._get_parts, key, prototype, of_key)
+            for key, of_key in requests.items()
+        )
         parts = await asyncio.gather(*reads)
         remaining = {key: iter(of_key) for key, of_key in zip(requests, parts, strict=True)}
         buffers = []
@@ -170,7 +216,9 @@ class Store(_Store):
     def _get_parts(
         self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
     ) -> Sequence[Buffer | None]:
-        found = _values.load(self._cluster._core, self._name(key), [_slice_of(request) for request in requests])
+        found = _values.load(
+            self._cluster._core, self._name(key), [_slice_of(request) for request in requests]
+        )
         if found is None:
             return [None] * len(requests)
         _, parts = found
@@ -248,8 +296,14 @@ with contextlib.suppress(ImportError):
     _token_by_pickle = normalize_token.dispatch(StorePath)  # type: ignore[no-untyped-call]
 
     def _token_of_path(path: StorePath) -> object:
-        """Dask would hash a pickle of an array's path, and would not call `Store.__dask_tokenize__`."""
-        return path.store._token(path.path) if isinstance(path.store, Store) else _token_by_pickle(path)
+        """Dask would hash a pickle of an array's path, and would not call
+        `Store.__dask_tokenize__`.
+        """
+        return (
+            path.store._token(path.path)
+            if isinstance(path.store, Store)
+            else _token_by_pickle(path)
+        )
 
     normalize_token.register(StorePath, _token_of_path)  # type: ignore[no-untyped-call]
 

@@ -1,4 +1,6 @@
-"""Puts mcomp.shared_memory in the place of the standard module. Python imports this file at its start."""
+"""Puts mcomp.shared_memory in the place of the standard module. Python imports this file at its
+start.
+"""
 
 import multiprocessing.shared_memory
 import sys

@@ -1,4 +1,6 @@
-"""A job for test_jobs.py: it creates a cluster, uses it on all machines, prints a line, and ends with its stdin."""
+"""A job for test_jobs.py: it creates a cluster, uses it on all machines, prints a line, and ends
+with its stdin.
+"""
 
 import os
 import pickle
@@ -20,13 +22,21 @@ def visit(array):
 
 def visit_by(*prefix):
     """A pickle needs no variable."""
-    code = "import pickle, socket, sys; pickle.load(sys.stdin.buffer).add(0, 1); print(socket.gethostname())"
-    return lambda array: subprocess.check_output([*prefix, sys.executable, "-c", code], input=pickle.dumps(array))
+    code = (
+        "import pickle, socket, sys; pickle.load(sys.stdin.buffer).add(0, 1); "
+        "print(socket.gethostname())"
+    )
+    return lambda array: subprocess.check_output(
+        [*prefix, sys.executable, "-c", code], input=pickle.dumps(array)
+    )
 
 
 def on_ssh():
     def visit_all(array):
-        return [visit_by("sh", "-c", f'ssh {host} "$0" "$1" "\'$2\'"')(array).decode().strip() for host in hosts]
+        return [
+            visit_by("sh", "-c", f'ssh {host} "$0" "$1" "\'$2\'"')(array).decode().strip()
+            for host in hosts
+        ]
 
     hosts = ["m0", "m1"]
     return hosts, visit_all
@@ -34,7 +44,10 @@ def on_ssh():
 
 def on_slurm():
     def visit_all(array):
-        return [visit_by("srun", "-N1", "-n1", "-w", node)(array).decode().strip() for node in ["m0", "m1"]]
+        return [
+            visit_by("srun", "-N1", "-n1", "-w", node)(array).decode().strip()
+            for node in ["m0", "m1"]
+        ]
 
     return "slurm", visit_all
 
@@ -58,8 +71,12 @@ def on_ray():
 
     def on_all(function, *arguments):
         task = ray.remote(max_retries=0)(function)
-        strategies = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in ray.nodes()]
-        return [task.options(scheduling_strategy=strategy).remote(*arguments) for strategy in strategies]
+        strategies = [
+            NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in ray.nodes()
+        ]
+        return [
+            task.options(scheduling_strategy=strategy).remote(*arguments) for strategy in strategies
+        ]
 
     def visit_all(array):
         # These workers have started the node daemons.

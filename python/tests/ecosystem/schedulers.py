@@ -18,7 +18,9 @@ MACHINES = (0, 1)
 def create_user():
     """Adds a user for the processes of the lab."""
     passwd = lab.FOLDER / "passwd"
-    passwd.write_text(f"job:x:{USER_ID}:{USER_ID}::{HOME}:/bin/sh\n" + Path("/etc/passwd").read_text())
+    passwd.write_text(
+        f"job:x:{USER_ID}:{USER_ID}::{HOME}:/bin/sh\n" + Path("/etc/passwd").read_text()
+    )
     for machine in range(3):
         script = "\n".join([f"mount --bind {passwd} /etc/passwd", *mounts_for_python()])
         subprocess.check_call(lab.command_on(machine, "sh", "-ec", script))
@@ -31,9 +33,16 @@ def create_user():
 
 
 def mounts_for_python():
-    """Python and the repository may lie in a closed folder, such as /root. An open one with only them hides it."""
+    """Python and the repository may lie in a closed folder, such as /root. An open one with only
+    them hides it.
+    """
     needed = sorted({Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), ROOT.resolve()})
-    closed = {parent for part in needed for parent in part.parents if not parent.stat().st_mode & stat.S_IXOTH}
+    closed = {
+        parent
+        for part in needed
+        for parent in part.parents
+        if not parent.stat().st_mode & stat.S_IXOTH
+    }
     for folder in sorted(closed):
         yield f"mount --mkdir -t tmpfs -o mode=755 open {lab.FOLDER}/open"
         for part in filter(lambda part, folder=folder: folder in part.parents, needed):
@@ -52,7 +61,9 @@ def output(machine, *words):
 
 
 def succeeds(machine, *words):
-    return subprocess.run(as_user(machine, *words), capture_output=True, check=False).returncode == 0
+    return (
+        subprocess.run(as_user(machine, *words), capture_output=True, check=False).returncode == 0
+    )
 
 
 def start(line):
@@ -64,8 +75,18 @@ def start(line):
 def start_ssh():
     """The login prints a word without a newline, as careless profiles do."""
     output(0, "sh", "-c", "mkdir -m 700 .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
-    output(0, "sh", "-c", "cd .ssh && cp id_ed25519.pub authorized_keys && echo 'printf Welcome >&2' >rc")
-    output(0, "sh", "-c", "printf 'Port 2222\\nStrictHostKeyChecking no\\nLogLevel ERROR\\n' >.ssh/config")
+    output(
+        0,
+        "sh",
+        "-c",
+        "cd .ssh && cp id_ed25519.pub authorized_keys && echo 'printf Welcome >&2' >rc",
+    )
+    output(
+        0,
+        "sh",
+        "-c",
+        "printf 'Port 2222\\nStrictHostKeyChecking no\\nLogLevel ERROR\\n' >.ssh/config",
+    )
     Path("/run/sshd").mkdir()
     options = ["-o", "StrictModes=no", "-o", f"SetEnv=TMPDIR={lab.FOLDER}", "-o", "PidFile=none"]
     options += ["-p", "2222", "-h", HOME / ".ssh/id_ed25519"]
@@ -75,7 +96,9 @@ def start_ssh():
 
 
 def start_slurm():
-    """Also makes an allocation that outlasts the controllers, so that Slurm does not clean up for them."""
+    """Also makes an allocation that outlasts the controllers, so that Slurm does not clean up for
+    them.
+    """
     folder = lab.FOLDER / "slurm"
     folder.mkdir()
     (folder / "slurm.conf").write_text(f"""
@@ -112,16 +135,40 @@ def start_dask():
     """m1 has two workers."""
     start(as_user(0, sys.executable, "-m", "distributed.cli.dask_scheduler", "--no-dashboard"))
     for machine in 0, 1, 1:
-        start(as_user(machine, sys.executable, "-m", "distributed.cli.dask_worker", "--nthreads=1", "m0:8786"))
+        start(
+            as_user(
+                machine,
+                sys.executable,
+                "-m",
+                "distributed.cli.dask_worker",
+                "--nthreads=1",
+                "m0:8786",
+            )
+        )
 
 
 def start_ray():
-    # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing listens at this proxy.
-    os.environ |= {"RAY_USAGE_STATS_ENABLED": "0", "http_proxy": "http://127.0.0.1:9", "no_grpc_proxy": "192.0.2.0/24"}
+    # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing
+    # listens at this proxy.
+    os.environ |= {
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "http_proxy": "http://127.0.0.1:9",
+        "no_grpc_proxy": "192.0.2.0/24",
+    }
     os.environ |= {"no_proxy": "127.0.0.1,192.0.2.1,192.0.2.2", "RAY_TMPDIR": str(LOGS)}
     os.environ["RAY_AUTH_TOKEN"] = os.urandom(32).hex()
     os.environ.pop("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", None)
-    node = [sys.executable, "-m", "ray.scripts.scripts", "start", "--num-cpus=1", f"--object-store-memory={80 << 20}"]
-    for machine, role in (0, ["--head", "--include-dashboard=false"]), (1, ["--address=192.0.2.1:6379"]):
+    node = [
+        sys.executable,
+        "-m",
+        "ray.scripts.scripts",
+        "start",
+        "--num-cpus=1",
+        f"--object-store-memory={80 << 20}",
+    ]
+    for machine, role in (
+        (0, ["--head", "--include-dashboard=false"]),
+        (1, ["--address=192.0.2.1:6379"]),
+    ):
         with open(LOGS / "daemons", "a") as log:
             subprocess.check_call(as_user(machine, *node, *role), stdout=log)

@@ -11,7 +11,9 @@ from torch.utils.data import DataLoader, Subset
 
 
 def test_the_example():
-    assert run(sys.executable, ROOT / "python/examples/dataloader.py") == "weights: [2.0, -1.0, 0.5]"
+    assert (
+        run(sys.executable, ROOT / "python/examples/dataloader.py") == "weights: [2.0, -1.0, 0.5]"
+    )
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn"])
@@ -19,14 +21,18 @@ def test_workers_load_each_row_once(name, start):
     local = np.arange(3000, dtype="f4").reshape(1000, 3)
     table = mcomp.put(name, local, align_rows=True)
     # The last batch has one row.
-    loader = DataLoader(table, 333, shuffle=True, num_workers=2, multiprocessing_context=start, timeout=TIMEOUT)
+    loader = DataLoader(
+        table, 333, shuffle=True, num_workers=2, multiprocessing_context=start, timeout=TIMEOUT
+    )
     assert sorted(torch.cat(list(loader)).tolist()) == local.tolist()
 
 
 def test_a_batch_is_one_call(name, monkeypatch):
     table = mcomp.put(name, np.arange(20).reshape(10, 2))
     calls, read = [], mcomp._array._transfer.read
-    monkeypatch.setattr(mcomp._array._transfer, "read", lambda *arguments: calls.append(read(*arguments)))
+    monkeypatch.setattr(
+        mcomp._array._transfer, "read", lambda *arguments: calls.append(read(*arguments))
+    )
     batches = [batch.tolist() for batch in DataLoader(Subset(table, [9, 0, 4]), 2)]
     assert (batches, len(calls)) == ([[[18, 19], [0, 1]], [[8, 9]]], 2)
 

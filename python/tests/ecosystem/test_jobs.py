@@ -1,4 +1,6 @@
-"""Scratch clusters on the machines of a lab, through the real sshd, Slurm, Dask and Ray. Each end leaves nothing."""
+"""Scratch clusters on the machines of a lab, through the real sshd, Slurm, Dask and Ray. Each end
+leaves nothing.
+"""
 
 import contextlib
 import os
@@ -18,7 +20,9 @@ from schedulers import as_user, output  # noqa: E402
 from support import ROOT, TIMEOUT, wait_until  # noqa: E402
 
 pytestmark = [
-    pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"),
+    pytest.mark.skipif(
+        os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
+    ),
     pytest.mark.timeout(lab.TIMEOUT_S + 30),
 ]
 
@@ -44,7 +48,9 @@ def remains(machines=range(3)):
     found = [path.name for path in lab.FOLDER.glob("mcomp*")]
     for machine in machines:
         script = "ls /dev/shm | grep mcomp; pgrep -af '/mcom[p] | --guar[d]'; true"
-        found += subprocess.check_output(lab.command_on(machine, "sh", "-c", script), text=True).splitlines()
+        found += subprocess.check_output(
+            lab.command_on(machine, "sh", "-c", script), text=True
+        ).splitlines()
     return found
 
 
@@ -55,8 +61,12 @@ def prepare(launcher):
 
 @contextlib.contextmanager
 def started(machine, *words):
-    """Runs a program, and waits for its first line. The value of the block is the process and the words of that line."""
-    with subprocess.Popen(as_user(machine, *words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    """Runs a program, and waits for its first line. The value of the block is the process and the
+    words of that line.
+    """
+    with subprocess.Popen(
+        as_user(machine, *words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         try:
             yield process, process.stdout.readline().split()
         except BaseException:
@@ -74,7 +84,11 @@ def end_in_each_way(launcher):
     for end in "normal", "Ctrl-C", "kill -9":
         with started(0, sys.executable, OWNER, launcher) as (owner, (pid, secret)):
             assert remains([1])
-            public = [*contents("*/cmdline"), *contents("*/environ"), *contents("**/*", schedulers.LOGS)]
+            public = [
+                *contents("*/cmdline"),
+                *contents("*/environ"),
+                *contents("**/*", schedulers.LOGS),
+            ]
             assert not any(secret.encode() in text for text in public)
             if end == "normal":
                 owner.stdin.close()
@@ -121,9 +135,14 @@ def run_batch_jobs():
     output(0, "scancel", "1")
     del os.environ["SLURM_JOB_ID"], os.environ["SLURM_JOB_NODELIST"]
     mcomp = f"{sys.executable} -m mcomp"
-    job = f"scancel --signal=USR1 $SLURM_JOB_ID; srun {mcomp} add 0 1 && {mcomp} add 0 0 && {mcomp} snapshot create"
+    job = (
+        "scancel --signal=USR1 $SLURM_JOB_ID; "
+        f"srun {mcomp} add 0 1 && {mcomp} add 0 0 && {mcomp} snapshot create"
+    )
     wrapped = f"{' '.join(SCRATCH)} --on slurm --snapshots saved -- sh -c '{job}'"
-    output(2, "sh", "-c", 'sbatch --wait --nodes=2 --output=said --wrap "$0" || cat said >&2', wrapped)
+    output(
+        2, "sh", "-c", 'sbatch --wait --nodes=2 --output=said --wrap "$0" || cat said >&2', wrapped
+    )
     *counts, snapshot = (schedulers.HOME / "said").read_text().splitlines()
     return sorted(counts), Path(snapshot).exists(), remains()
 
@@ -134,31 +153,60 @@ def test_a_batch_job_uses_all_nodes_and_removes_what_a_killed_step_has_left():
 
 def fail_and_find_addresses():
     prepare("ssh")
-    failed = subprocess.run(as_user(0, *SCRATCH, "--on=m1,m2", "--", "true"), capture_output=True, text=True, check=False)
+    failed = subprocess.run(
+        as_user(0, *SCRATCH, "--on=m1,m2", "--", "true"),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert (failed.returncode, remains()) == (69, [])
     assert "on m2: ssh: connect to host m2" in failed.stderr
     subprocess.check_call(lab.command_on(1, "mount", "-o", "remount,size=1m", "/dev/shm"))
-    failed = subprocess.run(as_user(0, *SCRATCH, "--on=m0,m1", "--", "true"), capture_output=True, text=True, check=False)
+    failed = subprocess.run(
+        as_user(0, *SCRATCH, "--on=m0,m1", "--", "true"),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert (failed.returncode, remains()) == (69, [])
     assert "on m1: " in failed.stderr
     subprocess.check_call(lab.command_on(1, "mount", "-o", "remount,size=1g", "/dev/shm"))
 
     # The default route leads away from the other machines.
-    script = "ip address add 198.51.100.1/24 dev lo && ip route replace default dev lo src 198.51.100.1"
+    script = (
+        "ip address add 198.51.100.1/24 dev lo && ip route replace default dev lo src 198.51.100.1"
+    )
     subprocess.check_call(lab.command_on(1, "sh", "-c", script))
-    return output(0, *SCRATCH, "--on=m1,localhost", "--servers=3", "--replicas=3", "--", "sh", "-c", 'cat "$MCOMP_CONFIG"')
+    return output(
+        0,
+        *SCRATCH,
+        "--on=m1,localhost",
+        "--servers=3",
+        "--replicas=3",
+        "--",
+        "sh",
+        "-c",
+        'cat "$MCOMP_CONFIG"',
+    )
 
 
 def test_a_failed_start_names_the_machine_and_addresses_lead_to_other_machines():
     config = tomllib.loads(lab.run(fail_and_find_addresses))
-    assert [server["address"].split(":")[0] for server in config["server"]] == ["192.0.2.2", "192.0.2.1", "192.0.2.2"]
+    assert [server["address"].split(":")[0] for server in config["server"]] == [
+        "192.0.2.2",
+        "192.0.2.1",
+        "192.0.2.2",
+    ]
     assert config["snapshot"]["master"] == 1
 
 
 def stop_one_controller_and_lose_another():
     prepare("ssh")
     job = ["--", "sh", "-c", f"echo $PPID && cat && {sys.executable} -m mcomp write 0 x"]
-    with started(0, *SCRATCH, "--on=m0", *job) as (stopped, (pid,)), started(2, *SCRATCH, "--on=m1", *job) as (lost, _):
+    with (
+        started(0, *SCRATCH, "--on=m0", *job) as (stopped, (pid,)),
+        started(2, *SCRATCH, "--on=m1", *job) as (lost, _),
+    ):
         kill(0, "STOP", f"-{pid}")
         lab.link(2, "cut")
         start = time.monotonic()

@@ -1,4 +1,6 @@
-"""Two actors of Ray store to one mapped array. The end of one harms neither the other one nor any store."""
+"""Two actors of Ray store to one mapped array. The end of one harms neither the other one nor any
+store.
+"""
 
 import contextlib
 import ctypes
@@ -14,7 +16,8 @@ import numpy as np
 import pytest
 from support import ROOT, TIMEOUT, wait_until
 
-# Ray reads some of them when it is imported. Without the first one, it listens on all addresses of the machine.
+# Ray reads some of them when it is imported. Without the first one, it listens on all addresses of
+# the machine.
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 import ray  # noqa: E402
@@ -62,18 +65,30 @@ ENDS = {
 
 @pytest.fixture(scope="module", autouse=True)
 def ray_cluster(cluster):
-    """Runs Ray, and checks that none of its processes and no pager remains. Orphans become children of this process."""
+    """Runs Ray, and checks that none of its processes and no pager remains. Orphans become children
+    of this process.
+    """
     assert ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0) == 0
     before = children()
     # The folder has sockets, so its path must be short.
-    with tempfile.TemporaryDirectory(prefix="ray-") as folder, pytest.MonkeyPatch.context() as patch:
+    with (
+        tempfile.TemporaryDirectory(prefix="ray-") as folder,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         for variable in ["HOME", "TMPDIR", "RAY_TMPDIR"]:
             patch.setenv(variable, folder)
-        # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing listens at this proxy.
+        # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing
+        # listens at this proxy.
         patch.setenv("http_proxy", "http://127.0.0.1:9")
         patch.setenv("no_proxy", "127.0.0.1,localhost")
         try:
-            ray.init("local", num_cpus=1, num_gpus=0, object_store_memory=80 << 20, include_dashboard=False)
+            ray.init(
+                "local",
+                num_cpus=1,
+                num_gpus=0,
+                object_store_memory=80 << 20,
+                include_dashboard=False,
+            )
             yield
         finally:
             ray.shutdown()
@@ -154,7 +169,9 @@ def test_tasks_run_on_the_node_of_their_shard(name):
     [head] = used_nodes()
     gcs, host = ray.get_runtime_context().gcs_address, table.shards[0].host
     # `ray start` joins only a cluster that listens on a public address.
-    options = RayParams(gcs_address=gcs, node_ip_address=host, num_cpus=1, num_gpus=0, object_store_memory=80 << 20)
+    options = RayParams(
+        gcs_address=gcs, node_ip_address=host, num_cpus=1, num_gpus=0, object_store_memory=80 << 20
+    )
     node = Node(options, shutdown_at_exit=False, spawn_reaper=False)
     try:
         wait_until(lambda: len(ray.nodes()) == 2)

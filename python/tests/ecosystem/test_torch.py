@@ -18,7 +18,9 @@ def returned(name, value, **options):
 
 
 def tied_model():
-    model = torch.nn.Sequential(torch.nn.Embedding(999, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 999))
+    model = torch.nn.Sequential(
+        torch.nn.Embedding(999, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 999)
+    )
     model[2].weight = model[0].weight
     return model.eval()
 
@@ -40,15 +42,27 @@ def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
 
 def test_types_and_views_return_exactly(name):
     matrix, waves = torch.rand(40, 40), torch.rand(3, dtype=torch.complex64)
-    dtypes = torch.bfloat16, torch.float16, torch.float8_e4m3fn, torch.bool, torch.uint16, torch.complex128
+    dtypes = (
+        torch.bfloat16,
+        torch.float16,
+        torch.float8_e4m3fn,
+        torch.bool,
+        torch.uint16,
+        torch.complex128,
+    )
     tensors = [
-        *(matrix.to(dtype) for dtype in dtypes), matrix[3:], matrix.T, matrix[:, 5], matrix[2].expand(7, 40), matrix[:0],
-        matrix.view(torch.uint8)[0, 1:], waves.conj(), waves.conj().imag, torch.tensor(7), torch.empty(0, 3),
-        torch.nn.Parameter(matrix), torch.nn.Parameter(matrix, False), torch.ones(2, requires_grad=True) * 2,
+        *(matrix.to(dtype) for dtype in dtypes), matrix[3:], matrix.T, matrix[:, 5],
+        matrix[2].expand(7, 40), matrix[:0], matrix.view(torch.uint8)[0, 1:], waves.conj(),
+        waves.conj().imag, torch.tensor(7), torch.empty(0, 3), torch.nn.Parameter(matrix),
+        torch.nn.Parameter(matrix, False), torch.ones(2, requires_grad=True) * 2,
     ]  # fmt: skip
     for group in [tensors, tensors[6:12:5] + [matrix[0, 1:]], *([tensor] for tensor in tensors)]:
         for found, tensor in zip(returned(name, group), group, strict=True):
-            assert (type(found), found.dtype, found.shape) == (type(tensor), tensor.dtype, tensor.shape)
+            assert (type(found), found.dtype, found.shape) == (
+                type(tensor),
+                tensor.dtype,
+                tensor.shape,
+            )
             assert (found.tolist(), found.requires_grad) == (tensor.tolist(), tensor.requires_grad)
     assert matrix.untyped_storage().resizable()
 
@@ -84,7 +98,11 @@ def test_a_pickled_module_has_its_tensors_in_the_shared_copy(name):
 
 
 def test_other_tensors_are_rejected(name):
-    for tensor in torch.eye(2).to_sparse(), torch.empty(2, device="meta"), torch.nested.nested_tensor([torch.ones(1)]):
+    for tensor in (
+        torch.eye(2).to_sparse(),
+        torch.empty(2, device="meta"),
+        torch.nested.nested_tensor([torch.ones(1)]),
+    ):
         with pytest.raises(TypeError, match="allow_pickle"):
             mcomp.put(name, {"a": tensor})
     freed = torch.ones(9)
@@ -95,15 +113,23 @@ def test_other_tensors_are_rejected(name):
 
 def test_a_forged_tensor_is_rejected():
     def decode(**changes):
-        leaf = {"kind": "tensor", "dtype": "int64", "shape": [8], "strides": [1], "offset": 0, "buffer": 0}
+        leaf = {
+            "kind": "tensor",
+            "dtype": "int64",
+            "shape": [8],
+            "strides": [1],
+            "offset": 0,
+            "buffer": 0,
+        }
         leaf |= {"requires_grad": False, "is_parameter": False} | changes
         tree = json.dumps({"buffers": [64], "leaves": [leaf], "value": ["leaf", 0]}).encode()
         return _codec.decode(b"mcomp.o1" + struct.pack("<Q", len(tree)) + tree + bytes(128), False)
 
     assert decode().tolist() == [0] * 8
     for changes in [
-        {"shape": [9]}, {"offset": 1}, {"offset": -1}, {"strides": [-1]}, {"strides": [2**61]}, {"strides": []},
-        {"dtype": "load"}, {"dtype": "qint8"}, {"shape": [2**62] * 2, "strides": [0, 0]}, {"requires_grad": True},
+        {"shape": [9]}, {"offset": 1}, {"offset": -1}, {"strides": [-1]}, {"strides": [2**61]},
+        {"strides": []}, {"dtype": "load"}, {"dtype": "qint8"},
+        {"shape": [2**62] * 2, "strides": [0, 0]}, {"requires_grad": True},
     ]:  # fmt: skip
         with pytest.raises(mcomp.UsageError):
             decode(**changes)

@@ -1,7 +1,8 @@
 """`Array`: an array in the memory of a cluster.
 
-An array is a handle of one allocation and a `View` of its elements. It never looks up its name again: the servers reject
-its requests after the allocation has ended. The array of a shard has the same handle, and a view of some rows.
+An array is a handle of one allocation and a `View` of its elements. It never looks up its name
+again: the servers reject its requests after the allocation has ended. The array of a shard has the
+same handle, and a view of some rows.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ _JOBLIB_PROTOCOL = 3
 class Array(Operators):
     """An array in the memory of a cluster. Every process with the same name uses the same memory.
 
-    `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take all indices of NumPy, and the last duplicate
-    wins. `a[i] += 1` is a read and a write, not an atomic operation: see `add_at`. An access is atomic inside one block of
-    4 KiB, so rows of 2**n bytes up to that size never tear: see `align_rows` of `create`. `a + 1` and `a == 0` are a
-    `TypeError`: compute with `a[...]` or `map`. After the array was removed or replaced, each access raises
+    `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take all indices of NumPy,
+    and the last duplicate wins. `a[i] += 1` is a read and a write, not an atomic operation: see
+    `add_at`. An access is atomic inside one block of 4 KiB, so rows of 2**n bytes up to that size
+    never tear: see `align_rows` of `create`. `a + 1` and `a == 0` are a `TypeError`: compute with
+    `a[...]` or `map`. After the array was removed or replaced, each access raises
     `FileNotFoundError`.
     """
 
@@ -104,27 +106,35 @@ class Array(Operators):
 
     @property
     def addr(self) -> int:
-        """First address in the cluster; a split array has none. Calls with it continue after the array has ended."""
+        """First address in the cluster; a split array has none. Calls with it continue after the
+        array has ended.
+        """
         if self._allocation.is_split:
             raise AttributeError("addr")
         return self._allocation.addr + self._whole.offset
 
     @property
     def shards(self) -> tuple[_shards.Shard, ...]:
-        """The rows of each server, in their order. A row that spans two servers belongs to that of its first byte."""
+        """The rows of each server, in their order. A row that spans two servers belongs to that of
+        its first byte.
+        """
         found = _shards.rows_by_server(self._handle, self._whole)
         return tuple(_shards.Shard(server, rows, self._with_rows(rows)) for server, rows in found)
 
     @property
     def local(self) -> Array:
-        """The rows on this machine, perhaps none, as a view. Raises `ValueError` unless they are adjacent."""
+        """The rows on this machine, perhaps none, as a view. Raises `ValueError` unless they are
+        adjacent.
+        """
         return self._with_rows(_shards.local_rows(self._handle, self._whole, self._name))
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
-        """A Dask array that reads this one when it is computed. `chunks` is Dask's, but no chunk crosses a shard.
+        """A Dask array that reads this one when it is computed. `chunks` is Dask's, but no chunk
+        crosses a shard.
 
-        With a `Client`, each chunk is read on the machine of its shard, and the result can only be computed by that client.
-        Each call gives a new token, so Dask reuses no result of an earlier call.
+        With a `Client`, each chunk is read on the machine of its shard, and the result can only be
+        computed by that client. Each call gives a new token, so Dask reuses no result of an earlier
+        call.
         """
         from mcomp import _dask
 
@@ -156,7 +166,14 @@ class Array(Operators):
     def __reduce__(self) -> tuple[Any, ...]:
         identity = _pickles.identity_of(self._handle)
         allocation = self._allocation
-        return _unpickle, (identity, self.name, allocation.addr, allocation.generation, self._mode, self._rows)
+        return _unpickle, (
+            identity,
+            self.name,
+            allocation.addr,
+            allocation.generation,
+            self._mode,
+            self._rows,
+        )
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         load, arguments = self.__reduce__()
@@ -165,7 +182,14 @@ class Array(Operators):
         return load, arguments
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
-        return "mcomp.Array", self._handle.name, self._allocation.generation, self._mode, self._rows, self._checksum()
+        return (
+            "mcomp.Array",
+            self._handle.name,
+            self._allocation.generation,
+            self._mode,
+            self._rows,
+            self._checksum(),
+        )
 
     def _checksum(self) -> int:
         start, end = self._bytes()
@@ -182,7 +206,8 @@ class Array(Operators):
         if needs_cast:
             raise make(
                 "usage",
-                f"{self.name!r} has dtype {self.dtype}, and converting it to {dtype} requires a copy: omit copy=False",
+                f"{self.name!r} has dtype {self.dtype}, "
+                f"and converting it to {dtype} requires a copy: omit copy=False",
             )
         try:
             return self.mapped()
@@ -195,7 +220,9 @@ class Array(Operators):
         return found[()] if is_element(index, view) else found
 
     def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
-        """Returns `[a[i] for i in ids]`, in one round trip. A `DataLoader` of PyTorch calls this for each batch."""
+        """Returns `[a[i] for i in ids]`, in one round trip. A `DataLoader` of PyTorch calls this
+        for each batch.
+        """
         positions = np.asarray(ids)
         return list(self[positions]) if positions.size > 0 else []
 
@@ -210,22 +237,33 @@ class Array(Operators):
         if not isinstance(out, np.ndarray):
             raise TypeError(f"out has type {type(out).__name__}: pass a NumPy array")
         if out.shape != view.shape or out.dtype != view.dtype:
-            text = f"out has shape {out.shape} and dtype {out.dtype}: pass an array with shape {view.shape} and dtype {view.dtype}"
+            text = (
+                f"out has shape {out.shape} and dtype {out.dtype}: "
+                f"pass an array with shape {view.shape} and dtype {view.dtype}"
+            )
             raise make("usage", text)
         self._read(view, np.asarray(out))
         return out
 
-    def write(self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None) -> None:
-        """Like `a[index] = values`. With `signal=(counters, i)`, it then adds 1 to the integer `counters[i]`, exactly once.
+    def write(
+        self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None
+    ) -> None:
+        """Like `a[index] = values`. With `signal=(counters, i)`, it then adds 1 to the integer
+        `counters[i]`, exactly once.
 
-        A process that sees the new count also sees all values. The count never grows after an incomplete write. Up to 1 MiB
-        take one round trip if one server without replicas has the elements and the counter, and otherwise two.
+        A process that sees the new count also sees all values. The count never grows after an
+        incomplete write. Up to 1 MiB take one round trip if one server without replicas has the
+        elements and the counter, and otherwise two.
         """
         if signal is None:
             self[index] = values
             return
-        if not (isinstance(signal, (tuple, list)) and len(signal) == 2 and isinstance(signal[0], Array)):
-            raise TypeError(f"invalid signal {signal!r}: pass a pair of an mcomp.Array and an index")
+        if not (
+            isinstance(signal, (tuple, list)) and len(signal) == 2 and isinstance(signal[0], Array)
+        ):
+            raise TypeError(
+                f"invalid signal {signal!r}: pass a pair of an mcomp.Array and an index"
+            )
         counters, counter_index = signal
         counter = counters._counter(counter_index)
         _signals.write(self._handle, *self._assignment(index, values), self._name, counter)
@@ -235,7 +273,9 @@ class Array(Operators):
         return out
 
     def _zeros(self, view: View) -> NDArray[Any]:
-        """A private array for the elements of a view. NumPy never writes the padding of records, so it stays zero."""
+        """A private array for the elements of a view. NumPy never writes the padding of records, so
+        it stays zero.
+        """
         return np.zeros(view.shape, view.dtype, self._order)  # type: ignore[call-overload]
 
     def _assignment(self, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
@@ -245,20 +285,29 @@ class Array(Operators):
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
 
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
-        """The offset and the bytes of an assignment to contiguous elements, or to adjacent rows with their padding."""
+        """The offset and the bytes of an assignment to contiguous elements, or to adjacent rows
+        with their padding.
+        """
         view, data = self._assignment(index, value)
         if view.nbytes == 0:
             return 0, b""
         if view.is_contiguous():
             return view.offset, data.tobytes()
         if not view.is_rows_of(self._whole):
-            raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them outside the batch")
+            raise make(
+                "usage",
+                f"the elements {index!r} of {self.name!r} are not contiguous: "
+                "assign them outside the batch",
+            )
         return view.offset, _transfer.padded(view, data).tobytes()
 
     def _check_writable(self) -> None:
         if self._mode == "r":
             _values.check_mutable(self._allocation)
-            raise make("usage", f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write")
+            raise make(
+                "usage",
+                f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write",
+            )
 
     # Mappings
 
@@ -270,15 +319,18 @@ class Array(Operators):
         _mappings.sync(memory)
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NDArray[Any]:
-        """The shared memory itself as a NumPy array. `mcomp.sync` waits until the servers have its stores.
+        """The shared memory itself as a NumPy array. `mcomp.sync` waits until the servers have its
+        stores.
 
-        The memory stays mapped while a part of the array is in use. That holds after `remove` too. After a restore, an
-        access ends the process, as with a mapped file that was truncated.
+        The memory stays mapped while a part of the array is in use. That holds after `remove` too.
+        After a restore, an access ends the process, as with a mapped file that was truncated.
 
-        Mode "r" gives an array for reading only. A store that ignores NumPy's flag ends the process. For an array that was
-        attached with mode "r+", that protection ends when this process also maps it for writing.
+        Mode "r" gives an array for reading only. A store that ignores NumPy's flag ends the
+        process. For an array that was attached with mode "r+", that protection ends when this
+        process also maps it for writing.
 
-        The result is a subclass of ndarray. Its views pickle by name, and its copies are plain arrays.
+        The result is a subclass of ndarray. Its views pickle by name, and its copies are plain
+        arrays.
 
         `prefetch` fetches all pages now. That saves round trips if the accesses are random.
         """
@@ -295,7 +347,9 @@ class Array(Operators):
             prefetch=prefetch,
         )
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return _mapped.new(self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0)
+        return _mapped.new(
+            self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0
+        )
 
     def __dlpack__(
         self,
@@ -305,18 +359,24 @@ class Array(Operators):
         dl_device: tuple[int, int] | None = None,
         copy: bool | None = None,
     ) -> Any:
-        """Exports the result of `mapped`, or with `copy=True` that of `read`. Otherwise it raises `BufferError`."""
-        return _mapped.to_dlpack(self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device)
+        """Exports the result of `mapped`, or with `copy=True` that of `read`. Otherwise it raises
+        `BufferError`.
+        """
+        return _mapped.to_dlpack(
+            self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device
+        )
 
     def __dlpack_device__(self) -> tuple[int, int]:
         return _mapped.DLPACK_CPU
 
     @contextmanager
     def map_release(self) -> Iterator[NDArray[Any]]:
-        """A private copy for a `with` block. At its end, only the changed bytes are written; after an exception, none.
+        """A private copy for a `with` block. At its end, only the changed bytes are written; after
+        an exception, none.
 
-        So many processes can change different elements of one page, such as columns. This works with replicas too, and needs
-        twice the size of the array in this process. Storing the value that an element had is no change.
+        So many processes can change different elements of one page, such as columns. This works
+        with replicas too, and needs twice the size of the array in this process. Storing the value
+        that an element had is no change.
         """
         self._check_writable()
         start, end = self._bytes()
@@ -330,62 +390,83 @@ class Array(Operators):
             memory.release()
         except NotFoundError as error:
             raise make(
-                "not_found", f"{self.name!r} was removed or replaced during the `with` block: attach it again"
+                "not_found",
+                f"{self.name!r} was removed or replaced during the `with` block: attach it again",
             ) from error
 
     # Atomic operations
 
     def add_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.add.at`, computed by the servers. Every duplicate counts, and no concurrent addition is lost.
+        """Like `np.add.at`, computed by the servers. Every duplicate counts, and no concurrent
+        addition is lost.
 
-        The elements are native integers, which wrap around, float32 or float64. `values` broadcast, and are cast by
-        "same_kind". Each element changes atomically and exactly once, and the whole call is not atomic. A task that Dask or
-        Ray runs again adds again.
+        The elements are native integers, which wrap around, float32 or float64. `values` broadcast,
+        and are cast by "same_kind". Each element changes atomically and exactly once, and the whole
+        call is not atomic. A task that Dask or Ray runs again adds again.
         """
         self._accumulate("add", index, values)
 
     def min_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.minimum.at`, with the rules of `add_at`. NaN propagates. A repetition is harmless."""
+        """Like `np.minimum.at`, with the rules of `add_at`. NaN propagates. A repetition is
+        harmless.
+        """
         self._accumulate("min", index, values)
 
     def max_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.maximum.at`, with the rules of `add_at`. NaN propagates. A repetition is harmless."""
+        """Like `np.maximum.at`, with the rules of `add_at`. NaN propagates. A repetition is
+        harmless.
+        """
         self._accumulate("max", index, values)
 
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
         self._check_writable()
-        _accumulate.accumulate(self._handle, operation, self._whole.select(index), self._order, values, self._name)
+        _accumulate.accumulate(
+            self._handle, operation, self._whole.select(index), self._order, values, self._name
+        )
 
     def add(self, index: Any, value: int) -> int:
-        """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and done exactly once."""
+        """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and
+        done exactly once.
+        """
         self._check_writable()
         view = self._integer(index)
         return _from_bits(view, self._handle.add(view.offset, operator.index(value) % 2**64))
 
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
-        """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was. Atomic, and done once."""
+        """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was.
+        Atomic, and done once.
+        """
         self._check_writable()
         view = self._integer(index)
-        swapped, _ = self._handle.compare_exchange(view.offset, _to_bits(view, expected), _to_bits(view, new))
+        swapped, _ = self._handle.compare_exchange(
+            view.offset, _to_bits(view, expected), _to_bits(view, new)
+        )
         return swapped
 
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
-        """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See `Cluster.wait`."""
+        """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See
+        `Cluster.wait`.
+        """
         view = self._integer(index)
         bits = self._handle.wait(view.offset, _to_bits(view, seen), timeout)
         if bits is None:
-            raise make("timeout", f"element {index!r} of {self.name!r} is still {seen} after {timeout} s")
+            raise make(
+                "timeout", f"element {index!r} of {self.name!r} is still {seen} after {timeout} s"
+            )
         return _from_bits(view, bits)
 
     def notify(self, index: Any) -> bool:
-        """Lets all callers of `wait` for this integer read it again, after a mapped store. Returns whether any slept."""
+        """Lets all callers of `wait` for this integer read it again, after a mapped store. Returns
+        whether any slept.
+        """
         return self._handle.notify(self._integer(index).offset)
 
     def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
-        """Waits until `parties` callers have arrived at one integer of 8 bytes, and returns the number of the round, from 1.
+        """Waits until `parties` callers have arrived at one integer of 8 bytes, and returns the
+        number of the round, from 1.
 
-        The integer is zero before the first round, and counts all arrivals. A call takes two round trips. After `timeout`
-        seconds it takes its arrival back, and raises `TimeoutError`.
+        The integer is zero before the first round, and counts all arrivals. A call takes two round
+        trips. After `timeout` seconds it takes its arrival back, and raises `TimeoutError`.
         """
         handle, offset = self._counter(index)
         return handle.barrier_at(offset, _signals.parties_of(parties), timeout)
@@ -397,8 +478,13 @@ class Array(Operators):
     def _integer(self, index: Any) -> View:
         view = self._whole.select(index)
         if view.size != 1 or view.dtype.str not in ("<i8", "<u8"):
-            text = f"{index!r} selects {view.size} elements of {view.dtype}: select exactly one int64 or uint64"
-            raise make("usage", f"{text}, or use add_at() to add to several elements or other types")
+            text = (
+                f"{index!r} selects {view.size} elements of {view.dtype}: "
+                "select exactly one int64 or uint64"
+            )
+            raise make(
+                "usage", f"{text}, or use add_at() to add to several elements or other types"
+            )
         return view
 
 
@@ -446,7 +532,9 @@ def put(
     label = _label.encode(view, order)
     parts = placement.parts_of_array(core, view, order)
     memory = _transfer.padded(*view.in_memory_order(data, order))
-    allocation = _values.store(core, name, memory, view.padded_bytes, (label, *labels), replace, parts)
+    allocation = _values.store(
+        core, name, memory, view.padded_bytes, (label, *labels), replace, parts
+    )
     return Array(core, allocation, "r+")
 
 
@@ -465,11 +553,16 @@ def _unpickle(
     rows: tuple[int, int] | None,
     _checksum: int | None = None,
 ) -> Array:
-    """The array of a pickle, which may have another name by now. The checksum only serves the hash of the pickle."""
+    """The array of a pickle, which may have another name by now. The checksum only serves the hash
+    of the pickle.
+    """
     core = _pickles.client_of(*identity).core
     allocation = core.find_at(addr)
     if allocation is None or allocation.generation != generation:
-        raise make("not_found", f"{name!r} was removed, replaced or restored after it was pickled: attach it again")
+        raise make(
+            "not_found",
+            f"{name!r} was removed, replaced or restored after it was pickled: attach it again",
+        )
     array = Array(core, allocation, mode)
     return array if rows is None else array._with_rows(slice(*rows))
 

@@ -15,12 +15,19 @@ from mcomp._errors import make
 
 Operation = Literal["add", "min", "max"]
 
-_TYPES = {np.dtype(name).str: name for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8")}
+_TYPES = {
+    np.dtype(name).str: name
+    for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8")
+}
 """Names of the types in which servers compute, by their `dtype.str`."""
 
 
-def accumulate(handle: _core.Cluster, operation: Operation, view: View, order: str, values: Any, name: str) -> None:
-    """Combines each element of a view with its value. `name` is for the progress bar and for errors."""
+def accumulate(
+    handle: _core.Cluster, operation: Operation, view: View, order: str, values: Any, name: str
+) -> None:
+    """Combines each element of a view with its value. `name` is for the progress bar and for
+    errors.
+    """
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
     if view.size > 0:
@@ -30,12 +37,18 @@ def accumulate(handle: _core.Cluster, operation: Operation, view: View, order: s
 
 def _check(view: View, operation: Operation) -> None:
     if view.dtype.str not in _TYPES:
-        raise TypeError(f"{operation}_at does not support dtype {view.dtype}: use native integers, float32 or float64")
-    strides = [stride for length, stride in zip(view.shape, view.strides, strict=True) if length > 1]
+        raise TypeError(
+            f"{operation}_at does not support dtype {view.dtype}: "
+            "use native integers, float32 or float64"
+        )
+    strides = [
+        stride for length, stride in zip(view.shape, view.strides, strict=True) if length > 1
+    ]
     if any(offset % view.dtype.itemsize for offset in (view.offset, *strides)):
         raise make(
             "usage",
-            f"the {view.dtype} elements are not aligned, which {operation}_at requires: create the structured dtype with align=True",
+            f"the {view.dtype} elements are not aligned, which {operation}_at requires: "
+            "create the structured dtype with align=True",
         )
 
 
@@ -46,7 +59,12 @@ def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[An
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
     cast = array.astype(dtype, casting="unsafe" if is_untyped else "same_kind", copy=False)
     # A sum wraps to the same result in each type. A comparison does not.
-    if operation != "add" and dtype.kind != "f" and not np.can_cast(array.dtype, dtype) and array.size > 0:
+    if (
+        operation != "add"
+        and dtype.kind != "f"
+        and not np.can_cast(array.dtype, dtype)
+        and array.size > 0
+    ):
         for value in (int(array.min()), int(array.max())):
             if not np.iinfo(dtype).min <= value <= np.iinfo(dtype).max:
                 raise OverflowError(f"{value} is out of bounds for {dtype}: clip the values")

@@ -1,4 +1,6 @@
-"""Values for the elements of a `View`, converted and broadcast by the rules of NumPy. All errors come before a request."""
+"""Values for the elements of a `View`, converted and broadcast by the rules of NumPy. All errors
+come before a request.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +32,19 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
 
 
 def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:
-    """Broadcasts a value for an index with arrays. It may have further leading dimensions of length 1."""
+    """Broadcasts a value for an index with arrays. It may have further leading dimensions of length
+    1.
+    """
     if view.kind is Kind.MASK and value.ndim > 1:
         raise TypeError(
-            f"too many dimensions ({value.ndim}) for assignment through a boolean mask: pass a scalar or a 1-dimensional value"
+            f"too many dimensions ({value.ndim}) for assignment through a boolean mask: "
+            "pass a scalar or a 1-dimensional value"
         )
     try:
         return np.broadcast_to(value.reshape(value.shape[-len(view.shape) :]), view.shape)
     except ValueError:
-        text = f"value array of shape {value.shape} could not be broadcast to indexing result of shape {view.shape}"
+        text = (
+            f"value array of shape {value.shape} could not be broadcast to indexing result of "
+            f"shape {view.shape}"
+        )
         raise ValueError(f"shape mismatch: {text}") from None

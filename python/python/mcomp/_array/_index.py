@@ -1,10 +1,11 @@
 """The rules of NumPy for an index: which elements it selects, and in which shape.
 
-Example: an array has the shape (100, 8) and the strides (32, 4). The index `[7, 0, 7], 2:5` gives the shape (3, 3), the
-strides (0, 4), the offset 8, and one `Lookup` with the positions [[7], [0], [7]] and the stride 32.
+Example: an array has the shape (100, 8) and the strides (32, 4). The index `[7, 0, 7], 2:5` gives
+the shape (3, 3), the strides (0, 4), the offset 8, and one `Lookup` with the positions [[7], [0],
+[7]] and the stride 32.
 
-No array of integers is copied or converted here, so a large one needs no further memory. The errors are those of NumPy:
-a rejected index is tried on an ndarray whose elements have no bytes.
+No array of integers is copied or converted here, so a large one needs no further memory. The errors
+are those of NumPy: a rejected index is tried on an ndarray whose elements have no bytes.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class Kind(enum.Enum):
 
 @dataclass(slots=True)
 class Lookup:
-    """Checked positions in one dimension of an array. They have the dimensions of the result, or the length 1 there."""
+    """Checked positions in one dimension of an array. They have the dimensions of the result, or
+    the length 1 there.
+    """
 
     positions: NDArray[Any]
     stride: int
@@ -44,7 +47,9 @@ class Lookup:
 
     def offsets(self) -> NDArray[np.int64]:
         """The positions in bytes, as a new array in C order."""
-        offsets: NDArray[np.int64] = np.multiply(self.positions, self.stride, dtype=np.int64, order="C")
+        offsets: NDArray[np.int64] = np.multiply(
+            self.positions, self.stride, dtype=np.int64, order="C"
+        )
         if self.period:
             offsets %= self.period
         return offsets
@@ -128,8 +133,13 @@ class _IndexArray:
             if is_wide:
                 array = array.view(array.dtype.str.replace("u", "i"))
             return array.shape, (array,)
-        if any(own not in (0, length) for own, length in zip(array.shape, self.lengths, strict=True)):
-            raise IndexError(f"a mask of shape {array.shape} does not match the indexed dimensions {self.lengths}")
+        if any(
+            own not in (0, length) for own, length in zip(array.shape, self.lengths, strict=True)
+        ):
+            raise IndexError(
+                f"a mask of shape {array.shape} does not match the indexed dimensions "
+                f"{self.lengths}"
+            )
         if array.ndim == 0:
             return (int(array),), ()
         positions = array.nonzero()
@@ -145,8 +155,12 @@ class _IndexArray:
         return Lookup(positions, stride, length * stride if lowest < 0 else 0)
 
 
-def _with_arrays(basic: Selection, arrays: list[_IndexArray], are_adjacent: bool, kind: Kind) -> Selection:
-    """Inserts the dimensions of the arrays: in their place if they are adjacent, and otherwise in front."""
+def _with_arrays(
+    basic: Selection, arrays: list[_IndexArray], are_adjacent: bool, kind: Kind
+) -> Selection:
+    """Inserts the dimensions of the arrays: in their place if they are adjacent, and otherwise in
+    front.
+    """
     lengths, steps, offset, _, _ = basic
     shapes, positions = zip(*(array.positions() for array in arrays), strict=True)
     common = shapes[0] if len(shapes) == 1 else np.broadcast_shapes(*shapes)
@@ -160,7 +174,9 @@ def _with_arrays(basic: Selection, arrays: list[_IndexArray], are_adjacent: bool
         for dimension, each in enumerate(of_array):
             before = at + len(common) - each.ndim
             after = len(lengths) - at
-            lookup = array.lookup(dimension, each.reshape((1,) * before + each.shape + (1,) * after))
+            lookup = array.lookup(
+                dimension, each.reshape((1,) * before + each.shape + (1,) * after)
+            )
             if each.size == 1:
                 offset += lookup.offsets().item()
             else:
@@ -169,7 +185,9 @@ def _with_arrays(basic: Selection, arrays: list[_IndexArray], are_adjacent: bool
 
 
 def _part(part: Any) -> Any:
-    """A part of an index as None, `...`, a slice, an int, a mask, or an array of integers with dimensions."""
+    """A part of an index as None, `...`, a slice, an int, a mask, or an array of integers with
+    dimensions.
+    """
     if type(part) is int or type(part) is slice or part is None or part is ...:
         return part
     if isinstance(part, (np.ndarray, bool, np.bool_)):

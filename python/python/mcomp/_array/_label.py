@@ -1,6 +1,7 @@
 """The label of an allocation that holds an array: its dtype, its shape and its order, as JSON.
 
-An array with padded rows also has "row_stride": the smallest power of two that holds the bytes of a row.
+An array with padded rows also has "row_stride": the smallest power of two that holds the bytes of a
+row.
 
 A dtype is described as one of:
 
@@ -30,7 +31,9 @@ from mcomp._errors import make
 from mcomp._values import ARRAY, OBJECT
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
-"""The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such as "M8[s/0]"."""
+"""The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such
+as "M8[s/0]".
+"""
 
 _MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 """The exceptions with which json and NumPy reject a description."""
@@ -46,7 +49,9 @@ def encode(view: View, order: str) -> tuple[str, str]:
         text = json.dumps(description, separators=(",", ":"))
         if parse(text)[0] == view:
             return ARRAY, text
-    raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with a different dtype")
+    raise TypeError(
+        f"{view.dtype!r} cannot be stored exactly: store a view() with a different dtype"
+    )
 
 
 def decode(allocation: Allocation) -> tuple[View, str]:
@@ -54,7 +59,9 @@ def decode(allocation: Allocation) -> tuple[View, str]:
     labels = dict(allocation.labels)
     text = labels.get(ARRAY)
     if OBJECT in labels:
-        raise make("usage", f"{allocation.name!r} is an immutable object, not an array: load it with get()")
+        raise make(
+            "usage", f"{allocation.name!r} is an immutable object, not an array: load it with get()"
+        )
     if text is None:
         raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")
     try:
@@ -62,8 +69,13 @@ def decode(allocation: Allocation) -> tuple[View, str]:
     except _MALFORMED as error:
         raise make("usage", f"{allocation.name!r} has an invalid array label: {error}") from error
     if view.padded_bytes > allocation.size:
-        problem = f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
-        raise make("usage", f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()")
+        problem = (
+            f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
+        )
+        raise make(
+            "usage",
+            f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()",
+        )
     return view, order
 
 
@@ -77,7 +89,10 @@ def parse(text: str) -> tuple[View, str]:
     if "row_stride" in description:
         view = view.with_aligned_rows(order)
         if description["row_stride"] != view.strides[0]:
-            raise ValueError(f"row_stride is {description['row_stride']!r}, but these rows need {view.strides[0]}")
+            raise ValueError(
+                f"row_stride is {description['row_stride']!r}, "
+                f"but these rows need {view.strides[0]}"
+            )
     return view, order
 
 
@@ -87,10 +102,13 @@ def _check(view: View, order: str) -> None:
     shape = view.shape
     if dtype.hasobject:
         raise TypeError(
-            f"dtype {dtype} contains Python objects, which cannot be shared between processes: use a fixed-size dtype"
+            f"dtype {dtype} contains Python objects, which cannot be shared between processes: "
+            "use a fixed-size dtype"
         )
     if dtype.itemsize <= 0:
-        raise make("usage", f"dtype {dtype} has an item size of zero: specify a length, as in 'S16'")
+        raise make(
+            "usage", f"dtype {dtype} has an item size of zero: specify a length, as in 'S16'"
+        )
     if order not in ("C", "F"):
         raise make("usage", f"invalid order {order!r}: use 'C' or 'F'")
     if any(length < 0 for length in shape):
@@ -103,17 +121,28 @@ def _check(view: View, order: str) -> None:
 
 def _describe(dtype: np.dtype[Any]) -> Any:
     if dtype.metadata:
-        raise TypeError(f"the metadata {dict(dtype.metadata)} of dtype {dtype} cannot be stored: store a view() without it")
+        raise TypeError(
+            f"the metadata {dict(dtype.metadata)} of dtype {dtype} cannot be stored: "
+            "store a view() without it"
+        )
     if dtype.subdtype is not None:
         return {"base": _describe(dtype.subdtype[0]), "shape": dtype.subdtype[1]}
     if dtype.fields is not None:
         if dtype.type not in (np.void, np.record):
             raise TypeError(
-                f"{dtype!r} is both a scalar type and a structured type: store a view() that is only one of them"
+                f"{dtype!r} is both a scalar type and a structured type: "
+                "store a view() that is only one of them"
             )
-        fields = [[name, _describe(dtype[name]), *dtype.fields[name][1:]] for name in dtype.names or ()]
+        fields = [
+            [name, _describe(dtype[name]), *dtype.fields[name][1:]] for name in dtype.names or ()
+        ]
         is_record = dtype.type is np.record
-        return {"fields": fields, "itemsize": dtype.itemsize, "aligned": dtype.isalignedstruct, "record": is_record}
+        return {
+            "fields": fields,
+            "itemsize": dtype.itemsize,
+            "aligned": dtype.isalignedstruct,
+            "record": is_record,
+        }
     if dtype.type.__module__ != "numpy":
         return {"name": dtype.name, "byteorder": dtype.str[0]}
     return dtype.str
@@ -128,7 +157,12 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
             return dtype if dtype.str[0] == byteorder else dtype.newbyteorder(byteorder)
         case {"base": base, "shape": shape}:
             return np.dtype((_dtype_of(base), _shape_of(shape)))
-        case {"fields": list(fields), "itemsize": int(itemsize), "aligned": bool(is_aligned), "record": bool(is_record)}:
+        case {
+            "fields": list(fields),
+            "itemsize": int(itemsize),
+            "aligned": bool(is_aligned),
+            "record": bool(is_record),
+        }:
             dtype = _struct(fields, itemsize, is_aligned)
             return np.dtype((np.record, dtype)) if is_record else dtype
     raise ValueError(f"{described!r} is not a dtype")
@@ -149,7 +183,9 @@ def _registered(name: str) -> np.dtype[Any]:
     try:
         return _single(name)
     except TypeError as error:
-        raise ValueError(f"dtype {name} is unknown: install ml_dtypes, or import the package of that type") from error
+        raise ValueError(
+            f"dtype {name} is unknown: install ml_dtypes, or import the package of that type"
+        ) from error
 
 
 def _struct(fields: list[Any], itemsize: int, is_aligned: bool) -> np.dtype[Any]:

@@ -1,7 +1,8 @@
 """Special methods of an array for which the default of Python would be a wrong result.
 
-Other methods only add a remedy to an error of Python. Conversions and unary operators are missing, so Python raises
-`TypeError`. NumPy's functions read the array through `__array__`, and reject it as an output.
+Other methods only add a remedy to an error of Python. Conversions and unary operators are missing,
+so Python raises `TypeError`. NumPy's functions read the array through `__array__`, and reject it as
+an output.
 """
 
 from __future__ import annotations
@@ -31,7 +32,11 @@ class Operators(Unbuffered):
         def __getattr__(self, name: str) -> NoReturn:
             if name == "addr":
                 raise AttributeError("a split array has no address: use its name, or an index")
-            remedy = f": use a[...].{name} to work on a copy, or use map()" if hasattr(np.ndarray, name) else ""
+            remedy = (
+                f": use a[...].{name} to work on a copy, or use map()"
+                if hasattr(np.ndarray, name)
+                else ""
+            )
             raise AttributeError(f"a shared array has no attribute {name!r}{remedy}")
 
     def __len__(self) -> int:
@@ -53,7 +58,10 @@ class Operators(Unbuffered):
 
     def __bool__(self) -> bool:
         if any(length != 1 for length in self.shape):
-            raise ValueError(f"the truth value of an array of shape {self.shape} is ambiguous: use a[...].any() or a.size")
+            raise ValueError(
+                f"the truth value of an array of shape {self.shape} is ambiguous: "
+                "use a[...].any() or a.size"
+            )
         return bool(self.read())
 
     def __eq__(self, other: object) -> NoReturn:
@@ -64,7 +72,10 @@ class Operators(Unbuffered):
 
     def __add__(self, other: object) -> Any:
         if type(other) in (bool, int, float, complex) or isinstance(other, Operators):
-            raise TypeError("a shared array has no operators: compute with a[...], which is a copy, or use map()")
+            raise TypeError(
+                "a shared array has no operators: "
+                "compute with a[...], which is a copy, or use map()"
+            )
         # An operand such as an ndarray computes the result itself.
         return NotImplemented
 
@@ -74,9 +85,14 @@ class Operators(Unbuffered):
 
     # Without these methods, `a += ndarray` would bind `a` to a private sum.
     def __iadd__(self, other: object) -> NoReturn:
-        raise TypeError("a shared array has no operators: use add_at(), map(), or `a[...] += x`, which is not atomic")
+        raise TypeError(
+            "a shared array has no operators: "
+            "use add_at(), map(), or `a[...] += x`, which is not atomic"
+        )
 
-    __isub__ = __imul__ = __imatmul__ = __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = __iadd__
+    __isub__ = __imul__ = __imatmul__ = __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = (
+        __iadd__
+    )
     __ilshift__ = __irshift__ = __iand__ = __ior__ = __ixor__ = __iadd__
 
     # Without these methods, a copy would be a second handle of the same memory.
@@ -88,6 +104,8 @@ class Operators(Unbuffered):
 
 
 def read_only(copy: NDArray[Any]) -> NDArray[Any]:
-    """Protects a copy that stands where NumPy gives the array's own memory. A store to it would be lost."""
+    """Protects a copy that stands where NumPy gives the array's own memory. A store to it would be
+    lost.
+    """
     copy.flags.writeable = False
     return copy

@@ -1,7 +1,7 @@
 """Writes that add 1 to a counter when they are complete.
 
-The extension sends a short write together with its addition. A long one is an ordinary transfer, with a progress bar, and
-the addition follows it.
+The extension sends a short write together with its addition. A long one is an ordinary transfer,
+with a progress bar, and the addition follows it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ Counter = tuple[_core.Cluster, int]
 """A handle, and the offset of a word in it."""
 
 
-def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter) -> None:
+def write(
+    handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter
+) -> None:
     """Like `_transfer.write`, and then adds 1 to the counter."""
     nbytes = data.size * view.dtype.itemsize
     axis, length = view.run()
@@ -51,7 +53,9 @@ def parties_of(parties: int) -> int:
     return parties
 
 
-def _write_long(handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter) -> None:
+def _write_long(
+    handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter
+) -> None:
     counters, offset = counter
     # A counter that has ended or is unaligned prevents the write.
     counters.wait(offset, 0, 0)

@@ -1,10 +1,11 @@
 """Copies between a `View` of an allocation and a NumPy array of the same dtype and shape.
 
-A view of many runs is copied in pieces, so its offsets need little memory. No piece ends inside a run, and the pieces of a
-write follow each other, so the last duplicate wins.
+A view of many runs is copied in pieces, so its offsets need little memory. No piece ends inside a
+run, and the pieces of a write follow each other, so the last duplicate wins.
 
-The array, and those of the index, may be a mapping of the same allocation. As in NumPy, the result is then that of a copy
-through private memory. All functions are fastest after `View.in_memory_order`.
+The array, and those of the index, may be a mapping of the same allocation. As in NumPy, the result
+is then that of a copy through private memory. All functions are fastest after
+`View.in_memory_order`.
 """
 
 from __future__ import annotations
@@ -26,13 +27,17 @@ _MIN_RUNS = 1 << 13
 _MAX_RUNS = 1 << 16
 
 _BYTES_PER_RUN = 128
-"""Memory for one run in a piece, here and in the extension. Within the limits, a piece needs less than the whole array."""
+"""Memory for one run in a piece, here and in the extension. Within the limits, a piece needs less
+than the whole array.
+"""
 
 _RANGE_BYTES = 16
 """Bytes with which a request names one run."""
 
 _CLOSE = 4
-"""Elements that fill at least one in this many bytes of their range are read together with the gaps between them."""
+"""Elements that fill at least one in this many bytes of their range are read together with the gaps
+between them.
+"""
 
 Send = Callable[[NDArray[np.uint64], int, NDArray[Any]], None]
 """A call that changes runs. It takes their offsets, the length of each, and their bytes."""
@@ -86,7 +91,9 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
 
 
 def is_plain(value: Any) -> bool:
-    """Whether a value is an array that consists of its elements only. Other subclasses may have masks or units."""
+    """Whether a value is an array that consists of its elements only. Other subclasses may have
+    masks or units.
+    """
     kind = type(value)
     is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
     return isinstance(value, np.ndarray) and (kind is np.ndarray or is_mapped)
@@ -98,7 +105,9 @@ def order_of(array: NDArray[Any]) -> str:
 
 
 def copy_of(array: NDArray[Any]) -> NDArray[Any]:
-    """A copy in C order. NumPy's own copy would have old bytes of the heap in the padding of records."""
+    """A copy in C order. NumPy's own copy would have old bytes of the heap in the padding of
+    records.
+    """
     copy = np.zeros(array.shape, array.dtype)
     copy[...] = array
     return copy
@@ -127,7 +136,9 @@ def _send_piece(call: Send, view: View, data: NDArray[Any]) -> None:
 
 def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
     fields = {key: view.field(key) for key in view.dtype.names or ()}
-    with _display.progress(name, sum(field.nbytes for field in fields.values()), writes=True) as advance:
+    with _display.progress(
+        name, sum(field.nbytes for field in fields.values()), writes=True
+    ) as advance:
         for key, field in fields.items():
             write(handle, field, data[key], name)
             advance(field.nbytes)
@@ -139,7 +150,9 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
     if view.size <= max_size:
         _read_piece(handle, view, axis, out)
         return
-    is_input = _is_mapped(out) or any(np.may_share_memory(out, lookup.positions) for lookup in view.lookups)
+    is_input = _is_mapped(out) or any(
+        np.may_share_memory(out, lookup.positions) for lookup in view.lookups
+    )
     found = np.zeros(out.shape, out.dtype) if is_input else out
     with _display.progress(name, view.nbytes) as advance:
         for index, piece in _with_private_lookups(view).pieces(max_size):
@@ -159,11 +172,17 @@ def _read_piece(handle: _core.Cluster, view: View, axis: int, out: NDArray[Any])
     first, end = view.inner(axis).bounds()
     runs = np.empty((*view.shape[:axis], end - first), "u1")
     _gather(handle, offsets + first, end - first, runs)
-    out[...] = np.ndarray(view.shape, view.dtype, runs, -first, runs.strides[:-1] + view.strides[axis:])
+    out[...] = np.ndarray(
+        view.shape, view.dtype, runs, -first, runs.strides[:-1] + view.strides[axis:]
+    )
 
 
-def _gather(handle: _core.Cluster, offsets: NDArray[np.int64], length: int, out: NDArray[Any]) -> None:
-    """Reads runs. Short ones are read with their gaps, if that moves no more bytes than a list of them."""
+def _gather(
+    handle: _core.Cluster, offsets: NDArray[np.int64], length: int, out: NDArray[Any]
+) -> None:
+    """Reads runs. Short ones are read with their gaps, if that moves no more bytes than a list of
+    them.
+    """
     if len(offsets) == 1:
         handle.read_into(int(offsets[0]), out)
         return
@@ -199,7 +218,10 @@ def _piece_size(view: View, axis: int, uncut: int) -> int:
 
 
 def _with_private_lookups(view: View) -> View:
-    return replace(view, lookups=tuple(lookup.with_positions(_private(lookup.positions)) for lookup in view.lookups))
+    return replace(
+        view,
+        lookups=tuple(lookup.with_positions(_private(lookup.positions)) for lookup in view.lookups),
+    )
 
 
 def _private(array: NDArray[Any]) -> NDArray[Any]:

@@ -1,6 +1,7 @@
 """`View`: the positions of an array's elements in its allocation.
 
-A view is plain numbers, and the arrays of its index. It has no pointer to shared memory, so a debugger can show all of it.
+A view is plain numbers, and the arrays of its index. It has no pointer to shared memory, so a
+debugger can show all of it.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ BLOCK = 4096
 class View:
     """Elements of one type. `strides` and `offset` are in bytes.
 
-    The offset of an element is the sum of `offset`, its position times `strides`, and its entry in each of the `lookups`.
-    A dimension in which a lookup varies has the stride 0.
+    The offset of an element is the sum of `offset`, its position times `strides`, and its entry in
+    each of the `lookups`. A dimension in which a lookup varies has the stride 0.
     """
 
     dtype: np.dtype[Any]
@@ -38,7 +39,9 @@ class View:
 
     @classmethod
     def dense(cls, dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> View:
-        """A whole array. As in NumPy, the dimensions of a dtype such as "(3,)f4" become dimensions of the array."""
+        """A whole array. As in NumPy, the dimensions of a dtype such as "(3,)f4" become dimensions
+        of the array.
+        """
         while dtype.subdtype is not None:
             dtype, inner = dtype.subdtype
             shape += inner
@@ -49,17 +52,21 @@ class View:
         return cls(dtype, shape, tuple(strides))
 
     def with_aligned_rows(self, order: str) -> View:
-        """This dense array with a power of two as the stride of its rows. So no row crosses the border of a block."""
+        """This dense array with a power of two as the stride of its rows. So no row crosses the
+        border of a block.
+        """
         if order != "C" or not self.shape:
             raise make(
                 "usage",
-                f"shape {self.shape} in order {order!r} has no rows to align: use order 'C' and at least one dimension",
+                f"shape {self.shape} in order {order!r} has no rows to align: "
+                "use order 'C' and at least one dimension",
             )
         row = self.strides[0]
         if row > BLOCK:
             raise make(
                 "usage",
-                f"rows of {row} bytes are larger than a block ({BLOCK} bytes): omit align_rows, and protect the rows with a lock",
+                f"rows of {row} bytes are larger than a block ({BLOCK} bytes): "
+                "omit align_rows, and protect the rows with a lock",
             )
         stride = 1 << (row - 1).bit_length() if row > 0 else row
         return View(self.dtype, self.shape, (stride, *self.strides[1:]))
@@ -82,10 +89,17 @@ class View:
         return max(self.nbytes, self.shape[0] * self.strides[0])
 
     def select(self, index: Any) -> View:
-        """The elements of an index. They are always a subset of these elements, which have no lookups."""
+        """The elements of an index. They are always a subset of these elements, which have no
+        lookups.
+        """
         if isinstance(index, str):
             return self.field(index)
-        if self.dtype.names and type(index) is list and index and all(isinstance(name, str) for name in index):
+        if (
+            self.dtype.names
+            and type(index) is list
+            and index
+            and all(isinstance(name, str) for name in index)
+        ):
             return View(self.dtype[index], self.shape, self.strides, self.offset, kind=Kind.FIELDS)
         shape, strides, offset, lookups, kind = _index.select(self.shape, self.strides, index)
         return View(self.dtype, shape, strides, self.offset + offset, lookups, kind)
@@ -93,12 +107,19 @@ class View:
     def field(self, name: str) -> View:
         """One field of these records, which have no lookups."""
         if self.dtype.fields is None:
-            raise IndexError(f"cannot index with {name!r}, because dtype {self.dtype} has no fields")
+            raise IndexError(
+                f"cannot index with {name!r}, because dtype {self.dtype} has no fields"
+            )
         if name not in self.dtype.fields:
             raise ValueError(f"there is no field {name!r}: use one of {self.dtype.names}")
         dtype, offset, *_ = self.dtype.fields[name]
         inner = View.dense(dtype, (), "C")
-        return View(inner.dtype, self.shape + inner.shape, self.strides + inner.strides, self.offset + offset)
+        return View(
+            inner.dtype,
+            self.shape + inner.shape,
+            self.strides + inner.strides,
+            self.offset + offset,
+        )
 
     def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
         """This view and an array of its shape, both transposed so that C order follows the memory.
@@ -116,7 +137,9 @@ class View:
     def _transposed(self, axes: Sequence[int]) -> View:
         shape = tuple(self.shape[axis] for axis in axes)
         strides = tuple(self.strides[axis] for axis in axes)
-        lookups = tuple(lookup.with_positions(lookup.positions.transpose(axes)) for lookup in self.lookups)
+        lookups = tuple(
+            lookup.with_positions(lookup.positions.transpose(axes)) for lookup in self.lookups
+        )
         return View(self.dtype, shape, strides, self.offset, lookups, self.kind)
 
     def inner(self, axis: int) -> View:
@@ -135,7 +158,9 @@ class View:
         return first, last + self.dtype.itemsize
 
     def run(self) -> tuple[int, int]:
-        """The first axis and the bytes of each run: the elements that follow each other in the memory as in C order."""
+        """The first axis and the bytes of each run: the elements that follow each other in the
+        memory as in C order.
+        """
         axis = len(self.shape)
         length = self.dtype.itemsize
         while axis > 0 and (self.shape[axis - 1] <= 1 or self.strides[axis - 1] == length):
@@ -149,23 +174,33 @@ class View:
 
     def is_rows_of(self, whole: View) -> bool:
         """Whether the elements are adjacent whole rows of an array."""
-        return self.kind is Kind.BASIC and self.strides == whole.strides and self.inner(1) == whole.inner(1)
+        return (
+            self.kind is Kind.BASIC
+            and self.strides == whole.strides
+            and self.inner(1) == whole.inner(1)
+        )
 
     def offsets(self, axis: int) -> NDArray[np.int64]:
-        """The offset of the first element for each position in the dimensions before `axis`, in C order.
+        """The offset of the first element for each position in the dimensions before `axis`, in C
+        order.
 
         No lookup varies in a later dimension.
         """
-        offsets = np.full(self.shape[:axis] + (1,) * (len(self.shape) - axis), self.offset, np.int64)
+        offsets = np.full(
+            self.shape[:axis] + (1,) * (len(self.shape) - axis), self.offset, np.int64
+        )
         for lookup in self.lookups:
             offsets += lookup.offsets()
         for at, (length, stride) in enumerate(zip(self.shape[:axis], self.strides, strict=False)):
             if length > 1 and stride != 0:
-                offsets += (np.arange(length) * stride).reshape(-1, *[1] * (len(self.shape) - at - 1))
+                offsets += (np.arange(length) * stride).reshape(
+                    -1, *[1] * (len(self.shape) - at - 1)
+                )
         return offsets.ravel()
 
     def pieces(self, max_size: int) -> Iterator[tuple[tuple[slice, ...], View]]:
-        """Cuts a larger view into pieces of at most `max_size` elements, in C order. Each comes with its index.
+        """Cuts a larger view into pieces of at most `max_size` elements, in C order. Each comes
+        with its index.
 
         Inner dimensions stay whole if they fit into a piece.
         """
@@ -182,13 +217,20 @@ class View:
         shape, strides, offset, _, _ = _index.select(self.shape, self.strides, index)
         lookups = []
         for lookup in self.lookups:
-            own = (part if length > 1 else slice(None) for part, length in zip(index, lookup.positions.shape, strict=False))
+            own = (
+                part if length > 1 else slice(None)
+                for part, length in zip(index, lookup.positions.shape, strict=False)
+            )
             lookups.append(lookup.with_positions(lookup.positions[tuple(own)]))
-        return replace(self, shape=shape, strides=strides, offset=self.offset + offset, lookups=tuple(lookups))
+        return replace(
+            self, shape=shape, strides=strides, offset=self.offset + offset, lookups=tuple(lookups)
+        )
 
 
 def is_element(index: Any, view: View) -> bool:
-    """Whether NumPy treats the `view` of an index as a scalar, and not as an array without dimensions."""
+    """Whether NumPy treats the `view` of an index as a scalar, and not as an array without
+    dimensions.
+    """
     if view.shape or index is ... or isinstance(index, (str, list)):
         return False
     return not (isinstance(index, tuple) and any(part is ... for part in index))

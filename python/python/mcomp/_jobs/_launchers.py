@@ -1,7 +1,7 @@
 """Launchers: the ways to start the guard of a scratch cluster on each machine.
 
-The command starts guards through ssh and Slurm by itself. Dask and Ray need this process, and their workers must learn
-of the cluster.
+The command starts guards through ssh and Slurm by itself. Dask and Ray need this process, and their
+workers must learn of the cluster.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ class LaunchSpec:
         self._line = line
 
     def start_node_daemon(self, host: str) -> str:
-        """Starts the guard of this machine, and returns its output. It is no child, because workers kill those."""
+        """Starts the guard of this machine, and returns its output. It is no child, because workers
+        kill those.
+        """
         near, far = socket.socketpair()
         with near:
             with far:

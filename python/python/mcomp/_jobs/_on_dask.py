@@ -16,7 +16,7 @@ from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import make
 from mcomp._jobs._discovery import is_private
-from mcomp._jobs._launchers import LaunchSpec, Launcher
+from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _END_TIMEOUT = 10
 """Seconds for which a silent worker delays the end of the cluster."""
@@ -35,7 +35,9 @@ class DaskLauncher(Launcher):
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
         self._workers = sorted(worker_by_host.items())
         if not self._workers:
-            raise make("unavailable", "the Dask Client has no workers: call its wait_for_workers() first")
+            raise make(
+                "unavailable", "the Dask Client has no workers: call its wait_for_workers() first"
+            )
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
@@ -50,7 +52,8 @@ class DaskLauncher(Launcher):
             self._client.register_plugin(plugin)
             yield
         finally:
-            # Dask may have ended first. The exit of a forked child comes here too, and lacks the threads of the client.
+            # Dask may have ended first. The exit of a forked child comes here too, and lacks the
+            # threads of the client.
             with contextlib.suppress(Exception):
                 if self._client.status == "running" and os.getpid() == pid:
                     remove = self._client.scheduler.unregister_worker_plugin
@@ -63,9 +66,11 @@ async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
-    """Makes a scratch cluster the default of each worker, also of those that start later on its machines.
+    """Makes a scratch cluster the default of each worker, also of those that start later on its
+    machines.
 
-    A killed creator cannot remove the plugin, so the plugin also ends with the folder of the cluster.
+    A killed creator cannot remove the plugin, so the plugin also ends with the folder of the
+    cluster.
     """
 
     def __init__(self, config: str) -> None:

@@ -1,7 +1,8 @@
 """A scratch cluster on the nodes of Ray.
 
-Ray starts workers at any time, and a running job cannot change their environment. So the folder of the cluster gets a file
-that names the node and the job, and the default cluster of a worker looks for that file at each call.
+Ray starts workers at any time, and a running job cannot change their environment. So the folder of
+the cluster gets a file that names the node and the job, and the default cluster of a worker looks
+for that file at each call.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 from mcomp._errors import make
 from mcomp._jobs._discovery import import_ray, write_ray_marker
-from mcomp._jobs._launchers import TIMEOUT, LaunchSpec, Launcher
+from mcomp._jobs._launchers import TIMEOUT, Launcher, LaunchSpec
 
 
 class RayLauncher(Launcher):
@@ -22,12 +23,16 @@ class RayLauncher(Launcher):
         ray = import_ray()
         if not ray.is_initialized():
             raise make("usage", "this process is not connected to Ray: call ray.init() first")
-        self._nodes = sorted((node["NodeManagerAddress"], node["NodeID"]) for node in ray.nodes() if node["Alive"])
+        self._nodes = sorted(
+            (node["NodeManagerAddress"], node["NodeID"]) for node in ray.nodes() if node["Alive"]
+        )
         super().__init__(*(f"--machine={host}" for host, _ in self._nodes))
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         host, node = self._nodes[machine]
-        return import_ray().get(_submit(node, LaunchSpec.start_node_daemon, launch_spec, host), timeout=TIMEOUT)
+        return import_ray().get(
+            _submit(node, LaunchSpec.start_node_daemon, launch_spec, host), timeout=TIMEOUT
+        )
 
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:
@@ -39,7 +44,9 @@ class RayLauncher(Launcher):
             try:
                 ray.get(task, timeout=TIMEOUT)
             except ray.exceptions.RayError as error:
-                raise make("unavailable", f"the cluster did not start on {host}: {error}") from error
+                raise make(
+                    "unavailable", f"the cluster did not start on {host}: {error}"
+                ) from error
         yield
 
 
@@ -47,4 +54,6 @@ def _submit(node: str, function: Any, *arguments: Any) -> Any:
     """Starts a task on a node, even if other tasks use all its cores."""
     ray = import_ray()
     strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(function).remote(*arguments)
+    return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(function).remote(
+        *arguments
+    )

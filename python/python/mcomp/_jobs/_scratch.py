@@ -1,6 +1,7 @@
 """`Scratch`: a temporary cluster.
 
-The command `mcomp scratch` creates and removes it. cli/src/scratch/owner.rs describes the lines between both processes.
+The command `mcomp scratch` creates and removes it. cli/src/scratch/owner.rs describes the lines
+between both processes.
 """
 
 from __future__ import annotations
@@ -30,12 +31,25 @@ class Scratch(Cluster):
     """A client that owns its cluster. See `mcomp.scratch`."""
 
     def __init__(
-        self, servers: int | None, size: str | int, replicas: int, on: Any, snapshots: str | os.PathLike[str] | None
+        self,
+        servers: int | None,
+        size: str | int,
+        replicas: int,
+        on: Any,
+        snapshots: str | os.PathLike[str] | None,
     ) -> None:
         if servers is not None and not hasattr(servers, "__index__"):
-            raise TypeError(f"servers has type {type(servers).__name__}: pass a number, and list the machines with on=")
+            raise TypeError(
+                f"servers has type {type(servers).__name__}: "
+                "pass a number, and list the machines with on="
+            )
         launcher = _choose_launcher(on)
-        flags = [f"--size={size}", f"--replicas={operator.index(replicas)}", f"--sections={_SECTIONS}", *launcher.flags]
+        flags = [
+            f"--size={size}",
+            f"--replicas={operator.index(replicas)}",
+            f"--sections={_SECTIONS}",
+            *launcher.flags,
+        ]
         if servers is not None:
             flags.append(f"--servers={operator.index(servers)}")
         if snapshots is not None:
@@ -63,7 +77,11 @@ def _choose_launcher(on: Any) -> Launcher:
     """The launcher for the argument `on` of `scratch`."""
     if on is None:
         return Launcher()
-    if isinstance(on, (list, tuple)) and on and all(isinstance(host, str) and "," not in host for host in on):
+    if (
+        isinstance(on, (list, tuple))
+        and on
+        and all(isinstance(host, str) and "," not in host for host in on)
+    ):
         return Launcher(f"--on={','.join(on)},")
     if isinstance(on, str) and on == "slurm":
         return Launcher("--on=slurm")
@@ -75,7 +93,9 @@ def _choose_launcher(on: Any) -> Launcher:
         from mcomp._jobs._on_dask import DaskLauncher
 
         return DaskLauncher(on)
-    raise make("usage", f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", or a list of ssh hosts')
+    raise make(
+        "usage", f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", or a list of ssh hosts'
+    )
 
 
 class _Controller:
@@ -86,7 +106,9 @@ class _Controller:
         self._socket.settimeout(None)
         self._sending = threading.Lock()
         with far:
-            self._pid = _command.spawn([_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far)
+            self._pid = _command.spawn(
+                [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far
+            )
 
     def start(self, launcher: Launcher) -> str:
         """Returns the path of mcomp.cfg when the cluster works."""
@@ -97,18 +119,25 @@ class _Controller:
             if "config" in message:
                 return message["config"]
             if "error" in message:
-                raise make("usage" if message["kind"] == "usage" else "unavailable", message["error"])
+                raise make(
+                    "usage" if message["kind"] == "usage" else "unavailable", message["error"]
+                )
             if "launch_spec" in message:
                 launcher.launch(message["launch_spec"], self._report)
             if message:
                 said = ""
             else:
                 said += f" {line.strip()}"
-        raise make("unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}")
+        raise make(
+            "unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}"
+        )
 
     def _lines(self) -> Iterator[str]:
         """The output of the process. Its end may reset the connection."""
-        with self._socket.makefile(encoding="utf-8", errors="replace") as lines, contextlib.suppress(ConnectionResetError):
+        with (
+            self._socket.makefile(encoding="utf-8", errors="replace") as lines,
+            contextlib.suppress(ConnectionResetError),
+        ):
             yield from lines
 
     def _report(self, machine: int, output: str) -> None:

@@ -21,7 +21,9 @@ def aligned(offset: int) -> int:
 
 
 class Buffers:
-    """Numbered buffers. A writer adds them as pieces of its own memory, and a reader uses each one once."""
+    """Numbered buffers. A writer adds them as pieces of its own memory, and a reader uses each one
+    once.
+    """
 
     def __init__(self) -> None:
         self._pieces: list[list[memoryview]] = []
@@ -54,17 +56,24 @@ class Buffers:
         buffers = cls()
         for index, size in enumerate(sizes):
             if type(size) is not int or not 0 <= size <= len(memory) - start:
-                raise ValueError(f"buffer {index} of {size!r} bytes does not fit in the object ({len(memory)} bytes)")
+                raise ValueError(
+                    f"buffer {index} of {size!r} bytes does not fit in the object ({len(memory)} "
+                    "bytes)"
+                )
             buffers._unused[index] = memory[start : start + size]
             start = aligned(start + size)
         return buffers
 
     def take(self, index: Any) -> memoryview:
-        """A buffer for reading only. A second use raises, because a small object could otherwise cause many copies."""
+        """A buffer for reading only. A second use raises, because a small object could otherwise
+        cause many copies.
+        """
         return self._pop(index).toreadonly()
 
     def share(self, index: Any, convert: Callable[[memoryview], Any]) -> Any:
-        """The result of `convert` for a buffer, which may be writable. All uses get the same result."""
+        """The result of `convert` for a buffer, which may be writable. All uses get the same
+        result.
+        """
         if index not in self._shared:
             self._shared[index] = convert(self._pop(index))
         return self._shared[index]

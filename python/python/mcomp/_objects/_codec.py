@@ -11,8 +11,9 @@ The tree is {"buffers": [SIZE, ...], "leaves": [LEAF, ...], "value": NODE}. A no
     ["leaf", INDEX]                                                  several nodes may have the same leaf
     ["pickle", BUFFER, BUFFER, ...]                                  only as the root: a pickle and its buffers
 
-A leaf has a "kind" and the index of a "buffer". Any client can write an object, so `decode` trusts no part of it. The tree
-names no code, and only tensors can share a buffer. NumPy, PyTorch and Arrow are imported for their own leaves only.
+A leaf has a "kind" and the index of a "buffer". Any client can write an object, so `decode` trusts
+no part of it. The tree names no code, and only tensors can share a buffer. NumPy, PyTorch and Arrow
+are imported for their own leaves only.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError,
 
 
 def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
-    """The pieces of an object, in order. Those of contiguous arrays and tensors are their own memory.
+    """The pieces of an object, in order. Those of contiguous arrays and tensors are their own
+    memory.
 
     Raises `TypeError` unless `decode` gives the same value.
     """
@@ -62,7 +64,8 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
 def decode(memory: Any, allow_pickle: bool) -> Any:
     """The value of an object. Its arrays are read-only views of the buffer `memory`.
 
-    PyTorch has no read-only tensors. They are views of a writable `memory`, which must be private, and otherwise copies.
+    PyTorch has no read-only tensors. They are views of a writable `memory`, which must be private,
+    and otherwise copies.
     """
     try:
         tree, buffers = _split(memoryview(memory).cast("B"))
@@ -80,7 +83,8 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
     if not allow_pickle:
         raise make(
             "usage",
-            "the object is a pickle, which can run arbitrary code: pass allow_pickle=True if you trust all clients of the cluster",
+            "the object is a pickle, which can run arbitrary code: "
+            "pass allow_pickle=True if you trust all clients of the cluster",
         )
     return _Unpickler(pickled, outside, leaves).load()
 
@@ -96,7 +100,9 @@ class _Encoder:
         self._seen: dict[int, tuple[int, Any]] = {}
 
     def node(self, value: Any, depth: int) -> Any:
-        """The node of a value. Types must match exactly, because a subclass would return as its base."""
+        """The node of a value. Types must match exactly, because a subclass would return as its
+        base.
+        """
         kind = type(value)
         if value is None or kind in (bool, str):
             return value
@@ -108,7 +114,8 @@ class _Encoder:
             return ["leaf", self.leaf(value)]
         if depth >= _MAX_DEPTH:
             raise UnsupportedError(
-                f"a {kind.__name__} contains itself or is nested more than {_MAX_DEPTH} levels deep: flatten it"
+                f"a {kind.__name__} contains itself or is nested more than {_MAX_DEPTH} levels "
+                "deep: flatten it"
             )
         if kind is OrderedDict:
             return self._ordered(value, depth)
@@ -118,7 +125,9 @@ class _Encoder:
     def _ordered(self, value: OrderedDict[Any, Any], depth: int) -> Any:
         others = vars(value).keys() - {"_metadata"}
         if others:
-            raise UnsupportedError(f"the attributes {sorted(others)} of an OrderedDict cannot be stored: delete them")
+            raise UnsupportedError(
+                f"the attributes {sorted(others)} of an OrderedDict cannot be stored: delete them"
+            )
         return ["ordered", self.node(dict(value), depth), self.node(vars(value), depth)]
 
     def leaf(self, value: Any) -> int:
@@ -145,7 +154,11 @@ class _Encoder:
             return _tables.describe_frame(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-        remedy = "convert it with np.asarray()" if hasattr(kind, "__array__") else "use an array or a dict"
+        remedy = (
+            "convert it with np.asarray()"
+            if hasattr(kind, "__array__")
+            else "use an array or a dict"
+        )
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
@@ -167,19 +180,25 @@ class _Encoder:
         _tensors.place(self._tensors, self._buffers)
         tree = {"buffers": self._buffers.sizes(), "leaves": self._leaves, "value": root}
         # With escapes, two lone surrogates would return as one character.
-        text = json.dumps(tree, ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass")
+        text = json.dumps(tree, ensure_ascii=False, separators=(",", ":")).encode(
+            errors="surrogatepass"
+        )
         return self._buffers.behind(_HEAD.pack(_MAGIC, len(text)) + text)
 
 
 class _Pickler(pickle.Pickler):
     """Leaves the memory of arrays outside the pickle."""
 
-    def __init__(self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder) -> None:
+    def __init__(
+        self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder
+    ) -> None:
         super().__init__(file, 5, buffer_callback=outside.append)
         self._encoder = encoder
 
     def reducer_override(self, value: Any) -> Any:
-        """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change or end."""
+        """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change
+        or end.
+        """
         if _is_instance(value, "numpy", "ndarray"):
             from mcomp._array import _transfer
 
@@ -251,7 +270,11 @@ def _value_of(node: Any, leaves: list[Any]) -> Any:
             if kind == "dict":
                 return dict(zip(items[::2], items[1::2], strict=True))
             return items if kind == "list" else tuple(items)
-        case ["ordered", ["dict", *_] as entries, ["dict"] | ["dict", "_metadata", _] as attributes]:
+        case [
+            "ordered",
+            ["dict", *_] as entries,
+            ["dict"] | ["dict", "_metadata", _] as attributes,
+        ]:
             ordered = OrderedDict(_value_of(entries, leaves))
             vars(ordered).update(_value_of(attributes, leaves))
             return ordered

@@ -1,14 +1,16 @@
 """One copy of each object for all processes of a user on this machine, as a file in /dev/shm.
 
-A file is named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`. cli/src/commands/purge/copies.rs knows that form too.
-All rules rest on flock(2), so a killed process leaves no lock:
+A file is named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`. cli/src/commands/purge/copies.rs knows
+that form too. All rules rest on flock(2), so a killed process leaves no lock:
 
-- The *filler* locks `NAME-new` exclusively, writes it, and renames it. The others wait while that file changes.
+- The *filler* locks `NAME-new` exclusively, writes it, and renames it. The others wait while that
+  file changes.
 - A user of the file has a shared lock, its *hold*.
 - A file without a lock may be removed, under an exclusive lock. A removal harms no mapping.
 
-A lock lasts as long as its open file is mapped. So a hold is a mapping of one page, and needs no descriptor. The child of a
-fork inherits it, and the lock ends with the last of these processes. If anything prevents a file, the copy is private.
+A lock lasts as long as its open file is mapped. So a hold is a mapping of one page, and needs no
+descriptor. The child of a fork inherits it, and the lock ends with the last of these processes. If
+anything prevents a file, the copy is private.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
     except Error:
         raise
     except OSError as error:
-        text = f"{allocation.name!r} was copied privately into this process, because {FOLDER} cannot hold a shared copy: {error}"
+        text = (
+            f"{allocation.name!r} was copied privately into this process, "
+            f"because {FOLDER} cannot hold a shared copy: {error}"
+        )
         warnings.warn(_core.printable(text), CopyWarning, stacklevel=4)
     return _private(handle, allocation)
 
@@ -71,7 +76,9 @@ def remove_unused(but: str | None = None) -> None:
     infix = f"copy-{os.geteuid()}-"
     with contextlib.suppress(OSError), os.scandir(FOLDER) as entries:
         for entry in entries:
-            is_copy = entry.name.startswith("mcomp.") and entry.name.rpartition(".")[2].startswith(infix)
+            is_copy = entry.name.startswith("mcomp.") and entry.name.rpartition(".")[2].startswith(
+                infix
+            )
             if is_copy and entry.inode() not in held and entry.path.removesuffix(_NEW) != but:
                 _remove_if_unused(entry.path)
 
@@ -83,7 +90,9 @@ def release() -> None:
 
 
 def _path_of(cluster: str, allocation: _core.Allocation) -> str:
-    """Two clusters may have the same name and generation. The label of each `put` is random, so the digest differs."""
+    """Two clusters may have the same name and generation. The label of each `put` is random, so the
+    digest differs.
+    """
     import hashlib
 
     digest = hashlib.sha256(repr((allocation.size, allocation.labels)).encode()).hexdigest()[:32]
@@ -130,7 +139,9 @@ def _map(path: str, size: int) -> memoryview | None:
             if not os.path.sameopenfile(file, locked):
                 return None
             if status.st_size != size:
-                raise _UnusableError(f"{path} has {status.st_size} bytes instead of {size}: remove it")
+                raise _UnusableError(
+                    f"{path} has {status.st_size} bytes instead of {size}: remove it"
+                )
             memory = map_privately(file, size)
         key = object()
         finalizer = weakref.finalize(memory, _holds.pop, key, None)
@@ -166,7 +177,9 @@ def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allo
 
 
 def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> None:
-    """Writes each part while the next one arrives. Unlike a store to a mapping, a write reports a full folder."""
+    """Writes each part while the next one arrives. Unlike a store to a mapping, a write reports a
+    full folder.
+    """
     from mcomp._objects._overlap import Overlap
 
     # A killed filler may have left bytes.
@@ -176,7 +189,9 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
     size = allocation.size
     # A folder without a limit has no blocks.
     if folder.f_blocks > 0 and free < size:
-        raise _UnusableError(f"it needs {_display.size(size)}, but only {_display.size(free)} are free")
+        raise _UnusableError(
+            f"it needs {_display.size(size)}, but only {_display.size(free)} are free"
+        )
     parts = [_anonymous(min(size, _PART)) for _ in range(2)]
     with _display.progress(allocation.name or "", size) as advance, Overlap() as writer:
         for offset in range(0, size, _PART):
@@ -221,7 +236,9 @@ def _remove_if_unused(path: str) -> None:
 
 @contextlib.contextmanager
 def _opened(path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
-    """A file that only this user can have written. Any user can put a file, a link or a pipe under its name."""
+    """A file that only this user can have written. Any user can put a file, a link or a pipe under
+    its name.
+    """
     file = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     try:
         status = os.fstat(file)
@@ -235,7 +252,9 @@ def _opened(path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _unlocking(file: int) -> Iterator[None]:
-    """Ends a lock after the block. Closing is too little, because another thread may have forked meanwhile."""
+    """Ends a lock after the block. Closing is too little, because another thread may have forked
+    meanwhile.
+    """
     try:
         yield
     finally:

@@ -1,4 +1,6 @@
-"""Arrays and scalars of NumPy as leaves of an object. A leaf has the same description as the label of an `Array`."""
+"""Arrays and scalars of NumPy as leaves of an object. A leaf has the same description as the label
+of an `Array`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         raise UnsupportedError(f"{value!r} would be loaded as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
         raise UnsupportedError(
-            f"a {type(value).__name__} might carry a mask or units, which would be lost: store its parts as plain arrays"
+            f"a {type(value).__name__} might carry a mask or units, which would be lost: "
+            "store its parts as plain arrays"
         )
     order = _transfer.order_of(array)
     try:
@@ -39,7 +42,9 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
 
 def _is_same_scalar(value: Any, kept: Any) -> bool:
     # An array drops the zeros at the end of a text.
-    return type(kept) is type(value) and (not isinstance(value, (str, bytes)) or len(kept) == len(value))
+    return type(kept) is type(value) and (
+        not isinstance(value, (str, bytes)) or len(kept) == len(value)
+    )
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
@@ -49,7 +54,8 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     bounds = view.bounds() if view.size > 0 else (0, 0)
     if bounds != (0, len(memory)):
         raise ValueError(
-            f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of {len(memory)} bytes"
+            f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of "
+            f"{len(memory)} bytes"
         )
     # `frombuffer` keeps the view, so `setflags` cannot make the array writable.
     array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)

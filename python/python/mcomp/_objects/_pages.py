@@ -1,6 +1,7 @@
 """Private mappings of files, without a descriptor.
 
-Python's `mmap` keeps a descriptor open. A program may hold thousands of objects, and a daemon closes all descriptors.
+Python's `mmap` keeps a descriptor open. A program may hold thousands of objects, and a daemon
+closes all descriptors.
 """
 
 from __future__ import annotations
@@ -14,7 +15,14 @@ _MAP_NORESERVE = 0x4000
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_libc.mmap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+_libc.mmap.argtypes = (
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_long,
+)
 _libc.mmap.restype = ctypes.c_void_p
 _libc.munmap.argtypes = ctypes.c_void_p, ctypes.c_size_t
 
@@ -30,8 +38,12 @@ class _Pages:
 
 
 def map_privately(file: int, size: int) -> ctypes.Array[ctypes.c_char]:
-    """The first bytes of a file, as a buffer whose stores stay in this process. They are unmapped with the result."""
-    address = _libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _MAP_NORESERVE, file, 0)
+    """The first bytes of a file, as a buffer whose stores stay in this process. They are unmapped
+    with the result.
+    """
+    address = _libc.mmap(
+        None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _MAP_NORESERVE, file, 0
+    )
     if address == _MAP_FAILED:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     memory = (ctypes.c_char * size).from_address(address)

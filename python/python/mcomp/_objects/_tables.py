@@ -1,8 +1,9 @@
-"""Arrow tables and DataFrames as leaves of an object. Their buffer is a stream of Arrow's IPC format.
+"""Arrow tables and DataFrames as leaves of an object. Their buffer is a stream of Arrow's IPC
+format.
 
-A DataFrame passes through Arrow, which changes some values in silence. So `describe_frame` reads its result back, and
-compares it. The leaf has three things that Arrow forgets: the columns of Python objects, their missing values other than
-None, and the frequency of the index.
+A DataFrame passes through Arrow, which changes some values in silence. So `describe_frame` reads
+its result back, and compares it. The leaf has three things that Arrow forgets: the columns of
+Python objects, their missing values other than None, and the frequency of the index.
 """
 
 from __future__ import annotations
@@ -37,7 +38,11 @@ def describe_table(table: Any, buffers: Buffers) -> Leaf:
         writer.write_table(table)
         # Dictionaries are written with a batch, and a table without rows has none.
         if table.num_rows == 0 and table.num_columns > 0:
-            writer.write_batch(arrow.record_batch([column.combine_chunks() for column in table.columns], table.schema))
+            writer.write_batch(
+                arrow.record_batch(
+                    [column.combine_chunks() for column in table.columns], table.schema
+                )
+            )
     return {"kind": "table", "buffer": buffers.add(*sink)}
 
 
@@ -45,11 +50,13 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     """The leaf of a DataFrame."""
     if type(frame) is not sys.modules["pandas"].DataFrame:
         raise UnsupportedError(
-            f"a {type(frame).__name__} might hold more than its columns: convert it with pandas.DataFrame()"
+            f"a {type(frame).__name__} might hold more than its columns: "
+            "convert it with pandas.DataFrame()"
         )
     if frame.columns.nlevels == 1 and frame.columns.inferred_type.startswith("mixed"):
         raise UnsupportedError(
-            "this DataFrame has column labels of mixed types, which Arrow would turn into strings: convert them to one type"
+            "this DataFrame has column labels of mixed types, "
+            "which Arrow would turn into strings: convert them to one type"
         )
     objects = []
     gaps = {}
@@ -58,24 +65,37 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
             objects.append(at)
         if column.dtype == object:
             gaps[str(at)] = _gaps(column)
-    leaf = {"kind": "frame", "objects": objects, "gaps": gaps, "frequency": getattr(frame.index, "freqstr", None)}
+    leaf = {
+        "kind": "frame",
+        "objects": objects,
+        "gaps": gaps,
+        "frequency": getattr(frame.index, "freqstr", None),
+    }
     try:
         arrow = _arrow()
     except ImportError as error:
-        raise UnsupportedError(f"cannot store a DataFrame without Arrow ({error}): install pyarrow") from error
+        raise UnsupportedError(
+            f"cannot store a DataFrame without Arrow ({error}): install pyarrow"
+        ) from error
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
         change = _first_change(frame, _frame_of(table, leaf))
     except (arrow.ArrowException, ValueError, TypeError, KeyError, OverflowError) as error:
-        raise UnsupportedError(f"Arrow cannot hold this DataFrame ({error}): convert that part") from error
+        raise UnsupportedError(
+            f"Arrow cannot hold this DataFrame ({error}): convert that part"
+        ) from error
     if change is not None:
         raise UnsupportedError(f"Arrow would change {change} of this DataFrame: convert that part")
     return describe_table(table, buffers) | leaf
 
 
 def _has_python_objects(column: Any) -> bool:
-    """Whether a column has objects other than arrays. Arrow would turn lists into arrays, and integers into floats."""
-    return column.dtype == object and not any(type(cell) is sys.modules["numpy"].ndarray for cell in column)
+    """Whether a column has objects other than arrays. Arrow would turn lists into arrays, and
+    integers into floats.
+    """
+    return column.dtype == object and not any(
+        type(cell) is sys.modules["numpy"].ndarray for cell in column
+    )
 
 
 def _gaps(column: Any) -> dict[str, list[int]]:
@@ -91,14 +111,23 @@ def _gaps(column: Any) -> dict[str, list[int]]:
 def _first_change(frame: Any, kept: Any) -> str | None:
     from pandas.api.types import infer_dtype
 
-    axes = [("the index", frame.index, kept.index), ("the column labels", frame.columns, kept.columns)]
+    axes = [
+        ("the index", frame.index, kept.index),
+        ("the column labels", frame.columns, kept.columns),
+    ]
     for what, labels, kept_labels in axes:
         has_other_type = len(labels) > 0 and labels.dtype not in (object, kept_labels.dtype)
-        if has_other_type or not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
+        if (
+            has_other_type
+            or not labels.equals(kept_labels)
+            or list(labels.names) != list(kept_labels.names)
+        ):
             return what
     for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
         # Arrow turns integers and booleans beside a float into floats, which are equal to them.
-        has_other_type = column.dtype != kept_column.dtype or infer_dtype(column) != infer_dtype(kept_column)
+        has_other_type = column.dtype != kept_column.dtype or infer_dtype(column) != infer_dtype(
+            kept_column
+        )
         if has_other_type or not column.equals(kept_column):
             return f"column {name!r}"
     return None if frame.attrs == kept.attrs else "the attrs"
@@ -122,7 +151,9 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
 
 @functools.cache
 def _register_types_of_pandas() -> None:
-    """Arrow reads periods and intervals as plain numbers until this process has converted such a value."""
+    """Arrow reads periods and intervals as plain numbers until this process has converted such a
+    value.
+    """
     import pandas
 
     _arrow().array(pandas.array([], "period[D]"))
@@ -144,7 +175,9 @@ def _frame_of(table: Any, leaf: Leaf) -> Any:
             cells = frame.iloc[:, at].to_numpy(object, copy=True)
             cells[rows] = missing[text]
             frame.isetitem(at, pandas.Series(cells, frame.index, object))
-    if leaf["frequency"] is not None and isinstance(frame.index, (pandas.DatetimeIndex, pandas.TimedeltaIndex)):
+    if leaf["frequency"] is not None and isinstance(
+        frame.index, (pandas.DatetimeIndex, pandas.TimedeltaIndex)
+    ):
         frame.index.freq = leaf["frequency"]
     return frame
 
@@ -154,6 +187,7 @@ def _arrow() -> Any:
 
     if int(pyarrow.__version__.partition(".")[0]) < _OLDEST_ARROW:
         raise ImportError(
-            f"pyarrow {pyarrow.__version__} is unsafe, because loading a table can run code: install {_OLDEST_ARROW} or newer"
+            f"pyarrow {pyarrow.__version__} is unsafe, because loading a table can run code: "
+            f"install {_OLDEST_ARROW} or newer"
         )
     return pyarrow

@@ -1,7 +1,7 @@
 """Tensors of PyTorch as leaves of an object.
 
-Tensors whose memory overlaps get one buffer, and keep their strides. So tied weights are stored once, and return tied. The
-rest of a storage is left out: a row of a large matrix costs one row.
+Tensors whose memory overlaps get one buffer, and keep their strides. So tied weights are stored
+once, and return tied. The rest of a storage is left out: a row of a large matrix costs one row.
 """
 
 from __future__ import annotations
@@ -26,8 +26,13 @@ def is_plain(value: Any) -> bool:
 def describe(tensor: Any) -> Leaf:
     """The leaf of a tensor. `place` completes it."""
     if not is_plain(tensor):
-        found = f"{type(tensor).__name__} of {tensor.dtype} with layout {tensor.layout} on {tensor.device}"
-        raise UnsupportedError(f"a {found} cannot be stored: convert it to a dense torch.Tensor on the CPU")
+        found = (
+            f"{type(tensor).__name__} of {tensor.dtype} with layout {tensor.layout} on "
+            f"{tensor.device}"
+        )
+        raise UnsupportedError(
+            f"a {found} cannot be stored: convert it to a dense torch.Tensor on the CPU"
+        )
     return {
         "kind": "tensor",
         "dtype": str(tensor.dtype).removeprefix("torch."),
@@ -58,7 +63,8 @@ class _Span:
         # Sharded training frees the storages of tensors that it does not need at present.
         if end > storage.nbytes():
             raise ValueError(
-                f"a tensor of shape {tuple(tensor.shape)} extends past its storage, which was probably freed: gather the model first"
+                f"a tensor of shape {tuple(tensor.shape)} extends past its storage, "
+                "which was probably freed: gather the model first"
             )
         return cls(leaf, tensor, storage.data_ptr(), start, end)
 
@@ -67,9 +73,13 @@ class _Span:
 
 
 def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
-    """Adds the memory of all tensors of an object to its buffers, and their positions to their leaves."""
+    """Adds the memory of all tensors of an object to its buffers, and their positions to their
+    leaves.
+    """
     # PyTorch conjugates and negates lazily, with a flag.
-    spans = [_Span.of(leaf, tensor.detach().resolve_conj().resolve_neg()) for leaf, tensor in tensors]
+    spans = [
+        _Span.of(leaf, tensor.detach().resolve_conj().resolve_neg()) for leaf, tensor in tensors
+    ]
     for group in _overlapping(spans):
         _add(_without_gaps(group), buffers)
 
@@ -130,10 +140,14 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     shape = leaf["shape"]
     strides = leaf["strides"]
     if any(type(number) is not int or number < 0 for number in (offset, *shape, *strides)):
-        raise ValueError(f"invalid tensor layout with offset {offset}, shape {shape} and strides {strides}")
+        raise ValueError(
+            f"invalid tensor layout with offset {offset}, shape {shape} and strides {strides}"
+        )
     tensor = torch.empty(0, dtype=dtype, device="cpu")
     if (offset + _extent(shape, strides)) * tensor.element_size() > storage.nbytes():
-        raise ValueError(f"a tensor of shape {shape} does not fit in its buffer ({storage.nbytes()} bytes)")
+        raise ValueError(
+            f"a tensor of shape {shape} does not fit in its buffer ({storage.nbytes()} bytes)"
+        )
     tensor.set_(storage, offset, shape, strides)
     if leaf["is_parameter"]:
         return torch.nn.Parameter(tensor, leaf["requires_grad"])
@@ -145,7 +159,9 @@ def _storage_of(memory: memoryview) -> Any:
 
     if len(memory) == 0:
         return torch.empty(0, device="cpu").untyped_storage()
-    return torch.frombuffer(bytearray(memory) if memory.readonly else memory, dtype=torch.uint8).untyped_storage()
+    return torch.frombuffer(
+        bytearray(memory) if memory.readonly else memory, dtype=torch.uint8
+    ).untyped_storage()
 
 
 def _extent(shape: Any, strides: Any) -> int:

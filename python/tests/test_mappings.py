@@ -164,7 +164,7 @@ with mcomp.attach("small").map("r", prefetch=True) as memory:
         mcomp.put("small", np.ones(1 << 20, "u1"))
         with program(START + code, env=variables) as process:
             assert (
-                "'large' has 5 MiB, and the cache of this machine 4 MiB"
+                "'large' (5 MiB) is larger than this machine's cache (4 MiB)"
                 in process.stdout.readline()
             )
             assert process.stdout.readline() == "fetched\n"

@@ -1,7 +1,7 @@
-"""The build backend: maturin, and then the library of `mcomp run`. Maturin builds only one library
-for a wheel.
+"""The build backend: maturin, plus the preload library that `mcomp run` needs.
 
-As a program, it adds a library that is already built: mcomp_build.py WHEEL LIBRARY.
+Maturin puts only one library into a wheel, so we build the second one and add it afterwards. To add
+a library that is already built, run this file as a script: ``mcomp_build.py WHEEL LIBRARY``.
 """
 
 import json
@@ -17,18 +17,19 @@ LIBRARY = "libmcomp_preload.so"
 
 
 def __getattr__(hook):
-    """All other hooks are those of maturin."""
+    """Delegate all other build hooks to maturin."""
     return getattr(maturin, hook)
 
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
+    """Build the wheel with maturin, add the preload library, and return the wheel's file name."""
     name = maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
     add_library(Path(wheel_directory, name), build_library())
     return name
 
 
 def build_library():
-    """Builds the library, and returns its path."""
+    """Build the preload library, and return its path."""
     command = [
         "cargo",
         "build",
@@ -47,7 +48,7 @@ def build_library():
 
 
 def add_library(wheel, library):
-    """Replaces a wheel by one with the library in its package."""
+    """Repack a wheel in place, with the library added to its `mcomp` package."""
     tool = [sys.executable, "-m", "wheel"]
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([*tool, "unpack", "--dest", folder, wheel], check=True)

@@ -1,5 +1,7 @@
-"""Dask reads one shared array and writes another. Its workers get the names, and each reads only
-its chunks.
+"""Use Dask to read one shared array and write another.
+
+The workers receive references to the arrays rather than their contents, and each task reads and
+writes only its own chunk.
 """
 
 import dask.array as da

@@ -1,5 +1,6 @@
-"""PyTorch trains on a table in the cluster. Worker processes of a DataLoader fetch each batch in
-one round trip.
+"""Train a PyTorch model on a table that lives in the cluster.
+
+The DataLoader's worker processes fetch each batch in a single round trip.
 """
 
 import mcomp
@@ -12,13 +13,13 @@ WEIGHTS = [2.0, -1.0, 0.5]
 
 
 def make_table() -> mcomp.Array:
-    """Each row has the features of a sample, and then its target."""
+    """Create a table in which each row holds one sample's features, followed by its target."""
     features = np.random.default_rng(0).normal(size=(SAMPLES, len(WEIGHTS)))
     return mcomp.put("samples", np.column_stack([features, features @ WEIGHTS]).astype("f4"))
 
 
 def train(table: mcomp.Array) -> list[float]:
-    """Fits a linear model. The array is the dataset: the loader calls its `__getitems__`."""
+    """Fit a linear model. The array itself is the dataset: the loader calls its `__getitems__`."""
     model = torch.nn.Linear(len(WEIGHTS), 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for batch in DataLoader(table, batch_size=256, shuffle=True, num_workers=2):

@@ -1,7 +1,7 @@
-"""Random rows of a large table: four processes train one table of embeddings, without a lock.
+"""Train one embedding table from four processes, without a lock.
 
-Each step reads its rows in one round trip, and adds its changes in another. The table may exceed
-the memory of any machine.
+Each step reads a random set of rows in one round trip, and adds its updates in another. The table
+is split across the servers, so it could be larger than the memory of any one machine.
 """
 
 from concurrent.futures import ProcessPoolExecutor
@@ -15,7 +15,7 @@ RATE = 0.25
 
 
 def goal(ids):
-    """The vectors that the training must find. A real job has a model here."""
+    """Return the vectors that training should converge to. A real job would have a model here."""
     return np.sin(np.outer(ids, np.arange(WIDTH)))
 
 
@@ -34,8 +34,8 @@ def error(table):
 
 if __name__ == "__main__":
     with mcomp.scratch(), ProcessPoolExecutor(4) as pool:
-        # A row has 192 bytes. With `align_rows`, none crosses a block, so no process reads half of
-        # a change.
+        # A row is 192 bytes. `align_rows` keeps each one within a 4 KiB block, so no process ever
+        # reads a half-updated row.
         table = mcomp.create("embeddings", (ITEMS, WIDTH), "f4", split=True, align_rows=True)
         before = error(table)
         list(pool.map(train, [table] * 4, range(4)))

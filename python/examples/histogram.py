@@ -1,7 +1,7 @@
-"""Many workers build one array: a density map of points, to which each Dask task adds its share.
+"""Build a 2D histogram from many Dask tasks, each of which adds its points to one shared array.
 
-The points of a task fall anywhere in the map. With a chunked store, tasks would overwrite each
-other's chunks.
+A task's points can fall anywhere in the histogram. With a chunked store such as zarr, concurrent
+tasks would overwrite each other's chunks.
 """
 
 import sys
@@ -16,8 +16,8 @@ POINTS = 50_000
 
 
 def add_points(density, started, task):
-    # Dask runs a task again after the loss of its worker. The job then fails, and does not count
-    # any point twice.
+    # Dask reruns a task if its worker dies, but `add_at` is not idempotent. We would rather fail
+    # the job than count points twice.
     if started.add(task, 1):
         raise RuntimeError(f"task {task} has run before")
     points = np.random.default_rng(task).normal(SIDE / 2, SIDE / 8, (2, POINTS))
@@ -36,7 +36,8 @@ def main(folder):
         print("in the cluster:", density.to_dask().sum().compute())
         path = mcomp.snapshot().path
 
-    # The file needs no cluster. The secret that has signed it is gone.
+    # Reading the snapshot needs no cluster. We pass `unsigned` because the secret that signed the
+    # file disappeared with the scratch cluster.
     saved = mcomp.open_snapshot(path, unsigned=True)
     print("in the file:", saved["density"][:].sum())
 

@@ -1,5 +1,6 @@
-"""Worker processes compute the Mandelbrot set into one array. Only the name of the array is sent to
-them.
+"""Render the Mandelbrot set into one shared array from a pool of processes.
+
+The workers receive only a reference to the array, not its contents.
 """
 
 from concurrent.futures import ProcessPoolExecutor
@@ -14,7 +15,7 @@ STEPS = 50
 
 
 def render(image: mcomp.Array, top: int) -> None:
-    """Counts the steps for which each point of a band stays small."""
+    """For each point in a band of rows, count the iterations during which it stays bounded."""
     c = np.linspace(-2, 1, SIZE) + 1j * np.linspace(-1.5, 1.5, SIZE)[top : top + BAND, None]
     z = np.zeros_like(c)
     with image.map() as pixels:

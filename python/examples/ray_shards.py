@@ -1,5 +1,6 @@
-"""Ray runs a task for each shard of an array, on the machine that holds it. Without a node there,
-the task runs anywhere.
+"""Run one Ray task per shard of an array, on the machine that holds the shard.
+
+If Ray has no node on that machine, the task runs wherever Ray chooses.
 """
 
 import mcomp

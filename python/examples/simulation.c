@@ -1,13 +1,15 @@
-/* Heat spreads through a plate. simulation.py starts this program, watches it, and saves checkpoints.
+/* Simulates heat spreading through a plate. simulation.py starts this program, monitors it, and
+ * saves checkpoints.
  *
- * The state is a mapped array, so this program has no code that saves it. It only pauses between two steps. */
+ * The state lives in a mapped array, which snapshots include, so this program needs no code to save
+ * it. It only has to pause between two steps while the snapshot is taken. */
 #include <mcomp.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 enum { N = 64, CHECKPOINT_EVERY = 100, TIMEOUT_MS = 60000 };
-/* Offsets of the elements of "sim/counters". */
+/* Byte offsets of the two counters in "sim/counters". */
 enum { STEPS_DONE = 0, PAUSE = 8 };
 
 static void check(int code) {

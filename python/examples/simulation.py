@@ -1,11 +1,11 @@
-"""A simulation in C beside Python, with checkpoints that cost no code.
+"""Monitor and checkpoint a C simulation from Python, without any checkpoint code in C.
 
     cc simulation.c $(pkg-config --cflags --libs mcomp) -o simulation    # see capi/README.md
     python simulation.py ./simulation
 
-The simulation steps on a mapped array, and sends the temperature of one cell with a signal after
-each step. This program watches these, takes a snapshot while the simulation waits at a barrier, and
-reads the checkpoints from their files.
+The simulation keeps its state in a mapped array. After each step, it writes one cell's temperature
+and signals a counter. This program follows that counter, takes a snapshot whenever the simulation
+pauses at a barrier, and finally reads the checkpoints back from the snapshot files.
 """
 
 import subprocess
@@ -23,14 +23,15 @@ PAUSE = 1
 
 
 def watch(probe, counters):
-    """Follows the simulation to its end, and returns its checkpoints."""
+    """Follow the simulation until it finishes, and return the snapshots taken along the way."""
     checkpoints = []
     done = 0
     while done < STEPS:
         done = counters.wait(STEPS_DONE, done, TIMEOUT)
         if done % CHECKPOINT_EVERY == 0:
             print(f"step {done}: the probe has {probe[done - 1]:.2f} degrees")
-            # A snapshot is one instant. Between the barriers, that instant is outside of a step.
+            # A snapshot captures a single instant. The simulation waits between these two barriers,
+            # so that instant cannot fall in the middle of a step.
             counters.barrier(PAUSE, 2, TIMEOUT)
             checkpoints.append(mcomp.snapshot())
             counters.barrier(PAUSE, 2, TIMEOUT)

@@ -1,16 +1,20 @@
-"""Arrays that processes on many machines share.
+"""NumPy arrays that processes on many machines share by name.
 
-    import mcomp, numpy as np
+The module-level functions are the methods of a default `Cluster`, which is opened on first use. It
+takes its configuration from `$MCOMP_SEEDS`, from the file or bundle in `$MCOMP_CONFIG`, from
+`./mcomp.cfg`, or from the mcomp.cfg installed for this user (as by `mcomp join`) or this machine.
+Use `connect` to reach a different cluster, or `scratch` to start a temporary one.
 
-    temps = mcomp.put("temps", np.zeros((1000, 1000), "f4"))
-    temps[3] = np.arange(1000)    # the line is written when the statement is done
+Examples
+--------
+>>> import mcomp, numpy as np
+>>> temps = mcomp.put("temps", np.zeros((100, 4), "f4"))
+>>> temps[3] = [1, 2, 3, 4]  # visible to everyone once the statement returns
 
-    temps = mcomp.attach("temps")    # in any process on any machine
-    row = temps[3, ::2]              # a NumPy array of your own
+Any process on any machine can now attach to the array. Indexing returns a private copy:
 
-The functions of this module use the cluster of `$MCOMP_SEEDS`, `$MCOMP_CONFIG` (also a bundle),
-`./mcomp.cfg` or `mcomp join`. For another one, `connect` returns a `Cluster` with the same methods.
-`scratch` starts a cluster for a `with` block.
+>>> mcomp.attach("temps")[3, ::2]
+array([1., 3.], dtype=float32)
 """
 
 from __future__ import annotations
@@ -65,11 +69,38 @@ def connect(
     seeds: str | list[str] | tuple[str, ...] | None = None,
     timeout: float | None = None,
 ) -> Cluster:
-    """Returns a client of the cluster that the file `config` describes. The first call connects it.
+    """Create a client for a cluster other than the default one.
 
-    `seeds` replaces the file: "host:port" of any server, or several of them. This call then asks
-    them for the cluster. A server that takes longer than `timeout` seconds for one step raises
-    `WaitError`.
+    With a configuration file, no server is contacted until the first operation. With `seeds`, this
+    call asks the seeds for the cluster's configuration.
+
+    Parameters
+    ----------
+    config : str or path-like, optional
+        Path to mcomp.cfg or to a bundle. By default, search as the module-level functions do.
+    seeds : str or sequence of str, optional
+        The "host:port" of one or more servers, as an alternative to a file.
+    timeout : float, optional
+        Seconds that a server may take for one step of an operation before we give up on it.
+        Defaults to the configured timeout.
+
+    Returns
+    -------
+    Cluster
+        A client with the same methods as this module. Use it in a `with` block, or `close` it.
+
+    Raises
+    ------
+    ValueError
+        If the configuration is missing or invalid.
+    ConnectionError
+        If none of the seeds can be reached.
+
+    Examples
+    --------
+    >>> with mcomp.scratch(1, "1MiB") as running, mcomp.connect(running.config) as cluster:
+    ...     cluster.create("grid", (2, 3)).shape
+    (2, 3)
     """
     return Cluster(config, seeds=seeds, timeout=timeout)
 
@@ -82,18 +113,46 @@ def scratch(
     on: Any = None,
     snapshots: str | os.PathLike[str] | None = None,
 ) -> Cluster:
-    """Starts a temporary cluster. `size` is the memory of each server.
+    """Start a temporary cluster, and make it the default.
 
-    `on` names the machines: a `Client` of Dask, "ray", "slurm" or a list of ssh hosts. Each gets
-    one server, unless `servers` gives another total. Without `on`, this machine gets three.
-    `snapshots` is a folder for snapshots that stays.
+    The module-level functions then use this cluster, in this process, in the processes that it
+    starts, and in the Dask or Ray workers given by `on`. The cluster and its memory disappear when
+    the `with` block exits, on `close`, or when this process exits or is killed. A secret keeps
+    other users out.
 
-    The functions of this module then use that cluster, also in processes that the program starts,
-    and in the workers of Dask or Ray. The cluster and its memory end with the `with` block, with
-    `close()`, or with this process, even if it is killed. It has a secret, so other users have no
-    access.
+    Parameters
+    ----------
+    servers : int, optional
+        Total number of servers. Defaults to one per machine, or to three if `on` is None.
+    size : str or int, default "64MiB"
+        Memory per server, in bytes or as a string with a unit.
+    replicas : {1, 3, 5}, default 1
+        Number of copies of each block.
+    on : distributed.Client, "ray", "slurm" or list of str, optional
+        Where to run the servers: on the machines of a Dask, Ray or Slurm job, or on a list of ssh
+        hosts. Defaults to this machine.
+    snapshots : str or path-like, optional
+        A folder for snapshots, which is kept afterwards. By default, snapshots go to a temporary
+        folder that is deleted with the cluster.
 
-    A failed start raises `ConnectionError` with the name of the machine.
+    Returns
+    -------
+    Cluster
+        A client that owns the cluster: closing it stops the servers.
+
+    Raises
+    ------
+    ValueError
+        If the arguments are invalid, for example with more replicas than servers.
+    ConnectionError
+        If the cluster fails to start. The message names the machine.
+
+    Examples
+    --------
+    >>> with mcomp.scratch(servers=2, size="1MiB"):
+    ...     len(mcomp.status())
+    2
+    >>> cluster = mcomp.scratch(on=["node1", "node2"], size="8GiB")  # doctest: +SKIP
     """
     from mcomp._jobs._scratch import Scratch
 
@@ -101,7 +160,7 @@ def scratch(
 
 
 def __getattr__(name: str) -> Any:
-    """Imports the parts that need NumPy or other packages at their first use."""
+    """Import names on first use, so that `import mcomp` is fast and does not require NumPy."""
     if name == "Array":
         from mcomp._array import Array
 

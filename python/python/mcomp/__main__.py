@@ -1,4 +1,4 @@
-"""The command `mcomp`, as `python -m mcomp` and as a script."""
+"""Entry point of the `mcomp` command, for both the installed script and `python -m mcomp`."""
 
 import os
 import signal
@@ -8,11 +8,13 @@ from mcomp import _command, _core
 
 
 def main() -> None:
-    """Runs the command, and exits with its code."""
-    # The handler of Python would only run after the command.
+    """Run the command, and exit with its exit code."""
+    # Python's SIGINT handler cannot run until the native command returns, so Ctrl-C would appear to
+    # do nothing. Restore the default action.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # An editable package has no library for `mcomp run`. The command then says how to build it.
+    # An editable install lacks the preload library for `mcomp run`. In that case we leave the
+    # variable unset, and the command explains how to build the library.
     library = os.path.join(os.path.dirname(__file__), "libmcomp_preload.so")
     if os.path.isfile(library):
         os.environ.setdefault("MCOMP_PRELOAD", library)
@@ -20,6 +22,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    # `mcomp up` starts its servers with the first argument.
+    # `mcomp up` starts its servers by executing argv[0], so it must name the executable script
+    # rather than this file.
     sys.argv[0] = _command.path()
     main()

@@ -1,4 +1,4 @@
-"""`Batch`: many small operations in one request for each server."""
+"""Batches, which combine many small operations into one request per server."""
 
 from __future__ import annotations
 
@@ -22,11 +22,38 @@ class _Cluster(Protocol):
 
 
 class Batch:
-    """Operations that are sent together at the end of a `with` block. They are independent of each
-    other.
+    """Operations that are queued during a `with` block and sent together when it exits.
 
-    `results` then has one entry for each operation: its value, or its exception. The block raises
-    if any has failed.
+    Create one with `Cluster.batch`. A batch saves round trips, but it is not a transaction: each
+    operation succeeds or fails on its own. If the body of the block raises, nothing is sent.
+
+    Parameters
+    ----------
+    cluster : Cluster
+        The cluster that receives the operations.
+
+    Attributes
+    ----------
+    results : list
+        After the block, one entry per operation: bytes for a read, the previous value for an
+        addition, None for a write, or the `mcomp.Error` with which the operation failed.
+
+    Raises
+    ------
+    mcomp.UnknownOutcomeError
+        On leaving the block, if an operation failed and the batch might still have had an effect.
+        If all operations failed without any effect, the first one's error is raised instead.
+
+    Examples
+    --------
+    >>> counters = mcomp.create("counters", 2, "u8")
+    >>> with mcomp.batch() as batch:
+    ...     batch.set(counters, 0, 7)
+    ...     batch.add(("counters", 8), 5)
+    >>> batch.results
+    [None, 0]
+    >>> counters[:].tolist()
+    [7, 5]
     """
 
     def __init__(self, cluster: _Cluster) -> None:
@@ -57,22 +84,117 @@ class Batch:
         raise make("unknown", text, is_unknown=True) from errors[0]
 
     def read(self, place: Place, length: int | None = None) -> None:
-        """Reads bytes, like `Cluster.read`."""
+        """Queue a read of raw bytes, like `Cluster.read`. The bytes appear in `results`.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as described for `Cluster`.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the bytes extend beyond the allocation.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> with mcomp.batch() as batch:
+        ...     batch.read("text", 2)
+        ...     batch.read(("text", 3))
+        >>> batch.results
+        [b'he', b'lo']
+        """
         self._items.append(("read", *locate(self._core, place, length, self._find)))
 
     def write(self, place: Place, data: Any) -> None:
-        """Writes a copy of the bytes of a buffer."""
+        """Queue a write of raw bytes, like `Cluster.write`.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as described for `Cluster`.
+        data : bytes-like
+            The bytes to write. They are copied now, so the buffer can be reused at once.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the bytes extend beyond the allocation.
+
+        Examples
+        --------
+        >>> text = mcomp.alloc(2)
+        >>> with mcomp.batch() as batch:
+        ...     batch.write(text, b"hi")
+        >>> mcomp.read(text)
+        b'hi'
+        """
         data = memoryview(data).tobytes()
         handle, addr, _ = locate(self._core, place, len(data), self._find)
         self._items.append(("write", handle, addr, data))
 
     def add(self, place: Place, delta: int) -> None:
-        """Adds atomically, like `Cluster.add`. The result is the value before."""
+        """Queue an atomic addition, like `Cluster.add`. The previous value appears in `results`.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            An unsigned 64-bit integer, aligned to 8 bytes. See `Cluster` for the forms.
+        delta : int
+            The amount to add, which can be negative. The sum wraps around modulo 2**64.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the integer extends beyond the allocation.
+
+        Examples
+        --------
+        >>> counter = mcomp.alloc(8)
+        >>> with mcomp.batch() as batch:
+        ...     batch.add(counter, 5)
+        >>> batch.results
+        [0]
+        """
         handle, addr, _ = locate(self._core, place, 8, self._find)
         self._items.append(("add", handle, addr, operator.index(delta) % 2**64))
 
     def set(self, array: Array, index: Any, value: Any) -> None:
-        """Does `array[index] = value` for one element or for contiguous ones."""
+        """Queue the assignment ``array[index] = value``.
+
+        Parameters
+        ----------
+        array : Array
+            An array of this batch's cluster.
+        index : int, slice or tuple
+            Must select one element, elements that are contiguous in memory, or adjacent whole rows.
+        value : array_like
+            Broadcast to the selection, and copied now.
+
+        Raises
+        ------
+        ValueError
+            If the selection is not contiguous, or if the array is read-only, belongs to another
+            cluster, or was attached under a lock that this batch does not carry.
+
+        Examples
+        --------
+        >>> grid = mcomp.create("grid", (2, 2), "i4")
+        >>> with mcomp.batch() as batch:
+        ...     for i in range(2):
+        ...         batch.set(grid, (i, i), 1)
+        >>> grid[...].tolist()
+        [[1, 0], [0, 1]]
+        """
         if array._handle.name != self._core.name:
             raise make(
                 "usage",

@@ -1,4 +1,8 @@
-"""`Cluster`: memory, arrays and locks of one cluster."""
+"""`Cluster`, the entry point to a cluster's raw bytes, arrays, snapshots and locks.
+
+Methods import the array and snapshot modules when called, so that `import mcomp` stays fast, and
+programs that only use raw bytes do not need NumPy.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,43 @@ if TYPE_CHECKING:
 
 
 class Cluster:
-    """A client of one cluster. Any thread may use it, also after a fork. Addresses and lengths are
-    in bytes.
+    """A client of one cluster.
 
-    A call inside one block of 4 KiB is atomic. A longer one is a sequence of such parts.
+    Its methods are also available as module-level functions, such as `mcomp.create`, which use the
+    default cluster. A client can be shared between threads, and keeps working after a fork.
+
+    The methods for raw bytes take a *place*, which is one of:
+
+    - a name or an `Allocation`, meaning the first byte of that allocation;
+    - a pair of either one and a byte offset into the allocation;
+    - an integer address in the cluster's address space. Unlike the other forms, an address is not
+      checked against any allocation, and remains usable after the memory has been freed.
+
+    Memory is divided into blocks of 4 KiB. An access within one block is atomic, and a longer
+    access is atomic only block by block.
+
+    Besides the errors that each method lists, any call that needs a server can raise
+    `ConnectionError`, `TimeoutError` or another subclass of `mcomp.Error`.
+
+    Parameters
+    ----------
+    config : str or path-like, optional
+        Path to mcomp.cfg or to a bundle. See `mcomp.connect`.
+    seeds : str or iterable of str, optional
+        The "host:port" of one or more servers, as an alternative to a file.
+    timeout : float, optional
+        Seconds that a server may take for one step of an operation.
+
+    Raises
+    ------
+    ValueError
+        If the configuration is missing or invalid.
+
+    Examples
+    --------
+    >>> with mcomp.Cluster() as cluster:
+    ...     cluster.create("grid", (2, 3)).shape
+    (2, 3)
     """
 
     def __init__(
@@ -68,36 +105,71 @@ class Cluster:
 
     @property
     def name(self) -> str:
-        """Name of the cluster."""
+        """The name of the cluster."""
         return self._core.name
 
     @property
     def config(self) -> str:
-        """Path of its mcomp.cfg. A client without one has "seeds:" and its seeds."""
+        """The path to the cluster's mcomp.cfg, or "seeds:" followed by the client's seeds."""
         return str(self._core.config)
 
     @property
     def size(self) -> int:
-        """Size of the address space. It asks the servers, because some may have been added or
-        removed.
+        """The size of the cluster's address space in bytes.
+
+        Each access asks the servers, because servers can be added or removed at any time.
         """
         return self._core.size
 
     def close(self) -> None:
-        """Releases the locks of this client, and its arrays with lifetime "process". The next call
-        connects again.
+        """Release this client's locks, and free the arrays it created with lifetime "process".
+
+        The client stays usable: the next call that needs a session opens a new one.
+
+        Examples
+        --------
+        >>> cluster = mcomp.connect()
+        >>> _ = cluster.create("temporary", 3, lifetime="process")
+        >>> cluster.close()
+        >>> mcomp.ls("temporary")
+        []
         """
         opened = self._client.opened
         if opened is not None:
             opened.close()
 
     def reconnect(self) -> None:
-        """Accepts the present memory after a `RestoredError`. Arrays must be attached again."""
+        """Resume work after the cluster's memory was restored from a snapshot.
+
+        After a restore, calls raise `RestoredError` so that a program cannot overlook that its data
+        went back in time. This call acknowledges the restore. Attach your arrays again afterwards.
+
+        Examples
+        --------
+        >>> grid = mcomp.create("grid", 3)
+        >>> try:
+        ...     grid[0] = 1
+        ... except mcomp.RestoredError:
+        ...     mcomp.reconnect()
+        ...     grid = mcomp.attach("grid")
+        """
         self._core.reconnect()
         forget_handles()
 
     def status(self) -> Status:
-        """The status of each server; {"error": ...} for a server that does not reply."""
+        """Ask every server for its status.
+
+        Returns
+        -------
+        list of dict
+            One entry per server. If a server does not reply, its entry is ``{"error": message}``.
+            The list prints as a table.
+
+        Examples
+        --------
+        >>> [server["state"] for server in mcomp.status()]
+        ['serving', 'serving', 'serving']
+        """
         import json
 
         servers = Status()
@@ -106,18 +178,80 @@ class Cluster:
         return servers
 
     def local_server(self) -> int | None:
-        """Id of the server on this machine; the first of several, or None. It need not run."""
+        """Return the ID of the server that is configured on this machine.
+
+        Returns
+        -------
+        int or None
+            The first such server, whether or not it is running, or None if there is none.
+
+        Examples
+        --------
+        >>> near = mcomp.create("near", 10, server=mcomp.local_server())
+        >>> near.shards[0].is_local
+        True
+        """
         return self._core.local_server()
 
-    # Bytes
+    # Raw bytes
 
     def read(self, place: Place, length: int | None = None) -> bytes:
-        """Returns `length` bytes; without `length`, all up to the end of the allocation."""
+        """Read raw bytes.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            An address, an allocation, a name, or a pair of an allocation or name and a byte offset.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+
+        Returns
+        -------
+        bytes
+            A copy of the memory.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> mcomp.read(("text", 1), 3)
+        b'ell'
+        """
         handle, addr, length = locate(self._core, place, length)
         return handle.read(addr, length)
 
     def read_into(self, place: Place, into: Any) -> None:
-        """Fills a contiguous buffer, such as a `bytearray` or a NumPy array."""
+        """Read raw bytes into an existing buffer.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        into : writable bytes-like
+            A C-contiguous buffer, such as a `bytearray` or an ndarray. It is filled completely.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> buffer = bytearray(4)
+        >>> mcomp.read_into("text", buffer)
+        >>> buffer
+        bytearray(b'hell')
+        """
+        # Fast path: for a small read from a local server, `locate` would dominate the time.
         if type(place) is int:
             (self._client.opened or self._core).read_into(place, into)
             return
@@ -125,35 +259,164 @@ class Cluster:
         handle.read_into(addr, into)
 
     def write(self, place: Place, data: Any) -> None:
-        """Writes the bytes of a contiguous buffer."""
+        """Write raw bytes.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        data : bytes-like
+            A C-contiguous buffer.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+        ValueError
+            If the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.alloc(4, "text")
+        >>> mcomp.write(("text", 1), b"hi")
+        >>> list(mcomp.read("text"))
+        [0, 104, 105, 0]
+        """
         handle, addr, _ = locate(self._core, place, memoryview(data).nbytes)
         handle.write(addr, data)
 
     def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
-        """Writes `byte` to each of `length` bytes."""
+        """Set every byte in a range to the same value.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+        byte : int, default 0
+            The value, from 0 to 255.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+        ValueError
+            If the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.alloc(4, "text")
+        >>> mcomp.fill("text", byte=ord("x"))
+        >>> mcomp.read("text")
+        b'xxxx'
+        """
         handle, addr, length = locate(self._core, place, length)
         handle.fill(addr, length, byte)
 
     def add(self, place: Place, delta: int) -> int:
-        """Adds to an unsigned integer of 8 bytes, and returns the value before. Atomic, and done
-        exactly once.
+        """Atomically add to an unsigned 64-bit integer, and return its previous value.
+
+        The addition is applied exactly once, even if the request has to be resent.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        delta : int
+            The amount to add, which can be negative. The sum wraps around modulo 2**64.
+
+        Returns
+        -------
+        int
+            The value before the addition.
+
+        Raises
+        ------
+        ValueError
+            If the integer is not aligned, or the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.alloc(8, "tickets")
+        >>> mcomp.add("tickets", 1), mcomp.add("tickets", 1)
+        (0, 1)
         """
         handle, addr, _ = locate(self._core, place, 8)
         return handle.add(addr, operator.index(delta) % 2**64)
 
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
-        """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic,
-        and done once.
+        """Atomically replace an unsigned 64-bit integer if it has the expected value.
+
+        The operation is applied exactly once, even if the request has to be resent.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        expected : int
+            The value that the integer must have.
+        new : int
+            The value to store.
+
+        Returns
+        -------
+        bool
+            Whether the integer was equal to `expected`, and so was replaced.
+
+        Raises
+        ------
+        OverflowError
+            If `expected` or `new` is negative, or does not fit in 64 bits.
+        ValueError
+            If the integer is not aligned, or the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.alloc(8, "owner")
+        >>> mcomp.compare_exchange("owner", 0, 7), mcomp.compare_exchange("owner", 0, 8)
+        (True, False)
         """
         handle, addr, _ = locate(self._core, place, 8)
         swapped, _ = handle.compare_exchange(addr, expected, new)
         return swapped
 
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
-        """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
+        """Block until an unsigned 64-bit integer differs from `seen`, like a futex.
 
-        Each call that changes the integer ends the wait. A store through a mapping needs `notify`,
-        or is found within a second. Raises `TimeoutError` after `timeout` seconds.
+        Any mcomp call that changes the integer wakes the waiters. A store through a mapping does
+        not, so follow it with `notify`; otherwise waiters take up to a second to notice it. A
+        change that is undone immediately can be missed, so prefer counters that only grow.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        seen : int
+            The value that the caller last saw.
+        timeout : float, optional
+            Maximum time to wait, in seconds. By default, wait forever.
+
+        Returns
+        -------
+        int
+            The new value.
+
+        Raises
+        ------
+        TimeoutError
+            If the integer still equals `seen` after `timeout` seconds.
+
+        Examples
+        --------
+        >>> _ = mcomp.alloc(8, "jobs")
+        >>> _ = mcomp.add("jobs", 3)  # usually in another process
+        >>> mcomp.wait("jobs", seen=0, timeout=60)
+        3
         """
         handle, addr, _ = locate(self._core, place, 8)
         value = handle.wait(addr, operator.index(seen) % 2**64, timeout)
@@ -162,28 +425,108 @@ class Cluster:
         return value
 
     def notify(self, place: Place) -> bool:
-        """Lets all callers of `wait` for this place read it again. Returns whether any of them was
-        asleep.
+        """Make all callers of `wait` check their integer again, after a store through a mapping.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+
+        Returns
+        -------
+        bool
+            Whether any caller was waiting.
+
+        Raises
+        ------
+        ValueError
+            If the integer is not aligned.
+
+        Examples
+        --------
+        >>> with mcomp.create("flag", 1, "u8").map() as memory:
+        ...     memory[0] = 1
+        >>> mcomp.notify("flag")
+        False
         """
         handle, addr, _ = locate(self._core, place, 8)
         return handle.notify(addr)
 
     def batch(self) -> Batch:
-        """Collects small operations during a `with` block, and sends them together at its end."""
+        """Start a batch, which sends many small operations in one request per server.
+
+        Returns
+        -------
+        Batch
+            A context manager that queues operations, and sends them when its block exits.
+
+        Examples
+        --------
+        >>> squares = mcomp.create("squares", 4, "i4")
+        >>> with mcomp.batch() as batch:
+        ...     for i in range(4):
+        ...         batch.set(squares, i, i * i)
+        >>> squares[:].tolist()
+        [0, 1, 4, 9]
+        """
         return Batch(self)
 
     def alloc(self, size: int, name: str | None = None) -> Allocation:
-        """Allocates memory, which contains zeros. It stays until `free`."""
+        """Allocate zero-filled raw memory, which stays allocated until `free` is called.
+
+        Parameters
+        ----------
+        size : int
+            Number of bytes, at least 1.
+        name : str, optional
+            A name by which other processes can find the memory.
+
+        Returns
+        -------
+        Allocation
+            The new allocation, which can be passed as a place to `read`, `write` and others.
+
+        Raises
+        ------
+        FileExistsError
+            If the name is taken.
+        MemoryError
+            If the cluster has too little free memory.
+
+        Examples
+        --------
+        >>> allocation = mcomp.alloc(16, "buffer")
+        >>> allocation.name, allocation.size
+        ('buffer', 16)
+        """
         return self._core.allocate(size, name, [], False)
 
     def free(self, allocation: Allocation | str) -> None:
-        """Frees an allocation or a name."""
+        """Free an allocation.
+
+        Parameters
+        ----------
+        allocation : Allocation or str
+            The allocation or its name. An `Allocation` never frees a later allocation that reuses
+            its address.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has already been freed.
+
+        Examples
+        --------
+        >>> mcomp.free(mcomp.alloc(16, "buffer"))
+        >>> mcomp.ls("buffer")
+        []
+        """
         if isinstance(allocation, str):
             self._core.free_named(allocation)
         else:
             self._core.free(allocation.addr, allocation.generation)
 
-    # Arrays
+    # Arrays and other named values
 
     def create(
         self,
@@ -197,17 +540,54 @@ class Cluster:
         server: int | None = None,
         split: bool | Iterable[int] = False,
     ) -> Array:
-        """Creates an array of zeros. Raises `FileExistsError` if the name is taken.
+        """Create a shared array filled with zeros.
 
-        With lifetime "process", the array is freed at `close`, or 10 seconds after this process was
-        killed or stopped.
+        Parameters
+        ----------
+        name : str
+            The name by which other processes attach.
+        shape : int or tuple of int
+            Number of elements in each dimension.
+        dtype : data-type, default float
+            Any fixed-size dtype that contains no Python objects and has no metadata.
+        order : {"C", "F"}, default "C"
+            Row-major or column-major layout.
+        lifetime : {"forever", "process"}, default "forever"
+            With "forever", the array exists until it is removed. With "process", it is also freed
+            when this client is closed, or 10 seconds after this process is killed or stopped.
+        align_rows : bool, default False
+            Pad each row to a power of two in bytes, so that no row crosses a block boundary and
+            `Array.read` never returns a half-written row. Requires order "C" and rows of at most 4
+            KiB.
+        server : int, optional
+            ID of the server that must hold the whole array. By default, the cluster chooses.
+        split : bool or iterable of int, default False
+            Divide axis 0 evenly among all servers (True), or among the listed server IDs. Requires
+            order "C", and cannot be combined with `server`. See `Array.shards`.
 
-        `align_rows` pads each row to a power of two, so that no read sees half of a row's write. It
-        needs order "C" and rows of at most 4 KiB.
+        Returns
+        -------
+        Array
+            The new array, open for writing.
 
-        `server` puts the array on that server. `split=True` divides axis 0 equally among all
-        servers, and a list of ids among those; it needs order "C". Both are demands: `MemoryError`
-        names the full server. See `Array.shards`.
+        Raises
+        ------
+        FileExistsError
+            If the name is taken.
+        MemoryError
+            If there is not enough free memory. `server` and `split` are requirements rather than
+            hints, so this includes a requested server being full. The message names that server.
+        TypeError
+            If the dtype cannot be shared.
+        ValueError
+            If the arguments are invalid or contradict each other.
+
+        Examples
+        --------
+        >>> grid = mcomp.create("grid", (2, 3), "i4")
+        >>> grid[0] = 7
+        >>> grid[...].tolist()
+        [[7, 7, 7], [0, 0, 0]]
         """
         from mcomp import _array, _shards
 
@@ -250,19 +630,52 @@ class Cluster:
         server: int | None = None,
         split: bool | Iterable[int] = False,
     ) -> Array | None:
-        """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array`
-        for an array.
+        """Store a copy of a value under a name.
 
-        A value is an ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a scalar of JSON or
-        NumPy, or dicts, lists and tuples of these. Anything else raises `TypeError`, or is pickled
-        with `allow_pickle`. Only a bare ndarray is mutable. A list of numbers of one type is a
-        read-only array. `align_rows` is that of `create`, and needs an array.
+        The name appears atomically, so other processes see either the whole value or none of it. A
+        bare ndarray becomes a mutable `Array`. A list of numbers of one type becomes a read-only
+        `Array`. Any other value becomes an immutable object, which you load with `get`.
 
-        With `replace`, a value that has the name is freed at the same instant, so the cluster needs
-        space for both. Handles of an old array then raise `FileNotFoundError`: attach again.
+        Parameters
+        ----------
+        name : str
+            The name by which other processes find the value.
+        value : object
+            An ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a JSON or NumPy scalar, or
+            nested dicts, lists and tuples of these.
+        replace : bool, default False
+            Atomically replace an existing value with this name. The cluster briefly needs room for
+            both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
+        allow_pickle : bool, default False
+            Pickle a value of any other type instead of rejecting it.
+        align_rows : bool, default False
+            As in `create`. Only valid if the value becomes an `Array`.
+        server : int, optional
+            As in `create`.
+        split : bool or iterable of int, default False
+            As in `create`. An object is split by bytes instead of rows.
 
-        `align_rows`, `server` and `split` are those of `create`. `split` divides the bytes of a
-        value that is no array.
+        Returns
+        -------
+        Array or None
+            The stored array, or None if the value became an object.
+
+        Raises
+        ------
+        FileExistsError
+            If the name is taken and `replace` is false.
+        MemoryError
+            If there is not enough free memory.
+        TypeError
+            If `get` could not return the value unchanged, and `allow_pickle` is false.
+
+        Examples
+        --------
+        >>> mcomp.put("ramp", np.arange(4))[1:].tolist()
+        [1, 2, 3]
+        >>> mcomp.put("model", {"step": 7, "weights": np.ones(2)})
+        >>> mcomp.get("model")
+        {'step': 7, 'weights': array([1., 1.])}
         """
         from mcomp import _shards, _store
 
@@ -271,27 +684,112 @@ class Cluster:
         return _store.put(core, name, value, replace, allow_pickle, align_rows, placement)
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
-        """Returns one version of a value, and waits for the name up to `wait` seconds.
+        """Load the value stored under a name.
 
-        The arrays, tensors and tables of an immutable value are read-only views of one copy for
-        this machine. They stay valid whatever happens to the name or the cluster. For a mutable
-        array, the result is that of `Array.read`, and for a file it is its bytes. A pickle raises
-        `ValueError` without `allow_pickle`, because it can run code.
+        If the name is replaced concurrently, the result is either the old or the new value, never a
+        mixture of the two.
+
+        All of a user's processes on one machine share a single copy of an immutable object. The
+        arrays and tables in the result are read-only views of that copy, and tensors are
+        copy-on-write. They stay valid whatever happens to the name or the cluster afterwards.
+
+        Parameters
+        ----------
+        name : str
+            The name of the value.
+        allow_pickle : bool, default False
+            Load the value even if it is a pickle. A pickle can run arbitrary code, so only allow
+            this if you trust every client of the cluster.
+        wait : float, default 0
+            Seconds to wait for the name to appear.
+
+        Returns
+        -------
+        object
+            The value that was passed to `put`. For a mutable array, this is a private copy of its
+            current contents, and for raw memory it is `bytes`.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist after `wait` seconds.
+        ValueError
+            If the value is damaged, or if it is a pickle and `allow_pickle` is false.
+
+        Warns
+        -----
+        CopyWarning
+            If the object had to be copied into this process instead of being shared.
+
+        Examples
+        --------
+        >>> mcomp.put("settings", {"rate": 0.5, "layers": (64, 64)})
+        >>> mcomp.get("settings")
+        {'rate': 0.5, 'layers': (64, 64)}
         """
         from mcomp import _store
 
         return _store.get(self._core, name, allow_pickle, wait)
 
     def attach(self, name: str, *, mode: str = "r+", wait: float = 0) -> Array:
-        """Returns the array with this name, and waits for it up to `wait` seconds. Mode "r" refuses
-        writes.
+        """Open an existing shared array, without copying its elements.
+
+        Parameters
+        ----------
+        name : str
+            The name of the array.
+        mode : {"r+", "r"}, default "r+"
+            With "r", the returned array rejects writes.
+        wait : float, default 0
+            Seconds to wait for the name to appear.
+
+        Returns
+        -------
+        Array
+            A handle to the array that currently has this name.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist after `wait` seconds.
+        ValueError
+            If the name refers to an object or to raw memory rather than an array.
+
+        Examples
+        --------
+        >>> _ = mcomp.create("grid", (2, 3), "f4")
+        >>> grid = mcomp.attach("grid", mode="r")
+        >>> grid.shape, grid.dtype
+        ((2, 3), dtype('float32'))
         """
         from mcomp import _array
 
         return _array.attach(self._core, name, mode, wait)
 
     def remove(self, name: str, *, missing_ok: bool = False) -> None:
-        """Frees what has this name. Its handles then raise `FileNotFoundError`."""
+        """Delete a name and free its memory.
+
+        Existing handles then raise `FileNotFoundError`, in every process. Existing mappings keep
+        the old memory until they are dropped.
+
+        Parameters
+        ----------
+        name : str
+            The name of an array, an object or a raw allocation.
+        missing_ok : bool, default False
+            Do nothing if the name does not exist.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist and `missing_ok` is false.
+
+        Examples
+        --------
+        >>> _ = mcomp.create("grid", 3)
+        >>> mcomp.remove("grid")
+        >>> mcomp.remove("grid", missing_ok=True)
+        """
         try:
             self.free(name)
         except NotFoundError:
@@ -299,7 +797,25 @@ class Cluster:
                 raise
 
     def ls(self, prefix: str = "") -> list[str]:
-        """The names that begin with `prefix`."""
+        """List the names in the cluster.
+
+        Parameters
+        ----------
+        prefix : str, default ""
+            Only list names that start with this string.
+
+        Returns
+        -------
+        list of str
+            The names, sorted.
+
+        Examples
+        --------
+        >>> for name in ("sim/v", "sim/u", "other"):
+        ...     _ = mcomp.create(name, 3)
+        >>> mcomp.ls("sim/")
+        ['sim/u', 'sim/v']
+        """
         return [
             allocation.name
             for allocation in self._core.with_prefix(prefix)
@@ -309,40 +825,114 @@ class Cluster:
     # Snapshots
 
     def snapshot(self) -> Snapshot:
-        """Saves all memory as of one instant in a file, while writers continue. Needs the role
-        admin.
+        """Save all of the cluster's memory to a file, while writers keep running.
 
-        The file is in the snapshot folder of the master, and stays until it is deleted. If this
-        process cannot read that folder, the call succeeds, and each use of the result except `path`
-        raises. A `RuntimeWarning` reports names that changed during the cut, and so have no value
-        in the file.
+        The file shows the memory as of a single instant, the *cut*. It is written to the snapshot
+        folder of the master (the snapshot process in charge), and stays there until it is deleted.
+
+        Returns
+        -------
+        Snapshot
+            The new snapshot. If this process cannot read the master's folder, the call still
+            succeeds, but every use of the result except `path` raises.
+
+        Raises
+        ------
+        PermissionError
+            If this client does not have the admin role.
+
+        Warns
+        -----
+        RuntimeWarning
+            If the file is incomplete. For example, it contains no value for a name that was created
+            or replaced during the cut.
+
+        Examples
+        --------
+        >>> ramp = mcomp.put("ramp", np.arange(3))
+        >>> saved = mcomp.snapshot()
+        >>> ramp[:] = 0
+        >>> saved["ramp"][:].tolist()
+        [0, 1, 2]
         """
         from mcomp import _snapshots
 
         return _snapshots.create(self._client)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
-        """Opens a snapshot file. This needs no server, and `mcomp.open_snapshot` needs no
-        mcomp.cfg.
+        """Open a snapshot file.
 
-        If there is a mcomp.cfg with a secret, a node key of that secret must have signed the file.
-        Otherwise this raises `PermissionError`, unless `unsigned` is set. So a file of another
-        cluster needs `unsigned`, and so does one of an earlier `scratch()`. Without a secret, only
-        checksums are checked. A wrong signature always raises `mcomp.FileError`.
+        No server has to be running, and `mcomp.open_snapshot` even works without a mcomp.cfg. If
+        there is a configuration with a secret, the file must be signed by a node key derived from
+        that secret. Without a secret, only the file's checksums are verified.
+
+        Parameters
+        ----------
+        path : str or path-like
+            A .mcs file on this machine.
+        unsigned : bool, default False
+            Accept a file that our secret did not sign, such as one from another cluster or from an
+            earlier `scratch`.
+
+        Returns
+        -------
+        Snapshot
+            The contents of the file.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the file does not exist.
+        PermissionError
+            If our secret did not sign the file and `unsigned` is false.
+        mcomp.FileError
+            If the file is damaged, or its signature is wrong (even with `unsigned`).
+
+        Examples
+        --------
+        >>> _ = mcomp.put("ramp", np.arange(3))
+        >>> path = mcomp.snapshot().path
+        >>> mcomp.open_snapshot(path).ls()
+        ['ramp']
         """
         from mcomp import _snapshots
 
         return _snapshots.open_snapshot(self._client, path, unsigned)
 
-    # Locks
+    # Locks and barriers
 
     @contextmanager
     def lock(self, name: str, *, wait: float | None = None) -> Iterator[Held]:
-        """Holds a lock during a `with` block. `wait` limits the time in seconds until the lock is
-        free.
+        """Hold a cluster-wide lock for the duration of a `with` block.
 
-        The value of the block is a `Cluster`. Its writes carry the token of the lock, so the
-        servers reject them if the lock was lost, for example because this machine has slept.
+        A holder can lose the lock without noticing, for example while its machine is suspended. To
+        be safe against that, write through the yielded `Held` client. Its requests carry the lock's
+        fencing token, so the servers reject its writes to any block that a later holder has used.
+
+        Parameters
+        ----------
+        name : str
+            The name of the lock, which needs no prior creation.
+        wait : float, optional
+            Maximum time to wait for the lock, in seconds. By default, wait forever.
+
+        Yields
+        ------
+        Held
+            A client whose writes, and those of arrays attached through it, carry the token.
+
+        Raises
+        ------
+        TimeoutError
+            If the lock is still held by someone else after `wait` seconds.
+        mcomp.LockLostError
+            On leaving the block, if the lock was lost in the meantime.
+
+        Examples
+        --------
+        >>> _ = mcomp.create("total", 1, "i4")
+        >>> with mcomp.lock("total", wait=5) as held:
+        ...     held.attach("total")[0] += 1
         """
         deadline = None if wait is None else time.monotonic() + wait
         while True:
@@ -359,15 +949,57 @@ class Cluster:
             _release(lock, name)
 
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
-        """Waits until `parties` threads or processes have called this. Returns the id of the round."""
+        """Block until `parties` threads or processes have reached the barrier with this name.
+
+        This barrier needs no shared memory, but writes each arrival to the servers' disks. In an
+        inner loop, use `Array.barrier` instead.
+
+        Parameters
+        ----------
+        name : str
+            The name of the barrier, which needs no prior creation.
+        parties : int
+            Number of callers to wait for, including this one.
+        wait : float, default 3600
+            Maximum time to wait, in seconds.
+
+        Returns
+        -------
+        int
+            An ID for this round, which grows each time the barrier opens.
+
+        Raises
+        ------
+        TimeoutError
+            If too few parties arrive within `wait` seconds.
+
+        Examples
+        --------
+        >>> from concurrent.futures import ThreadPoolExecutor
+        >>> with ThreadPoolExecutor(2) as pool:
+        ...     first, second = pool.map(mcomp.barrier, ["step", "step"], [2, 2])
+        >>> first == second
+        True
+        """
         return self._core.barrier(name, parties, wait)
 
 
 _LONG_WAIT = 600.0
+"""The longest wait, in seconds, of a single lock request. `Cluster.lock` retries after that."""
 
 
 class Held(Cluster):
-    """A cluster as the holder of a lock uses it."""
+    """A `Cluster` whose requests carry the fencing token of a lock. See `Cluster.lock`.
+
+    The token protects bytes, not names: `remove` still succeeds after the lock was lost. Neither
+    this client nor its arrays can be pickled.
+
+    Examples
+    --------
+    >>> _ = mcomp.create("total", 1, "i4")
+    >>> with mcomp.lock("total") as held:
+    ...     held.attach("total")[0] += 1
+    """
 
     def __repr__(self) -> str:
         return f"<mcomp.Held {self.name!r} of {self.config} with token {self._core.fence}>"
@@ -389,6 +1021,7 @@ default_cluster = Cluster._from_client(default_client)
 
 
 def _unpickle(name: str, config: str) -> Cluster:
+    """Load a pickled `Cluster`. Stored pickles refer to this function by module and name."""
     client = _pickles.client_of(name, config)
     return default_cluster if client is default_client else _shared_cluster(client)
 

@@ -1,4 +1,4 @@
-"""The command `mcomp`, with which this package starts servers and pagers."""
+"""Locating and spawning the `mcomp` command, which runs servers and pagers for this package."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 @functools.cache
 def path() -> str:
-    """The script that was installed with this package. Without one, the name for a search in $PATH."""
+    """Return the path of the script installed with this package, or "mcomp" to search $PATH."""
     packages = os.path.dirname(os.path.dirname(__file__))
-    # pip installs into PREFIX/lib/pythonX.Y/site-packages, or into the folder of --target. An
-    # editable package is elsewhere.
+    # pip puts the package in PREFIX/lib/pythonX.Y/site-packages and the script in PREFIX/bin, or
+    # both under the --target folder. For an editable install, we look next to the interpreter.
     prefix = f"{packages}/../../.." if packages.endswith("-packages") else packages
     for folder in (f"{prefix}/bin", f"{packages}/bin", os.path.dirname(sys.executable)):
         script = os.path.abspath(f"{folder}/mcomp")
@@ -27,12 +27,12 @@ def path() -> str:
 
 
 def spawn(words: list[str], streams: socket.socket) -> int:
-    """Starts a program in a new session, with a socket as its standard streams. Returns its process
-    id.
+    """Start a program in a new session, and return its process ID.
 
-    It gets neither the signal settings of this process, nor its other files, nor the variables of
-    another cluster. It ignores SIGUSR1 and SIGUSR2, which Slurm sends to all processes of a job,
-    for example to ask for a checkpoint.
+    The socket becomes its stdin, stdout and stderr. It inherits no other file descriptors, no
+    signal mask or dispositions, and no MCOMP_ variables, which might describe another cluster. It
+    ignores SIGUSR1 and SIGUSR2, because Slurm sends those to every process of a job, for example to
+    request a checkpoint.
     """
     import signal
 
@@ -52,12 +52,12 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     try:
         return start(setsigdef=signals, setsid=True)
     except NotImplementedError:
-        # Python was built for a glibc before 2.26, as that of conda is. A process group also keeps
-        # Ctrl-C away.
+        # `setsid` is missing if Python was built against glibc before 2.26, as conda's is. A new
+        # process group also shields the program from Ctrl-C.
         return start(setsigdef=signals, setpgroup=0)
 
 
 def wait(pid: int) -> None:
-    """Waits for the end of a child. The program may reap it first, or ignore SIGCHLD."""
+    """Wait for a child to exit. The application might have reaped it, or be ignoring SIGCHLD."""
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)

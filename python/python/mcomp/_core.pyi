@@ -1,3 +1,8 @@
+"""Types of the native extension. Its methods are documented with their code, in python/src.
+
+Only `Allocation` is public. Addresses, offsets and lengths are in bytes, and times in seconds.
+"""
+
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -28,6 +33,8 @@ _BatchItem: TypeAlias = (
 
 @final
 class Allocation:
+    """A description of an allocation, as of the call that returned it. See `mcomp.alloc`."""
+
     addr: int
     size: int
     generation: int
@@ -37,6 +44,8 @@ class Allocation:
 
 @final
 class Cluster:
+    """A client of a whole cluster, or a handle that is confined to one allocation (see `open`)."""
+
     name: str
     config: os.PathLike[str]
     size: int
@@ -108,6 +117,8 @@ class Cluster:
 
 @final
 class Created:
+    """The result of taking a snapshot: where its file is, and what is missing from it."""
+
     path: os.PathLike[str]
     master: str
     cut: str
@@ -116,6 +127,8 @@ class Created:
 
 @final
 class Dataset:
+    """An open snapshot file together with its ancestors, readable by name."""
+
     path: os.PathLike[str]
     cut: str
     fingerprint: str
@@ -131,6 +144,8 @@ class Dataset:
 
 @final
 class Mapping:
+    """Cluster memory mapped into this process, exposed through the buffer protocol."""
+
     views: int
     is_read_only: bool
     exceeded_cache: int | None
@@ -146,21 +161,26 @@ class Mapping:
 
 @final
 class Pinned:
+    """Pages of a `Mapping` that stay resident until `unpin`, or until the pin expires."""
     def unpin(self) -> None: ...
 
 @final
 class ReleaseMapping:
+    """A private copy of cluster memory, whose changed bytes `release` writes back."""
     def release(self) -> None: ...
     if sys.version_info >= (3, 12):
         def __buffer__(self, flags: int, /) -> memoryview: ...
 
 class Unbuffered:
+    """A base class that rejects the buffer protocol, to stop `bytes(array)` from iterating."""
     def __new__(cls, *_arguments: object) -> Self: ...
     if sys.version_info >= (3, 12):
         def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
 class Lock:
+    """A cluster-wide lock that this process holds. `cluster` carries its fencing token."""
+
     cluster: Cluster | None
     def release(self) -> None: ...
 

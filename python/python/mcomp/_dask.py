@@ -1,9 +1,12 @@
-"""An array as a Dask array whose chunks are read on the machines that hold them.
+"""Dask arrays whose chunks are read on the machines that hold them.
 
-Dask's optimization drops annotations, but its scheduler runs a task where its input is. So with a
-`Client`, each chunk depends on an *anchor*: a future on the host of its shard, which contains the
-pickle of the array. Chunks that shared an anchor would count as root tasks, which the scheduler
-hands to any worker. Anchors may run elsewhere, so a computation outlasts the workers of a machine.
+Dask's graph optimization drops placement annotations, but its scheduler prefers to run a task where
+the task's input is. So with a `distributed.Client`, each chunk depends on an *anchor*: a small
+future, placed on the shard's machine, that contains the pickled array.
+
+Every chunk needs its own anchor, because Dask treats many tasks with one shared input as root
+tasks, and hands those to any worker. An anchor is allowed to run elsewhere, so a computation
+survives the loss of a machine's workers.
 """
 
 from __future__ import annotations
@@ -47,10 +50,10 @@ class Shard(Protocol):
 
 
 def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.Array:
-    """See `Array.to_dask`."""
+    """Implement `Array.to_dask`."""
     lengths = _chunk_lengths(array, shards, chunks)
     indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
-    # A token of the contents would cover no later write.
+    # Use a random name, since a hash of the contents would not reflect later writes.
     name = f"mcomp-{os.urandom(16).hex()}"
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
     tasks: list[tuple[Any, ...]]
@@ -64,18 +67,18 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.
 
 
 def without_shards(array: Array, chunks: Any) -> dask.array.Array:
-    """Like `to_dask`, for an array that never changes, and that all workers read equally fast."""
+    """Wrap an immutable array that every worker can read equally fast, so it needs no anchors."""
     lazy: dask.array.Array = dask.array.from_array(array, _chunk_lengths(array, (), chunks))  # type: ignore[no-untyped-call]
     return lazy
 
 
 @dataclass
 class _Anchor:
-    """The input of one chunk. It reports the size of that chunk, because a read on another machine
-    moves as many bytes.
+    """The input of one chunk's task, which ties that task to a machine.
 
-    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is
-    short of memory spills anchors first, which costs little.
+    It claims to be as large as the chunk, because running the task elsewhere would move that many
+    bytes. The scheduler weighs this size before it lets an idle worker steal the task. A worker
+    that is short of memory spills anchors first, which is cheap.
     """
 
     pickled: bytes
@@ -86,7 +89,7 @@ class _Anchor:
 
 
 class _Chunk:
-    """The task that reads one chunk, from its own array or from the value of its anchor."""
+    """The task that reads one chunk, either from the given array or from the one in its anchor."""
 
     def __init__(self, index: tuple[slice, ...], array: Array | None = None) -> None:
         self._index = index
@@ -100,19 +103,18 @@ class _Chunk:
 
 @functools.lru_cache(16)
 def _load(pickled: bytes) -> Array:
-    """All chunks in a process share one array, because loading it needs a query."""
+    """Unpickle an array once per process rather than per chunk, because it queries the cluster."""
     return pickle.loads(pickled)
 
 
 def _chunk_lengths(
     array: Array, shards: tuple[Shard, ...], chunks: Any
 ) -> tuple[tuple[int, ...], ...]:
-    """The lengths that Dask gives the chunks in each dimension, with a further border between any
-    two shards.
-    """
+    """Return Dask's chunk lengths for each axis, with an extra cut at every shard boundary."""
     if not array.shape or 0 in array.shape:
         return tuple((length,) for length in array.shape)
-    # Dask grows automatic chunks from this shape, which is contiguous in the memory.
+    # Dask scales automatic chunks up from this shape. Starting from a whole row (or column, in
+    # order "F") favors chunks that are contiguous in memory.
     seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)
     rows, *others = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
     borders = sorted({0, *itertools.accumulate(rows), *(shard.rows.stop for shard in shards)})
@@ -120,7 +122,7 @@ def _chunk_lengths(
 
 
 def _current_client() -> Any:
-    """The `Client` that `compute()` would use, or None."""
+    """Return the `distributed.Client` that `compute()` would use, or None."""
     if "distributed" not in sys.modules:
         return None
     client = getattr(dask.base.get_scheduler(), "__self__", None)  # type: ignore[no-untyped-call]
@@ -130,7 +132,7 @@ def _current_client() -> Any:
 def _anchors(
     client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]
 ) -> list[Any]:
-    """A future for each chunk, on a worker beside its shard if there is one."""
+    """Submit one anchor per chunk, preferably to a worker on the machine that holds the chunk."""
     pickled = pickle.dumps(array)
     starts = [shard.rows.start for shard in shards]
     hosts = [shard.host for shard in shards]
@@ -151,14 +153,15 @@ def _anchors(
 
 
 def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
-    """Names that Dask knows for the workers of each host. Dask may use another network than mcomp,
-    so workers are asked.
+    """Map each server's IP address to the names by which Dask knows the workers on that machine.
+
+    Dask might use a different network than mcomp, so we ask the workers which addresses are theirs.
     """
     workers = {host: [host] for host in hosts}
     if client.asynchronous:
         return workers
-    # This also imports the package there. Otherwise that would delay the anchors, and idle workers
-    # would steal them.
+    # As a side effect, the workers import this package now. Otherwise the import would delay the
+    # anchors, and idle workers would steal them.
     for worker, own in client.run(_own_addresses, hosts, on_error="ignore").items():
         for host in own:
             workers[host].append(worker)
@@ -166,7 +169,7 @@ def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
 
 
 def _own_addresses(hosts: set[str]) -> list[str]:
-    """The addresses that belong to this machine. The kernel binds a socket only to those."""
+    """Return those `hosts` that are addresses of this machine, found by trying to bind to them."""
     own = []
     for host in hosts:
         try:

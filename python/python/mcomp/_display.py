@@ -1,4 +1,4 @@
-"""Output for people: sizes, tables for terminals and notebooks, and progress bars."""
+"""Human-readable output: sizes, tables for terminals and notebooks, and progress bars."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from mcomp._core import printable
 from mcomp._errors import Error, make
 
 PART = 64 << 20
-"""Bytes of a transfer between two updates of its progress bar."""
+"""The bytes that we transfer between two updates of a progress bar."""
 
 QUIET_SECONDS = 0.5
-"""Time after which a transfer gets a progress bar."""
+"""How long a transfer runs before we show a progress bar."""
 
 
 class Status(list[dict[str, Any]]):
-    """The status of each server. It prints as a table."""
+    """A list with the status of each server, which displays as a table."""
 
     def _rows(self) -> list[tuple[object, ...]]:
         rows: list[tuple[object, ...]] = [("server", "memory", "connections", "state")]
@@ -38,7 +38,7 @@ class Status(list[dict[str, Any]]):
 
 
 def table(head: Iterable[object], *rows: Iterable[object]) -> str:
-    """A table in HTML."""
+    """Render an HTML table, escaping its cells."""
     from html import escape
 
     def line(tag: str, cells: Iterable[object]) -> str:
@@ -52,7 +52,7 @@ def table(head: Iterable[object], *rows: Iterable[object]) -> str:
 
 
 def size(count: int) -> str:
-    """A number of bytes with a unit."""
+    """Format a byte count with a binary unit, such as "1.5 MiB"."""
     value = float(count)
     unit = "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
@@ -66,14 +66,16 @@ def size(count: int) -> str:
 def transfer(
     copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str, *, writes: bool = False
 ) -> None:
-    """Calls `copy(address, part)` for the parts of a contiguous buffer. A long transfer gets a
-    progress bar.
+    """Call ``copy(address, part)`` for each part of a contiguous buffer, showing progress.
+
+    See `progress` for `writes`.
     """
     memory = memoryview(buffer).cast("B")
     done = 0
     with progress(name, len(memory), writes=writes) as advance:
         while done < len(memory):
-            # Parts end at the borders of blocks, so each block is still copied at one instant.
+            # Cut at multiples of PART, which are block boundaries, so that each block is still
+            # copied atomically.
             part = memory[done : done + PART - (addr + done) % PART]
             copy(addr + done, part)
             done += len(part)
@@ -82,9 +84,10 @@ def transfer(
 
 @contextmanager
 def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callable[[int], None]]:
-    """A function that counts the bytes of a transfer. It shows a bar if the transfer is long.
+    """Yield a callback that counts transferred bytes, and shows a bar if the transfer is slow.
 
-    With `writes`, an error after the first bytes has the outcome "unknown".
+    Set `writes` if the transfer modifies shared memory. An error after the first counted bytes then
+    means a partial write, so we re-raise it with the outcome "unknown".
     """
     began = time.monotonic()
     done = 0
@@ -111,19 +114,19 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
 
 
 def partly_written(error: Error, done: int, name: str) -> Error:
-    """The exception for a write that has failed after `done` bytes."""
+    """Build the exception for a write that failed after `done` bytes had been written."""
     return make("unknown", f"{error}; {size(done)} had already been written to {name!r}", True)
 
 
 def _bar(name: str, done: int, total: int) -> Any:
-    """A progress bar; None without tqdm, and outside of terminals and notebooks."""
+    """Create a progress bar. Returns None without tqdm, or outside a terminal or notebook."""
     if "ipykernel" not in sys.modules and not (sys.stderr and sys.stderr.isatty()):
         return None
     try:
         from tqdm import tqdm
     except ImportError:
         return None
-    # The monitor of tqdm is a thread, which would take signals of the program.
+    # Disable tqdm's monitor thread, which could receive signals meant for the application.
     bar = type("Bar", (tqdm,), {"monitor_interval": 0})
     name = printable(name)
     return bar(

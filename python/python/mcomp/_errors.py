@@ -1,5 +1,7 @@
-"""Errors. Each one is an `Error`, and also the built-in exception that programs catch for such a
-failure.
+"""The package's exceptions and warnings.
+
+Most exceptions inherit from both `Error` and the built-in exception that Python programs already
+catch for that kind of failure.
 """
 
 from __future__ import annotations
@@ -8,11 +10,23 @@ from mcomp._core import printable
 
 
 class Error(Exception):
-    """An operation of mcomp has failed.
+    """The base class for all failures of mcomp operations.
 
-    `kind` is a stable word, the same as in the JSON of the command `mcomp`. `outcome` is "fail" if
-    the operation had no effect, and "unknown" if it may have had one: then read the memory before
-    you repeat the operation.
+    Attributes
+    ----------
+    kind : str
+        A stable identifier for the failure, the same as in the JSON output of the `mcomp` command.
+    outcome : {"fail", "unknown"}
+        "fail" if the operation had no effect. "unknown" if it might have had one, in which case you
+        should check the memory before retrying.
+
+    Examples
+    --------
+    >>> try:
+    ...     mcomp.attach("missing")
+    ... except mcomp.Error as error:
+    ...     print(error.kind, error.outcome, isinstance(error, FileNotFoundError))
+    not_found fail True
     """
 
     kind: str = "usage"
@@ -20,85 +34,82 @@ class Error(Exception):
 
 
 class NotFoundError(Error, FileNotFoundError):
-    """There is no allocation with this name."""
+    """The name or snapshot file does not exist, or a handle's allocation has been freed."""
 
 
 class ExistsError(Error, FileExistsError):
-    """The name is taken."""
+    """The name is already in use."""
 
 
 class FullError(Error, MemoryError):
-    """The cluster has no space for the allocation."""
+    """The cluster, or a requested server, has too little free memory for the allocation."""
 
 
 class RangeError(Error, IndexError):
-    """The bytes are outside the memory."""
+    """The bytes lie outside the allocation or the cluster's address space."""
 
 
 class UsageError(Error, ValueError):
-    """An argument or mcomp.cfg is wrong."""
+    """An argument or the configuration is invalid."""
 
 
 class UnavailableError(Error, ConnectionError):
-    """A server does not reply."""
+    """A server cannot be reached, or a scratch cluster failed to start."""
 
 
 class WaitError(Error, TimeoutError):
-    """A server or another holder of a lock took too long."""
+    """A wait timed out, whether for a server, a lock, a barrier or a change of a value."""
 
 
 class BusyError(Error, BlockingIOError):
-    """A server is at one of its limits. Try again."""
+    """A server has reached one of its limits, or a restore is in progress. Retry later."""
 
 
 class DeniedError(Error, PermissionError):
-    """The server has rejected the secret or the role of this client."""
+    """Access was denied, for example because of this client's secret or role."""
 
 
 class LockLostError(DeniedError):
-    """The lock or the lease of a write has ended, so the servers have rejected the write."""
+    """The lock or lease that protected an operation has expired or passed to another holder."""
 
 
 class MapError(Error, OSError):
-    """The system does not allow a mapping, or mapped memory has ended."""
+    """The memory cannot be mapped, or an existing mapping or pin is no longer valid."""
 
 
 class MemoryLostError(Error, OSError):
-    """A server has lost the bytes, or a snapshot has no value for them. Restore a snapshot that has
-    them.
+    """A server has lost these bytes, or a snapshot contains no value for them.
+
+    Restore a snapshot that does contain them.
     """
 
 
 class FileError(Error, OSError, ValueError):
-    """A file of this machine, such as a snapshot, is damaged or cannot be read."""
+    """A local file, such as a snapshot, is damaged or unreadable."""
 
 
 class RestoredError(Error, ConnectionResetError):
-    """The memory was restored from a snapshot. `Cluster.reconnect()` accepts it."""
+    """The cluster's memory was restored from a snapshot. Call `Cluster.reconnect` to continue."""
 
 
 class UnknownOutcomeError(Error, OSError):
-    """The operation may have had an effect.
+    """The operation failed, but might have taken effect in whole or in part.
 
-    This is neither a `TimeoutError` nor a `ConnectionError`, because many programs repeat an
-    operation after those.
+    This deliberately is neither a `TimeoutError` nor a `ConnectionError`, because many programs
+    blindly retry after those.
     """
 
 
 class CacheWarning(RuntimeWarning):
-    """A mapping is larger than the cache of this machine, so each pass over it fetches pages again."""
+    """A mapping is larger than this machine's cache, so every pass over it refetches pages."""
 
 
 class CopyWarning(RuntimeWarning):
-    """An object is in the memory of this process alone, because the machine cannot have a shared
-    copy of it.
-    """
+    """An object was copied into this process, because no shared copy could be made."""
 
 
 class OverlapWarning(RuntimeWarning):
-    """An array is mapped at two addresses of this process, so NumPy cannot see that the two
-    overlap.
-    """
+    """An array is mapped at two addresses, so NumPy cannot detect overlaps between them."""
 
 
 _CLASSES = {
@@ -142,11 +153,12 @@ _REMEDIES = {
     ),
     "config": "To start a temporary cluster without a configuration file, call mcomp.scratch()",
 }
+"""Python-specific advice to append to the Rust client's messages, by error kind."""
 
 
 def make(kind: str, message: str, is_unknown: bool = False) -> Error:
-    """The exception for an error of this kind. Its message is safe to print."""
-    # Each problem of mcomp.cfg has a line.
+    """Build the exception for an error kind, escaping any control characters in the message."""
+    # A configuration error lists one problem per line, so we keep its line breaks.
     lines = message.split("\n") if kind == "config" else [message]
     error_class = UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error)
     error = error_class("\n".join(map(printable, lines)))
@@ -156,7 +168,7 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
 
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
-    """The exception for an error of the client library. Its message also says what to do in Python."""
+    """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
     if kind in _REMEDIES:
         message = f"{message}. {_REMEDIES[kind]}"
     return make(kind, message, is_unknown)

@@ -1,9 +1,9 @@
-"""`MappedArray`: a NumPy array in mapped memory. Its views pickle by name, and its copies and
-results are plain arrays.
+"""`MappedArray`, the ndarray subclass for mapped cluster memory.
 
-NumPy gives the class of an array to everything that it derives from it. So the hooks below turn
-each array outside the mapping into a plain one. An array that escapes them still pickles by value,
-because `_place` decides by its memory.
+Its views are pickled as references to the shared memory, whereas copies and computed results should
+be plain ndarrays. NumPy passes a subclass on to every array derived from it, so the hooks below
+convert any result outside the mapping back to a plain ndarray. A copy that slips past them is still
+pickled by value, because `_place` looks at the array's address rather than its class.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ else:
     _PlainCopies = _core.plain_copies(np.ndarray)
 
 DLPACK_CPU = 1, 0
-"""Type and number of the device of all arrays."""
+"""DLPack's device type and device ID for main memory."""
 
 _COPYING_METHODS = (
     "__copy__", "__deepcopy__", "argmax", "argmin", "argpartition", "argsort", "astype", "byteswap",
     "choose", "compress", "conj", "conjugate", "copy", "cumprod", "cumsum", "dot", "flatten",
     "repeat", "round", "searchsorted", "take", "trace",
 )  # fmt: skip
-"""The methods of ndarray that return a copy or the array itself, and are no ufuncs."""
+"""The ndarray methods that return a copy or the array itself, without going through a ufunc."""
 
 
 class Source(Protocol):
-    """An array of a cluster. It pickles by name."""
+    """The `mcomp.Array` that was mapped. It is pickled by reference."""
 
     def mapped(self, mode: str = ...) -> NDArray[Any]: ...
     def read(self) -> NDArray[Any]: ...
 
 
 class _Place(NamedTuple):
-    """The elements of a view. `offset` is in bytes from the first byte of the source."""
+    """Everything needed to map a view again. `offset` is in bytes from the start of the source."""
 
     source: Source
     mode: str
@@ -54,17 +54,16 @@ class _Place(NamedTuple):
 
 
 _dask_rules: dict[tuple[str, str], Callable[[Any], Any]] = {}
-"""Functions for `MappedArray` that are not registered yet, by the module and the name of their
-table.
-"""
+"""Handlers that we have yet to register with Dask, by the module and name of their dispatcher."""
 
 
 class _KnownToDask(type):
-    """Registers a class with Dask at the moment at which Dask looks it up, so the order of imports
-    does not matter.
+    """A metaclass that registers `MappedArray` with Dask just in time.
 
-    Dask applies its rules for ndarray to all subclasses. It would send copies, and merge the tasks
-    of equal views.
+    By default, Dask treats any subclass like an ndarray: it would send copies to the workers, and
+    merge tasks on different views that have equal contents. We don't want to import Dask ourselves,
+    and it can be imported before or after us. But its dispatchers hash a class in order to look it
+    up, so `__hash__` is the last moment at which we can register our handlers.
     """
 
     def __hash__(cls) -> int:
@@ -79,14 +78,15 @@ class _KnownToDask(type):
 
 
 class MappedArray(_PlainCopies, metaclass=_KnownToDask):
-    """The result of `Array.map`, or a view of it. Another process that loads its pickle maps the
-    same elements.
-    """
+    """The result of `Array.mapped`, or a view of it. Unpickling it maps the same elements again."""
 
     __array_priority__ = -100.0
 
     _origin: tuple[Source, NDArray[np.uint8]]
-    """The source and its bytes. Only the result of `new` has it, and is a base of all its views."""
+    """The source array and its mapped bytes.
+
+    Only arrays made by `new` have this attribute. Views reach it through their chain of bases.
+    """
 
     def __reduce__(self) -> Any:
         place = _place(self)
@@ -100,7 +100,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         return self.__reduce__()
 
     def __iter__(self) -> Iterator[Any]:
-        # A plain array iterates faster, and elements have no class to keep.
+        # A plain ndarray iterates faster. We can use one if the items are scalars, not views.
         return iter(np.asarray(self)) if self.ndim == 1 else super().__iter__()
 
     def __array_wrap__(
@@ -108,7 +108,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
     ) -> Any:
         if array is self:
             return self
-        # NumPy 1 has no third argument.
+        # NumPy 1 does not pass `return_scalar`.
         is_scalar = array.ndim == 0 if return_scalar is None else return_scalar
         return array[()] if is_scalar else _plain_if_copy(array)
 
@@ -130,17 +130,17 @@ def new(
     strides: tuple[int, ...],
     offset: int,
 ) -> MappedArray:
-    """The elements of `view` in `memory`, which has the mapped bytes of the source."""
+    """Create an array over `memory`, the mapped bytes of `source`. `offset` is in bytes."""
     array = MappedArray(shape, dtype, memory, offset, strides)
     array._origin = source, memory
     return array
 
 
 def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options: Any) -> Any:
-    """See `Array.__dlpack__`."""
-    # Older versions of NumPy lack the options.
+    """Implement `Array.__dlpack__`."""
+    # Pass on only the options that were set, because older NumPy versions lack some of them.
     options = {key: value for key, value in options.items() if value is not None}
-    # Types and options are rejected before any transfer.
+    # Let NumPy reject an unsupported dtype or option before we transfer anything.
     np.empty(0, dtype).__dlpack__(**options)
     if copy:
         return source.read().__dlpack__(**options)
@@ -163,20 +163,21 @@ def _map_again(
     strides: tuple[int, ...],
     offset: int,
 ) -> MappedArray:
+    """Load a pickled view. Stored pickles refer to this function by module and name."""
     whole = source.mapped(mode)
     assert isinstance(whole, MappedArray)
     return new(source, whole._origin[1], dtype, shape, strides, offset)
 
 
 def _place(array: MappedArray) -> _Place | None:
-    """None for an array with private memory, or without elements."""
+    """Locate an array within its mapping. Returns None if it is empty or in private memory."""
     base: Any = array
     while base is not None and not hasattr(base, "_origin"):
         base = getattr(base, "base", None)
     if base is None or array.size == 0:
         return None
     source, memory = base._origin
-    # `flags.writeable` would warn for the results of `np.broadcast_arrays`.
+    # Avoid `flags.writeable`, which warns for the results of `np.broadcast_arrays`.
     address, is_read_only = array.__array_interface__["data"]
     offset = address - memory.__array_interface__["data"][0]
     if not 0 <= offset < memory.size:
@@ -195,7 +196,7 @@ def _plain_if_copy(result: Any) -> Any:
 
 
 def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
-    """A method of ndarray whose new arrays are plain, and own their memory."""
+    """Wrap an ndarray method to run on a plain view, so its copies are plain and own their data."""
 
     @functools.wraps(method)
     def call(self: MappedArray, *arguments: Any, **keywords: Any) -> Any:
@@ -208,12 +209,14 @@ def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
 
 def _dask_token(array: MappedArray) -> Any:
     place = _place(array)
-    # The token of the source would need a checksum of all its elements.
+    # Identify the source by its pickle arguments. Its own Dask token would checksum the whole
+    # array, even for a small view.
     position = None if place is None else (repr(place.source.__reduce__()[1]), repr(place[1:]))
     return position, sys.modules["dask.base"].normalize_token(np.asarray(array))
 
 
 def _leave_to_pickle(_array: MappedArray) -> Any:
+    """Decline Dask's ndarray serialization, which makes it fall back to pickle."""
     raise NotImplementedError
 
 

@@ -1,12 +1,16 @@
-"""The mappings of this process. Each stays mapped while its object exists, also after a fork.
+"""The registry of this process's mappings of cluster memory.
 
-NumPy compares pointers to detect an overlap of two arrays, and one address has one protection. So
-all arrays of an allocation share one mapping, which is read-only until one of them is mapped for
-writing. *Readers* are the exception: arrays that were attached with mode "r". They share a second
-mapping, which always stays read-only.
+A mapping stays valid for as long as its Python object exists, including in the child of a fork.
 
-A shard is a view of that mapping too. If the whole array cannot be mapped, the shard gets a mapping
-of its own bytes. So local rows need no other server, no pager and no userfaultfd.
+NumPy detects overlapping arrays by comparing pointers, so all arrays of an allocation should share
+one mapping. But an address has only one protection, so that mapping is read-only until the first
+array is mapped for writing, and writable for all of them afterwards. *Readers*, arrays that were
+attached with mode "r", are the exception: they share a second mapping, which always stays
+read-only.
+
+A shard normally uses the mapping of its whole array too. If the whole array cannot be mapped, we
+map just the shard's bytes. Local rows are therefore usable without the other servers, a pager or
+userfaultfd.
 """
 
 from __future__ import annotations
@@ -24,8 +28,10 @@ from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
 
 class _Key(NamedTuple):
-    """Identifies a mapping of arrays. `memory` is the name of the cluster, the generation and the
-    fencing token.
+    """Identifies a mapping that arrays share.
+
+    `memory` consists of the cluster's name, the allocation's generation and the fencing token.
+    `bytes` is the mapped range within the allocation.
     """
 
     memory: tuple[str, int, int | None]
@@ -33,27 +39,44 @@ class _Key(NamedTuple):
     bytes: range
 
     def overlaps(self, other: _Key) -> bool:
-        """Whether another mapping has some of the same bytes."""
+        """Return whether `other` is a different mapping that covers some of the same bytes."""
         is_disjoint = self.bytes.stop <= other.bytes.start or other.bytes.stop <= self.bytes.start
         return self != other and self.memory == other.memory and not is_disjoint
 
 
 _all: weakref.WeakValueDictionary[int, _core.Mapping] = weakref.WeakValueDictionary()
-"""All mappings, by their `id`."""
+"""Every live mapping, by its `id()`."""
 
 _shared: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
-"""The mappings of whole arrays."""
+"""The mappings that cover a whole allocation."""
 
 _partial: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
-"""The mappings of shards whose array could not be mapped."""
+"""The mappings that cover just a shard, because the whole array could not be mapped."""
 
 
 def sync(memory: Any) -> None:
-    """Waits until the servers have all earlier stores to a mapping. `memory` is a mapped array or
-    buffer, or a part of it.
+    """Block until all earlier stores to a mapping have reached the servers.
 
-    The call waits through an outage, and Ctrl-C ends it. Raises `MapError` if the mapping has
-    ended.
+    During an outage, the call keeps waiting. Ctrl-C interrupts it.
+
+    Parameters
+    ----------
+    memory : ndarray or memoryview
+        A mapped array, the buffer of a `SharedMemory`, or a view of either. The whole mapping is
+        flushed, not only this view.
+
+    Raises
+    ------
+    ValueError
+        If `memory` is private memory, such as a copy of a mapped array.
+    mcomp.MapError
+        If the mapping is no longer valid, for example after a restore.
+
+    Examples
+    --------
+    >>> memory = mcomp.create("grid", 3).mapped()
+    >>> memory[0] = 1
+    >>> mcomp.sync(memory)
     """
     mapping = _mapping_of(memory)
     if mapping is not None:
@@ -62,12 +85,30 @@ def sync(memory: Any) -> None:
 
 @contextmanager
 def pin(memory: Any) -> Iterator[None]:
-    """Keeps a contiguous part of a writable mapping with this process, so that system calls in the
-    `with` block can use it.
+    """Keep mapped pages resident during a `with` block, so that system calls can use them.
 
-    Others that need its pages wait meanwhile. A pin lasts 1.5 s, or two fifths of `mapping.lease`
-    if that is less. The end of a longer block raises `MapError`: repeat the input or output then,
-    with fewer bytes.
+    Without a pin, a system call on mapped memory can fail with EFAULT. Others who need the pinned
+    pages have to wait, so a pin expires after 1.5 seconds, or after two fifths of `mapping.lease`
+    if that is shorter.
+
+    Parameters
+    ----------
+    memory : ndarray or memoryview
+        A contiguous part of a writable mapping.
+
+    Raises
+    ------
+    ValueError
+        If `memory` is private memory, or is not contiguous.
+    mcomp.MapError
+        On leaving the block, if the pin has expired. Repeat the I/O with fewer bytes.
+
+    Examples
+    --------
+    >>> row = mcomp.create("grid", (4, 512), "u1").mapped()[2]
+    >>> with open("/dev/zero", "rb", buffering=0) as file, mcomp.pin(row):
+    ...     file.readinto(row)
+    512
     """
     mapping = _mapping_of(memory)
     if mapping is None:
@@ -78,12 +119,13 @@ def pin(memory: Any) -> Iterator[None]:
         yield
         pinned.unpin()
     finally:
+        # If the block raised, unpin without hiding its exception. Otherwise this is a no-op.
         with suppress(MapError):
             pinned.unpin()
 
 
 def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
-    """Maps the allocation of a handle. `name` is for warnings."""
+    """Create an unshared mapping of a handle's whole allocation. `name` appears in warnings."""
     mapping = _register(handle.map(is_read_only))
     cache = mapping.exceeded_cache
     if cache is not None:
@@ -109,7 +151,7 @@ def shared(
     is_read_only: bool,
     prefetch: bool,
 ) -> memoryview:
-    """The `used` bytes of an allocation, in the mapping of other arrays if there is one."""
+    """Return the `used` bytes of an allocation, reusing an existing mapping if possible."""
     name = allocation.name or ""
     own = _Key((handle.name, allocation.generation, handle.fence), is_reader, used)
     whole = own._replace(bytes=range(allocation.size))
@@ -135,7 +177,7 @@ def shared(
 
 
 def renew_after_fork() -> None:
-    """Makes all mappings accessible in the child of a fork."""
+    """Re-establish every mapping in the child of a fork, at the same addresses."""
     for mapping in _living():
         try:
             mapping.after_fork()
@@ -155,7 +197,7 @@ def _register(mapping: _core.Mapping) -> _core.Mapping:
 def _new_shared(
     handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool
 ) -> _core.Mapping:
-    """Returns the mapping of another thread if that was faster."""
+    """Create and register a mapping. If another thread won the race, return its mapping."""
     if len(key.bytes) < handle.size:
         mapping = _register(handle.map(is_read_only, used.start, len(used)))
         return _partial.setdefault(key, mapping)
@@ -168,12 +210,13 @@ def _new_shared(
 
 
 def _existing(handle: _core.Cluster, key: _Key, used: range) -> _core.Mapping | None:
-    """The shared mapping, unless it has ended."""
+    """Return the registered mapping for `key`, or None if there is none or it has been lost."""
     mappings = _partial if len(key.bytes) < handle.size else _shared
     mapping = mappings.get(key)
     if mapping is None:
         return None
-    # A mapping outlives its allocation, and a read does not.
+    # A mapping stays valid after its allocation is freed, but we must not hand it out again. This
+    # read raises in that case.
     handle.read(used.start, 1)
     try:
         mapping.sync()
@@ -184,7 +227,7 @@ def _existing(handle: _core.Cluster, key: _Key, used: range) -> _core.Mapping | 
 
 
 def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) -> None:
-    """Warns if some of the bytes have a second address, and one of the two is writable."""
+    """Warn if some of these bytes are also mapped elsewhere, and either mapping is writable."""
     others = [whole._replace(is_reader=is_reader) for is_reader in (False, True)]
     others += [reference.key for reference in _partial.valuerefs()]
     for other_key in others:
@@ -207,7 +250,7 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
 
 
 def _living() -> Iterator[_core.Mapping]:
-    """All mappings. Other threads may add further ones meanwhile."""
+    """Iterate over all live mappings. Other threads can safely add mappings meanwhile."""
     for reference in _all.valuerefs():
         mapping = reference()
         if mapping is not None:
@@ -215,7 +258,7 @@ def _living() -> Iterator[_core.Mapping]:
 
 
 def _mapping_of(memory: Any) -> _core.Mapping | None:
-    """The mapping in which a buffer lies; None for a buffer without bytes."""
+    """Return the mapping that contains a buffer, or None if the buffer is empty."""
     address = _core.address_of(memory)
     if address is None:
         return None
@@ -230,7 +273,7 @@ def _mapping_of(memory: Any) -> _core.Mapping | None:
 
 
 def _warn(warning: Warning) -> None:
-    """Warns at the line of the program that has called this package."""
+    """Issue a warning that points at the user's call into this package."""
     frame: FrameType | None = sys._getframe()
     level = 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (

@@ -1,7 +1,7 @@
-"""Places in the memory, as programs name them.
+"""Resolving *places*, the ways in which callers can refer to raw bytes.
 
-A name or an allocation leads to a handle, whose requests stay in that allocation. A plain address
-is not checked.
+A name or an allocation resolves to a handle, a native client whose requests are confined to that
+allocation. A plain address is passed on without any such check.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from mcomp._core import Allocation
 from mcomp._errors import make
 
 Place = int | str | Allocation | tuple[str | Allocation, int]
-"""An address, an allocation or its name, or one of these two with an offset in bytes."""
+"""An address, an allocation, a name, or a pair of an allocation or name and a byte offset."""
 
 _MAX_HANDLES = 256
 _POLL = 0.05
@@ -24,13 +24,11 @@ _POLL = 0.05
 _handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _core.Cluster]] = (
     weakref.WeakKeyDictionary()
 )
-"""Recent handles of each client. They are kept because the first call of a handle needs an
-additional request.
-"""
+"""Recently used handles, by client. We cache them because a handle's first use costs a request."""
 
 
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
-    """The allocation that has the name, or gets it within `wait` seconds."""
+    """Look up an allocation by name, polling for up to `wait` seconds if it does not exist yet."""
     deadline = time.monotonic() + wait
     while True:
         found = core.find(name)
@@ -47,8 +45,9 @@ def locate(
     length: int | None,
     find: Callable[[_core.Cluster, str], Allocation] = find,
 ) -> tuple[_core.Cluster, int, int]:
-    """The handle for bytes at a place, their address in it, and their length. By default, they end
-    with the allocation.
+    """Resolve a place to a client or handle, an address relative to it, and a length in bytes.
+
+    If `length` is None, the range extends to the end of the allocation.
     """
     if not isinstance(place, (str, tuple, Allocation)):
         if length is None:
@@ -68,7 +67,7 @@ def locate(
 
 
 def handle_of(core: _core.Cluster, allocation: Allocation) -> _core.Cluster:
-    """A handle of the allocation, with the fencing token of `core`."""
+    """Return a handle for an allocation. It carries the fencing token of `core`, if any."""
     recent = _handles.get(core)
     if recent is None:
         recent = _handles.setdefault(core, {})
@@ -83,5 +82,5 @@ def handle_of(core: _core.Cluster, allocation: Allocation) -> _core.Cluster:
 
 
 def forget_handles() -> None:
-    """Drops the recent handles, because a reconnect has ended them."""
+    """Clear the handle cache after a reconnect, which invalidates the existing handles."""
     _handles.clear()

@@ -1,7 +1,7 @@
-"""`SavedArray`: an array in a snapshot file.
+"""`SavedArray`, an array in a snapshot file.
 
-It is an `Array` with mode "r", whose handle reads the file. So indices have one implementation for
-both. All that needs a server or an address raises.
+It is a read-only `Array` whose handle reads from the file instead of the servers, so both share one
+implementation of indexing. Anything that needs a server or an address raises.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class _FileHandle:
-    """The reads of a handle, for one name of a snapshot."""
+    """Stands in for a native handle, and serves its reads from one name in a snapshot."""
 
     def __init__(self, dataset: _core.Dataset, name: str) -> None:
         self._dataset = dataset
@@ -34,7 +34,7 @@ class _FileHandle:
 
 
 class SavedArray(Array):
-    """An array of a `Snapshot`. It never changes."""
+    """An immutable array in a `Snapshot`."""
 
     __slots__ = ("_dataset",)
 
@@ -71,14 +71,14 @@ class SavedArray(Array):
         )
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NoReturn:
-        """Raises `mcomp.MapError`, because the file is compressed."""
+        """Raise `mcomp.MapError`. A snapshot file is compressed, so it cannot be mapped."""
         raise _not_in_memory("map", self.name)
 
     map = mapped
 
     @property
     def addr(self) -> NoReturn:
-        """A saved array has no place in a cluster."""
+        """Not available. Python falls back to `__getattr__`, which supplies the error message."""
         raise AttributeError
 
     shards = local = addr
@@ -93,9 +93,7 @@ class SavedArray(Array):
         )
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
-        """A Dask array that reads this one when it is computed. Workers need the file at the same
-        path.
-        """
+        """Wrap this array like `Array.to_dask`. Workers need the file at the same path."""
         from mcomp import _dask
 
         return _dask.without_shards(self, chunks)
@@ -108,4 +106,5 @@ def _not_in_memory(kind: str, name: str) -> Exception:
 
 
 def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:
+    """Load a pickled `SavedArray`. Stored pickles refer to this function by module and name."""
     return SavedArray(_pickles.reopen_snapshot(path, fingerprint), name)

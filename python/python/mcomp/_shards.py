@@ -1,7 +1,8 @@
-"""Placement of arrays: the arguments `server` and `split`, and the rows that each server holds.
+"""Where an array's rows live: the `server` and `split` arguments, and the resulting shards.
 
-The client library has the rule for the cuts. Shards are computed from addresses, so every array has
-them, also after a restore onto other servers. A row belongs to the shard of its first byte.
+The Rust client decides where a split array is cut. We don't store shards, but derive them from the
+allocation's addresses. Every array therefore has shards, and they remain correct after a restore
+onto different servers. A row belongs to the shard that contains its first byte.
 """
 
 from __future__ import annotations
@@ -22,42 +23,55 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """Consecutive rows of an array that have one server. With replicas, that is their home server."""
+    """A range of consecutive rows that one server holds. See `Array.shards`.
+
+    Attributes
+    ----------
+    server : int
+        ID of the server. With replicas, this is the rows' home server.
+    rows : slice
+        The position of the rows along axis 0 of the whole array.
+    array : Array
+        The same memory as an array of its own, whose rows are numbered from 0.
+
+    Examples
+    --------
+    >>> table = mcomp.create("table", (3, 1024), "i4", split=True)
+    >>> for shard in table.shards:
+    ...     shard.array[...] = shard.server
+    >>> table[:, 0].tolist()
+    [0, 1, 2]
+    """
 
     server: int
-    """Id of the server."""
 
     rows: slice = field(hash=False)
-    """The rows, as an index of the whole array."""
 
     array: Array = field(compare=False, repr=False)
-    """The rows as an array of their own. It is a view of the same memory."""
 
     @property
     def host(self) -> str:
-        """IP address of the server's machine, as in the address of a Dask worker or a Ray node
-        there.
-        """
+        """The IP address of the server's machine, for placing Dask or Ray tasks there."""
         return self.array._handle.host(self.server)
 
     @property
     def is_local(self) -> bool:
-        """Whether the server is on the machine of this process."""
+        """Whether the server runs on the same machine as this process."""
         return self.array._handle.is_on_this_machine(self.server)
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The demand of the arguments `server` and `split`."""
+    """The placement that a caller requires through the `server` and `split` arguments."""
 
     servers: list[int] | None
-    """None allows any place, and an empty list stands for all servers."""
+    """The servers to use. None lets the cluster choose, and an empty list means all servers."""
 
     is_split: bool
 
     @classmethod
     def of(cls, server: int | None, split: bool | Iterable[int]) -> Placement:
-        """Checks the arguments, as far as that needs no cluster."""
+        """Validate the arguments as far as is possible without asking the cluster."""
         if split is False:
             return cls(None if server is None else [_server_id(server)], False)
         if server is not None:
@@ -67,13 +81,14 @@ class Placement:
         return cls([] if split is True else _server_ids(split), True)
 
     def parts(self, core: _core.Cluster, rows: int, row_bytes: int) -> list[tuple[int, int]]:
-        """The server and the bytes of each part of a new allocation. Without parts, it may be
-        anywhere.
+        """Return the server ID and size in bytes of each part of a new allocation.
+
+        An empty list lets the cluster choose.
         """
         return [] if self.servers is None else core.split_rows(rows, row_bytes, self.servers)
 
     def parts_of_array(self, core: _core.Cluster, view: View, order: str) -> list[tuple[int, int]]:
-        """Like `parts`, for a whole array."""
+        """Return the `parts` for a new array. Unless it is split, we treat it as one big row."""
         if not self.is_split:
             return self.parts(core, 1, view.padded_bytes)
         if order == "F":
@@ -105,8 +120,9 @@ def _server_id(server: Any) -> int:
 
 
 def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]:
-    """The servers on which rows begin, with these rows. An array without elements or dimensions has
-    one entry.
+    """Return each server on which at least one row starts, together with those rows.
+
+    An empty or 0-dimensional array gets a single entry.
     """
     ends = handle.shard_ends()
     count = view.shape[0] if view.shape else 1
@@ -125,7 +141,7 @@ def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]
 
 
 def local_rows(handle: _core.Cluster, view: View, name: str) -> slice:
-    """The rows on this machine."""
+    """Return the rows held by servers on this machine, which must be adjacent."""
     found = [
         rows for server, rows in rows_by_server(handle, view) if handle.is_on_this_machine(server)
     ]

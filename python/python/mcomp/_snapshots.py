@@ -1,8 +1,8 @@
-"""`Snapshot`: the names of a snapshot file, for reading and for a restore of some of them.
+"""`Snapshot`, for reading values from a snapshot file and restoring some of them.
 
-The extension has the files (`_core.Dataset`). A pickle names them by their path and their
-fingerprint. So its receiver reads the very files that the sender has accepted, and needs neither a
-cluster nor a secret.
+The native `_core.Dataset` does the actual reading. A pickle refers to the snapshot by path and
+fingerprint, so the receiver reads exactly the files that the sender authenticated, and needs
+neither a cluster nor a secret.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 
 class _NoSuchKeyError(NotFoundError, KeyError):
-    """`saved[name]` fails like `attach`, and like a dict."""
+    """Raised by ``saved[name]``, so that callers can catch it as for `attach` or as for a dict."""
 
     kind = "not_found"
 
 
 class _Unopened:
-    """A new snapshot, whose file this process may be unable to read."""
+    """A snapshot that we just created, but whose file might be unreadable from this process."""
 
     def __init__(self, created: _core.Created, core: _core.Cluster) -> None:
         self.path = created.path
@@ -56,13 +56,27 @@ class _Unopened:
 
 
 class Snapshot:
-    """The names of a cluster at one instant, in a file. See `Cluster.snapshot` and
-    `Cluster.open_snapshot`.
+    """The named values of a cluster as of one instant (the *cut*), stored in a file.
 
-    A read checks the parts of the file that it needs, and raises `mcomp.FileError` if they are
-    damaged. Bytes that have no value raise `mcomp.MemoryLostError`: those of a name that changed
-    during the cut, and torn or lost blocks. The file stays open while this object or one of its
-    arrays exists, so it may be deleted meanwhile.
+    Get one from `mcomp.snapshot` or `mcomp.open_snapshot`. Like a dict, it supports iteration over
+    its names and ``name in saved``. ``saved[name]`` returns a read-only `Array` that reads just the
+    indexed part of the file, and cannot be mapped.
+
+    Each read verifies the parts of the file that it touches, and raises `mcomp.FileError` if they
+    are damaged. It raises `mcomp.MemoryLostError` if the file has no value for the bytes, either
+    because their name was created or replaced during the cut, or because a block was torn or lost.
+
+    The file stays open while this object or any of its arrays exists, so deleting the file in the
+    meantime is harmless.
+
+    Examples
+    --------
+    >>> _ = mcomp.put("sim/grid", np.arange(100))
+    >>> saved = mcomp.snapshot()
+    >>> list(saved)
+    ['sim/grid']
+    >>> saved["sim/grid"][10:13].tolist()
+    [10, 11, 12]
     """
 
     def __init__(
@@ -76,7 +90,7 @@ class Snapshot:
 
     @property
     def path(self) -> str:
-        """Absolute path of the file. After `snapshot()`, it is a path on the machine of the master."""
+        """The absolute path of the file. For a new snapshot, it is on the master's machine."""
         return str(self._files.path)
 
     @property
@@ -103,8 +117,25 @@ class Snapshot:
         return "mcomp.Snapshot", self._dataset.fingerprint
 
     def ls(self, prefix: str = "") -> list[str]:
-        """The names that begin with `prefix`, sorted. They include those that changed during the
-        cut.
+        """List the names in the snapshot.
+
+        Parameters
+        ----------
+        prefix : str, default ""
+            Only list names that start with this string.
+
+        Returns
+        -------
+        list of str
+            The names, sorted. This includes names that have no value because they changed during
+            the cut.
+
+        Examples
+        --------
+        >>> for name in ("sim/u", "other"):
+        ...     _ = mcomp.create(name, 3)
+        >>> mcomp.snapshot().ls("sim/")
+        ['sim/u']
         """
         return self._dataset.names(prefix)
 
@@ -115,9 +146,7 @@ class Snapshot:
         return isinstance(name, str) and self.ls(name)[:1] == [name]
 
     def __getitem__(self, name: str) -> Array:
-        """The array with this name. Each index reads only its part of the file. It has no writes,
-        and no `map`.
-        """
+        """Return the saved array with this name, without reading its elements yet."""
         from mcomp._saved_array import SavedArray
 
         dataset = self._dataset
@@ -127,12 +156,41 @@ class Snapshot:
             raise _NoSuchKeyError(*error.args) from None
 
     def get(self, name: str, *, allow_pickle: bool = False) -> Any:
-        """The value that `mcomp.get` would have returned at the cut, in the memory of this process."""
+        """Load the value that `mcomp.get` would have returned at the time of the cut.
+
+        Parameters
+        ----------
+        name : str
+            The name of the value.
+        allow_pickle : bool, default False
+            Load the value even if it is a pickle, which can run arbitrary code.
+
+        Returns
+        -------
+        object
+            The whole value, in this process's private memory.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the snapshot does not contain the name.
+        ValueError
+            If the value is a pickle and `allow_pickle` is false.
+        mcomp.MemoryLostError
+            If the snapshot lacks some of the value's bytes.
+
+        Examples
+        --------
+        >>> mcomp.put("state", {"step": 7})
+        >>> mcomp.snapshot().get("state")
+        {'step': 7}
+        """
         allocation = self._dataset.find(name)
         labels = dict(allocation.labels)
         if _values.ARRAY in labels and _values.OBJECT not in labels:
             return _store.value_of(self[name])
-        # Pages are aligned as the buffers of an object need it.
+        # An anonymous mapping starts at a page boundary, which gives an object's buffers the
+        # alignment they need.
         memory = mmap.mmap(-1, allocation.size, mmap.MAP_PRIVATE)
         _display.transfer(partial(self._dataset.read_into, name), 0, memory, name)
         if _values.OBJECT in labels:
@@ -140,30 +198,58 @@ class Snapshot:
         return memory[: _values.size_of(allocation)]
 
     def restore(self, prefix: str, *, to: str | None = None) -> list[str]:
-        """Puts the names that begin with `prefix` into the cluster, and returns their new names.
-        `to` replaces the prefix.
+        """Copy the values whose names start with `prefix` back into the running cluster.
 
-        All are replaced at one instant or none is, so the cluster needs space for both versions.
-        Handles of the old values then raise `FileNotFoundError`, and mappings keep the old memory.
-        All other names stay, also those with the prefix that the file lacks. Arrays return to their
-        servers if these have space.
+        All names are replaced in one atomic step, or none is, so the cluster needs room for both
+        versions. Handles to the old values then raise `FileNotFoundError`, and existing mappings
+        keep the old memory. Other names are untouched, including those that match the prefix but
+        are not in the snapshot. Arrays return to their original servers if those have room.
 
-        Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and
-        their labels exceed 64 KiB, which is about 700 arrays.
+        Parameters
+        ----------
+        prefix : str
+            Selects the names to restore.
+        to : str, optional
+            Replaces the prefix in the restored names, to restore a copy next to the live values.
+
+        Returns
+        -------
+        list of str
+            The names that were written.
+
+        Raises
+        ------
+        FileNotFoundError
+            If no name in the snapshot starts with `prefix`.
+        MemoryError
+            If the cluster has no room for both versions.
+        ValueError
+            If the names and their labels exceed 64 KiB, which is about 700 arrays.
+
+        Examples
+        --------
+        >>> grid = mcomp.put("sim/grid", np.arange(3))
+        >>> saved = mcomp.snapshot()
+        >>> grid[:] = 0
+        >>> saved.restore("sim/", to="old/")
+        ['old/grid']
+        >>> mcomp.get("old/grid").tolist()
+        [0, 1, 2]
         """
         client = self._client
         if not isinstance(client, Client):
             client = _pickles.client_of(*client)
         dataset = self._dataset
         core = client.core
-        # The file may have been opened without a cluster, and so without a secret.
+        # The file might have been opened without a configuration, and so without a signature check.
+        # Check it against this cluster's secret before writing anything.
         dataset.authenticate(core, self._unsigned)
         with _progress(prefix) as report:
             return dataset.restore(core, prefix, prefix if to is None else to, report)
 
 
 def create(client: Client) -> Snapshot:
-    """See `Cluster.snapshot`."""
+    """Implement `Cluster.snapshot`."""
     core = client.core
     with _progress("snapshot") as report:
         created = _core.create_snapshot(core, report)
@@ -176,13 +262,13 @@ def create(client: Client) -> Snapshot:
     try:
         return Snapshot(files.open(), client, False)
     except Error:
-        # A program that only saves needs no access to the file. Any other one gets the error at its
-        # first use.
+        # A program that only takes snapshots needs no access to the file. Others get the error when
+        # they first use the result.
         return Snapshot(files, client, False)
 
 
 def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
-    """See `Cluster.open_snapshot`."""
+    """Implement `Cluster.open_snapshot`."""
     if "://" in os.fsdecode(path):
         raise make(
             "usage",
@@ -198,6 +284,7 @@ def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) 
 def _unpickle(
     path: str, fingerprint: str, identity: _pickles.Identity | None, unsigned: bool
 ) -> Snapshot:
+    """Load a pickled `Snapshot`. Stored pickles refer to this function by module and name."""
     return Snapshot(
         _pickles.reopen_snapshot(path, fingerprint), identity or default_client, unsigned
     )
@@ -210,7 +297,7 @@ def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) 
 
 
 def _flaw_of(created: _core.Created) -> str | None:
-    """Description of the values that a new snapshot lacks, with the remedy."""
+    """Describe what is missing from a new snapshot and how to fix it, or return None."""
     if created.missing is None:
         return "contains no names, because the metadata was unavailable: take another snapshot"
     if created.missing:
@@ -225,7 +312,10 @@ def _flaw_of(created: _core.Created) -> str | None:
 
 @contextlib.contextmanager
 def _progress(name: str) -> Iterator[Callable[[int, int], None]]:
-    """A function for the bytes so far and in total. Only the extension knows the total."""
+    """Yield a callback ``report(done, total)``, in bytes, that drives a progress bar.
+
+    Only the native code knows the total, so we set up the bar on the first report.
+    """
     with contextlib.ExitStack() as bars:
         advance: Callable[[int], None] | None = None
         before = 0

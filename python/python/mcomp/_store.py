@@ -1,9 +1,9 @@
-"""`put` and `get`: the choice among the three forms in which a name holds a value.
+"""`put` and `get`, which choose among three ways of storing a value.
 
 - An ndarray becomes a mutable `Array`.
-- A list of numbers of one type becomes an immutable `Array`, which `get` turns into the list again.
-- Every other value becomes an immutable object (`_objects`), of which each machine has one copy
-  (`_copies`).
+- A list of numbers of one type becomes an immutable `Array`, which `get` turns back into a list.
+- Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
+  shared by the processes on each machine (`_objects._copies`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def put(
     align_rows: bool,
     placement: Placement,
 ) -> Array | None:
-    """See `Cluster.put`."""
+    """Implement `Cluster.put`."""
     _values.check_name(name)
     is_list = _is_list_of_numbers(value)
     if is_list or _is_array(value):
@@ -57,7 +57,7 @@ def put(
 
 
 def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
-    """One version of a value. The call starts again if that version ends before it was read."""
+    """Implement `Cluster.get`. If the value is replaced while we read it, we start over."""
     while True:
         allocation = find(core, name, wait)
         with contextlib.suppress(NotFoundError):
@@ -69,7 +69,7 @@ def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
 
 
 def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
-    """The object in the bytes of a name."""
+    """Decode an object, adding its name to the message if that fails."""
     try:
         return _codec.decode(memory, allow_pickle)
     except UsageError as error:
@@ -77,7 +77,7 @@ def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
 
 
 def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
-    """A private copy of an array, a list of numbers, or plain bytes."""
+    """Return a private copy of a value that is not an object: an array, a list or raw bytes."""
     _copies.remove_unused()
     if _values.ARRAY not in dict(allocation.labels):
         return _values.Version(core, allocation).read(_values.WHOLE)
@@ -87,13 +87,16 @@ def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
 
 
 def value_of(array: Array) -> Any:
-    """A private copy of an array, or the list of numbers that it holds."""
+    """Read a whole array. If it was stored from a list of numbers, convert it back to a list."""
     copy = array.read()
     return copy.tolist() if _values.IMMUTABLE in array._allocation.labels else copy
 
 
 def _is_array(value: Any) -> bool:
-    """Whether a value becomes a mutable array. An array of Python objects can only be pickled."""
+    """Return whether a value should be stored as a mutable array.
+
+    Arrays of Python objects don't qualify, since they can only be pickled.
+    """
     if sys.modules.get("numpy") is None:
         return False
     import numpy as np
@@ -110,12 +113,13 @@ def _is_array(value: Any) -> bool:
 
 
 def _is_list_of_numbers(value: Any) -> bool:
-    """Whether an array returns these nested lists exactly."""
+    """Return whether a value is a (nested) list that survives a round trip through an ndarray."""
     if type(value) is not list:
         return False
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
-        # A row that occurs twice may contain itself.
+        # Visit each distinct row once. Otherwise a list that contains itself several times would
+        # grow exponentially from level to level.
         distinct_rows = {id(row): row for row in rows}.values()
         items = [item for row in distinct_rows for item in row]
         kinds = set(map(type, items))

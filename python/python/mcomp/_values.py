@@ -1,7 +1,8 @@
-"""Bytes under a name. Arrays, objects and zarr store their data with these functions.
+"""Storing and loading named byte strings, the layer below arrays, objects and the zarr store.
 
-New contents are written to an allocation without a name, which then takes the name at one instant.
-So each allocation is one `Version` of its value, and a handle reads that version or raises.
+We write new contents to an unnamed allocation, and then give it the name in one atomic step. Each
+allocation is therefore one `Version` of the name's value, and a handle either reads that version or
+raises.
 """
 
 from __future__ import annotations
@@ -15,36 +16,32 @@ from mcomp import _core, _display
 from mcomp._errors import Error, NotFoundError, make
 
 _EMPTY = ("length", "0")
-"""Label of a value without bytes, because an allocation has at least one."""
+"""The label that marks an empty value, because an allocation always has at least one byte."""
 
 ARRAY = "array"
-"""Key of the label that describes an array."""
+"""The key of the label that describes an array's dtype and shape."""
 
 OBJECT = "object"
-"""Key of the label of an object. Its value is random."""
+"""The key of the label that marks an object. Its value is random, and unique to each `put`."""
 
 IMMUTABLE = ("access", "immutable")
-"""Label of an object, and of an array that holds a list of numbers. The client library rejects
-writes to them.
-"""
+"""The label on objects and stored lists of numbers. The Rust client refuses to write to them."""
 
 _STAGED = 4 << 20
-"""Pieces below this number of bytes are sent together, because their copy costs less than a round
-trip for each.
-"""
+"""Pieces smaller than this many bytes are joined, as copying is cheaper than a round trip each."""
 
 WHOLE = slice(None)
 
 
 class Version:
-    """The contents that a name had at one lookup."""
+    """The allocation that a name referred to at the time of one lookup."""
 
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation) -> None:
         self.allocation = allocation
         self._handle = core.open(allocation)
 
     def read(self, part: slice) -> bytes:
-        """A slice of the bytes. Raises `NotFoundError` after this version was replaced or removed."""
+        """Read a slice of the bytes. Raises `NotFoundError` if this version is gone."""
         start, end, _ = part.indices(size_of(self.allocation))
         try:
             return self._handle.read(start, max(end - start, 0))
@@ -57,7 +54,7 @@ class Version:
 
 
 def check_name(name: object) -> None:
-    """Raises for a forgotten name, before the other arguments cause an error that would mislead."""
+    """Catch a forgotten name early, before the shifted arguments cause a more confusing error."""
     if not isinstance(name, str):
         raise TypeError(
             f"the first argument has type {type(name).__name__}: pass the name first, as a str"
@@ -65,12 +62,12 @@ def check_name(name: object) -> None:
 
 
 def size_of(allocation: _core.Allocation) -> int:
-    """Number of bytes of a value."""
+    """Return the length of a value in bytes, which unlike its allocation's size can be zero."""
     return 0 if _EMPTY in allocation.labels else allocation.size
 
 
 def check_mutable(allocation: _core.Allocation) -> None:
-    """Raises for an immutable value."""
+    """Raise if the allocation holds an immutable value."""
     if IMMUTABLE in allocation.labels:
         raise make(
             "usage",
@@ -82,7 +79,10 @@ def check_mutable(allocation: _core.Allocation) -> None:
 def load(
     core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)
 ) -> tuple[Version, list[bytes]] | None:
-    """One version of a value, with slices of its bytes; None if there is no such value."""
+    """Read several slices from a single version of a value, retrying if it is replaced meanwhile.
+
+    Returns None if the name does not exist.
+    """
     while True:
         allocation = core.find(name)
         if allocation is None:
@@ -101,11 +101,10 @@ def store(
     replace: bool = False,
     parts: Sequence[tuple[int, int]] = (),
 ) -> _core.Allocation:
-    """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of
-    them or none.
+    """Store `size` bytes under a name, so that other processes see all of them or none.
 
-    `data` is a contiguous buffer, or a list of pieces.
-    `parts` are servers with their bytes; without them, the value may be anywhere.
+    `data` is a contiguous buffer, a list of pieces, or None for zeros. `parts` lists the server and
+    size of each part of the allocation. If it is empty, the cluster chooses.
     """
     if not replace and core.find(name) is not None:
         text = (
@@ -113,7 +112,8 @@ def store(
             "attach() to it, remove() it, or overwrite it with put(replace=True)"
         )
         raise make("exists", text)
-    # Until it has the name, the memory ends with this process, and has this label.
+    # Until it is published, the allocation is ephemeral, so it is freed if this process dies. The
+    # unique label lets us discard it even if `allocate` raised without returning it.
     draft = "draft", os.urandom(16).hex()
     try:
         allocation = core.allocate(max(size, 1), None, [draft], True, parts)
@@ -137,13 +137,14 @@ def _write(handle: _core.Cluster, data: Any, name: str) -> None:
                 offset += len(part)
                 advance(len(part))
     except Error as error:
-        # A part may have been written, but no other program can see it.
+        # Part of the data might have been written, but nobody can see an unpublished allocation. So
+        # the outcome is a definite failure, never "unknown".
         kind = "unavailable" if error.kind == "unknown" else error.kind
         raise make(kind, f"{name!r} was not stored: {error}") from error
 
 
 def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
-    """The same bytes in parts for one write each."""
+    """Regroup pieces into one buffer per write, joining small pieces and splitting huge ones."""
     small: list[memoryview] = []
     size = 0
     for piece in pieces:

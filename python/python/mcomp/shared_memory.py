@@ -1,7 +1,7 @@
-"""`SharedMemory` and `ShareableList` with the interface of `multiprocessing.shared_memory`.
+"""Cluster-wide replacements for the classes in `multiprocessing.shared_memory`.
 
-Only `unlink` removes memory, never the end of a process. The memory is in snapshots, and processes
-on other machines can attach to it.
+Processes on any machine can attach to this memory, and snapshots include it. Unlike in the standard
+library, it is never freed when a process exits, only by `SharedMemory.unlink`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def _make_filename() -> str:
 
 
 def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocation:
-    """Allocates zeros under this name, or under a random one."""
+    """Allocate zero-filled memory under `name`, or under an unused random name."""
     while True:
         try:
             return _values.store(core, name or _make_filename(), None, size)
@@ -34,12 +34,46 @@ def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocatio
 
 
 def _attach(kind: Any, name: str, cluster_name: str, config: str) -> Any:
-    """The memory or the list of a pickle."""
+    """Load a pickled `SharedMemory` or `ShareableList`. Stored pickles refer to this function."""
     return kind(name=name, cluster=_unpickle(cluster_name, config))
 
 
 class SharedMemory:
-    """Named memory, as a writable `memoryview` in `buf`."""
+    """A named block of cluster memory, mapped into this process as `buf`.
+
+    Parameters
+    ----------
+    name : str, optional
+        The name to create or attach to. When creating, it defaults to a random name.
+    create : bool, default False
+        Create new, zero-filled memory instead of attaching to existing memory.
+    size : int, default 0
+        Number of bytes to create. Ignored when attaching.
+    track : bool, default True
+        Ignored. Accepted for compatibility with the standard library.
+    cluster : Cluster, optional
+        Defaults to the cluster of the module-level functions.
+
+    Raises
+    ------
+    FileExistsError
+        If `create` is true and the name is taken.
+    FileNotFoundError
+        If `create` is false and the name does not exist.
+    ValueError
+        If `size` is negative, or zero when creating, or if `name` is missing when attaching.
+    mcomp.MapError
+        If the memory cannot be mapped.
+
+    Examples
+    --------
+    >>> from mcomp.shared_memory import SharedMemory
+    >>> first = SharedMemory(create=True, size=5)
+    >>> first.buf[:] = b"hello"
+    >>> second = SharedMemory(first.name)  # usually in another process
+    >>> bytes(second.buf)
+    b'hello'
+    """
 
     def __init__(
         self,
@@ -50,10 +84,6 @@ class SharedMemory:
         track: bool = True,
         cluster: Cluster | None = None,
     ) -> None:
-        """Creates memory, or attaches to that with this name. `track` has no effect.
-
-        `cluster` is that of the module's functions by default.
-        """
         if size < 0 or (create and size == 0):
             raise ValueError("'size' must be a positive number different from zero")
         if name is None and not create:
@@ -76,7 +106,9 @@ class SharedMemory:
             raise
         self._mapping: _core.Mapping | None = mapping
         self._buf: memoryview | None = memoryview(mapping)
-        # An array on `buf` keeps only that object, and uses the memory even after its release.
+        # `np.ndarray(buffer=buf)` keeps a reference to the memoryview object, but does not stop it
+        # from being released. Keep the mapping alive for as long as that object exists, so that
+        # such an array never points to unmapped memory.
         keep_alive = weakref.finalize(self._buf, lambda _: None, mapping)
         keep_alive.atexit = False
 
@@ -88,24 +120,36 @@ class SharedMemory:
 
     @property
     def buf(self) -> memoryview | None:
-        """The memory; None after `close`."""
+        """The memory as a writable `memoryview`, or None after `close`."""
         return self._buf
 
     @property
     def name(self) -> str:
-        """The name, with which other processes attach."""
+        """The name by which other processes attach."""
         return self._name
 
     @property
     def size(self) -> int:
-        """Size in bytes."""
+        """The size in bytes."""
         return self._size
 
     def close(self) -> None:
-        """Ends the access through `buf`. Raises `BufferError` while a slice of it or another view
-        exists.
+        """Stop using the memory through this object, without freeing it in the cluster.
 
-        `np.ndarray(buffer=...)` holds no view. The memory stays mapped for such an array.
+        An array made with ``np.ndarray(buffer=shm.buf)`` does not count as a view. It does not
+        prevent closing, and the memory stays mapped for as long as that array exists.
+
+        Raises
+        ------
+        BufferError
+            If a slice or another view of `buf` still exists. Delete it, and call `close` again.
+
+        Examples
+        --------
+        >>> shm = mcomp.shared_memory.SharedMemory(create=True, size=5)
+        >>> shm.close()
+        >>> shm.buf is None
+        True
         """
         if self._buf is not None:
             self._buf.release()
@@ -117,28 +161,73 @@ class SharedMemory:
         self._mapping = None
 
     def unlink(self) -> None:
-        """Frees the memory."""
+        """Remove the name from the cluster. The memory is freed once nobody maps it any more.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name has already been removed.
+
+        Examples
+        --------
+        >>> shm = mcomp.shared_memory.SharedMemory("block", create=True, size=5)
+        >>> shm.close()
+        >>> shm.unlink()
+        >>> mcomp.ls("block")
+        []
+        """
         self._core.free_named(self._name)
 
 
 _COUNT = struct.Struct("<Q")
 _ENTRY = struct.Struct("<QQQQ")
-"""Entry of an item: its offset, its room and its length in bytes, and the position of its type in
-`_TYPES`.
-"""
+"""An item's entry: its offset, capacity and length in bytes, and its type's index in `_TYPES`."""
 
 _TYPES = (int, float, bool, type(None), str, bytes)
 _FORMATS: dict[type, str] = {int: "q", float: "d", bool: "xxxxxxx?", type(None): "xxxxxx?x"}
 
 
 class ShareableList(Sequence[Any]):
-    """A list of numbers, strings, bytes and None with a fixed length, in memory that other
-    processes can attach to.
+    """A fixed-length list of numbers, strings, bytes and None in cluster memory.
 
-    Unlike in the standard library, strings and bytes keep zeros at their end.
+    Items can be replaced, but a new value must fit in the space reserved for the original one.
+    Unlike in the standard library, strings and bytes keep their trailing NULs.
+
+    Parameters
+    ----------
+    sequence : iterable, optional
+        The initial items, of type int, float, bool, str, bytes or None. Omit this and pass `name`
+        to attach to an existing list.
+    name : str, optional
+        The name to create or attach to. When creating, it defaults to a random name.
+    cluster : Cluster, optional
+        Defaults to the cluster of the module-level functions.
+
+    Attributes
+    ----------
+    shm : SharedMemory
+        The underlying memory. Use it to close or unlink the list.
+
+    Raises
+    ------
+    FileExistsError
+        If the name is taken when creating.
+    FileNotFoundError
+        If the name does not exist when attaching.
+    TypeError
+        If an item has an unsupported type.
+
+    Examples
+    --------
+    >>> from mcomp.shared_memory import ShareableList
+    >>> first = ShareableList([1, 2.5, "three"], name="items")
+    >>> second = ShareableList(name="items")  # usually in another process
+    >>> second[0] = 10
+    >>> list(first)
+    [10, 2.5, 'three']
     """
 
-    # The memory has the number of items, their entries, and their bytes.
+    # Memory layout: the item count (`_COUNT`), one `_ENTRY` per item, and then the items' bytes.
 
     def __init__(
         self,
@@ -147,7 +236,6 @@ class ShareableList(Sequence[Any]):
         name: str | None = None,
         cluster: Cluster | None = None,
     ) -> None:
-        """Creates a list. With a name alone, attaches to one."""
         if sequence is None and name is not None:
             self.shm = SharedMemory(name, cluster=cluster)
             self._length: int = _COUNT.unpack_from(self._buf)[0]
@@ -189,8 +277,10 @@ class ShareableList(Sequence[Any]):
         return _decode(_TYPES[kind], bytes(memory[offset : offset + length]))
 
     def _copy(self) -> bytes:
-        """The memory, for calls that a debugger makes. A request raises where a load would end the
-        process.
+        """Fetch the list's bytes with a request, for `repr` and properties that debuggers evaluate.
+
+        If the memory is gone, a request raises an exception, whereas a load from the mapping could
+        kill the process.
         """
         return self.shm._handle.read(0, self.shm.size)
 
@@ -204,7 +294,8 @@ class ShareableList(Sequence[Any]):
                 f"item {position} has {room} bytes"
             )
         self._buf[offset : offset + len(data)] = data
-        # `pack_into` would first clear the entry, which other processes read.
+        # Avoid `pack_into`, which zeroes the entry first, while other processes might be reading
+        # it.
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -224,7 +315,7 @@ class ShareableList(Sequence[Any]):
 
     @property
     def format(self) -> str:
-        """The formats of all items, as for the module `struct`."""
+        """The `struct` format codes of all items, concatenated."""
         memory = self._copy()
         return "".join(self._get_packing_format(at, memory) for at in range(len(self)))
 

@@ -1,11 +1,16 @@
-"""A store for zarr. Processes on many machines can write the chunks of one array, and read them at
-once.
+"""A zarr store in cluster memory, which processes on many machines can use concurrently.
 
-    import zarr, mcomp.zarr
-    array = zarr.create_array(mcomp.zarr.Store("weather"), shape=(1000, 1000), chunks=(100, 100), dtype="f4")
+Each key is stored as an allocation named PREFIX/KEY. zarr rewrites a whole chunk (or shard) for
+every change, so each chunk must have only one writer at a time.
 
-Each key is an allocation with the name PREFIX/KEY. zarr rewrites a whole chunk or shard for each
-change, so each one needs a single writer at a time.
+Examples
+--------
+>>> import mcomp.zarr, zarr
+>>> store = mcomp.zarr.Store("weather")
+>>> rain = zarr.create_array(store, shape=(100, 100), chunks=(10, 10), dtype="f4")
+>>> rain[0, :3] = 1.5
+>>> zarr.open_array(store)[0, :4].tolist()
+[1.5, 1.5, 1.5, 0.0]
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ from mcomp._errors import ExistsError, NotFoundError
 
 
 class _Index(NamedTuple):
-    """A read of the start or the end of a value, where a shard has its index."""
+    """A read from the start or end of a value, which is where a zarr shard keeps its index."""
 
     store: Store
     key: str
@@ -38,14 +43,34 @@ class _Index(NamedTuple):
 
 
 _LAST_INDEX: ContextVar[_Index | None] = ContextVar("mcomp.zarr.index", default=None)
-"""zarr reads a shard in one task: first its index, and then ranges that are right only for the
-version of that index.
+"""The current task's most recent read, if it might have been a shard's index.
+
+zarr reads a shard within one task: first the index, then the byte ranges that the index points to.
+Those ranges are only valid for the same version of the shard, so we remember that version.
 """
 
 
 class Store(_Store):
-    """The values whose names begin with `prefix` and a slash. `cluster` is that of the module's
-    functions by default.
+    """A zarr store whose keys are names in a cluster, below a common prefix.
+
+    Each value is replaced atomically. If a shard is replaced while zarr reads it, the read either
+    returns data from a single version or raises `FileNotFoundError`.
+
+    Parameters
+    ----------
+    prefix : str
+        The key "a/b" is stored under the name "PREFIX/a/b". Slashes around `prefix` are ignored.
+    cluster : Cluster, optional
+        Defaults to the cluster of the module-level functions.
+    read_only : bool, default False
+        Reject writes and deletions.
+
+    Examples
+    --------
+    >>> import zarr
+    >>> _ = zarr.create_array(mcomp.zarr.Store("weather"), shape=(10,), dtype="f4")
+    >>> mcomp.ls("weather/")
+    ['weather/zarr.json']
     """
 
     supports_writes = True
@@ -84,7 +109,7 @@ class Store(_Store):
         return self._token("")
 
     def _token(self, folder: str) -> tuple[object, ...]:
-        """A key for caches. It changes when a value in the folder is set or deleted."""
+        """Return a cache key that changes whenever a value below `folder` is set or deleted."""
         prefix = self._name(f"{folder}/" if folder else "")
         versions = [
             (each.name, each.generation) for each in self._cluster._core.with_prefix(prefix)
@@ -92,7 +117,23 @@ class Store(_Store):
         return "mcomp.zarr.Store", self._cluster.name, prefix, self.read_only, versions
 
     def with_read_only(self, read_only: bool = False) -> Store:
-        """The same values with or without the right to change them."""
+        """Return a store for the same values, with different write permission.
+
+        Parameters
+        ----------
+        read_only : bool, default False
+            Whether the new store rejects writes and deletions.
+
+        Returns
+        -------
+        Store
+            The new store.
+
+        Examples
+        --------
+        >>> mcomp.zarr.Store("demo").with_read_only(True).read_only
+        True
+        """
         return Store(self._prefix, cluster=self._cluster, read_only=read_only)
 
     async def get(
@@ -101,8 +142,37 @@ class Store(_Store):
         prototype: BufferPrototype | None = None,
         byte_range: ByteRequest | None = None,
     ) -> Buffer | None:
-        """See `zarr.abc.store.Store`. A range that follows an index is from the version of that
-        index, or raises.
+        """Read a value, or a part of it.
+
+        If the previous read in this task might have been the index of the same shard, a byte range
+        is read from the version that this index came from.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        prototype : BufferPrototype, optional
+            Determines the type of the result. Defaults to zarr's default prototype.
+        byte_range : ByteRequest, optional
+            The part to read. Defaults to the whole value.
+
+        Returns
+        -------
+        Buffer or None
+            The bytes, or None if the key does not exist.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the shard was replaced or deleted after its index was read.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(store.get("a/b")).to_bytes()
+        b'hello'
         """
         await self._ensure_open()
         part = _slice_of(byte_range)
@@ -133,7 +203,30 @@ class Store(_Store):
         prototype: BufferPrototype | None = None,
         byte_range: ByteRequest | None = None,
     ) -> Buffer | None:
-        """Reads the present version of a value, in the calling thread."""
+        """Read the current version of a value, or a part of it, in the calling thread.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        prototype : BufferPrototype, optional
+            Determines the type of the result. Defaults to zarr's default prototype.
+        byte_range : ByteRequest, optional
+            The part to read. Defaults to the whole value.
+
+        Returns
+        -------
+        Buffer or None
+            The bytes, or None if the key does not exist.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> store.get_sync("a/b").to_bytes()
+        b'hello'
+        """
         _LAST_INDEX.set(None)
         found = _values.load(self._cluster._core, self._name(key), [_slice_of(byte_range)])
         if found is None:
@@ -156,13 +249,48 @@ class Store(_Store):
         prototype: BufferPrototype,
         **_: Any,
     ) -> AsyncIterator[Sequence[tuple[int, Buffer | None]]]:
-        """Like `get_ranges_sync`, as one batch."""
+        """Read several parts from a single version of a value. See `get_ranges_sync`.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        byte_ranges : sequence of ByteRequest or None
+            The parts to read. None stands for the whole value.
+        prototype : BufferPrototype
+            Determines the type of the buffers.
+        **_
+            zarr's options for merging and scheduling reads, which we ignore.
+
+        Yields
+        ------
+        sequence of (int, Buffer)
+            A single batch with each range's position in `byte_ranges` and its bytes.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the shard was replaced or deleted after its index was read.
+        ExceptionGroup
+            Containing a `FileNotFoundError`, if the key does not exist.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> async def main():
+        ...     async for batch in store.get_ranges("a/b", [None], prototype=cpu.buffer_prototype):
+        ...         print([(position, part.to_bytes()) for position, part in batch])
+        >>> asyncio.run(main())
+        [(0, b'hello')]
+        """
         try:
             found = await asyncio.to_thread(
                 self.get_ranges_sync, key, byte_ranges, prototype=prototype
             )
         finally:
-            # The thread has changed only a copy of the context.
+            # The worker thread only cleared the index in its own copy of the context.
             _LAST_INDEX.set(None)
         if found:
             yield found
@@ -175,14 +303,49 @@ class Store(_Store):
         prototype: BufferPrototype,
         **_: Any,
     ) -> Sequence[tuple[int, Buffer | None]]:
-        """Numbered ranges of one version. After an index, they are from the version of that index,
-        or the call raises.
+        """Read several parts from a single version of a value, in the calling thread.
+
+        If the previous read in this task might have been the index of the same shard, we use the
+        version that this index came from.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        byte_ranges : sequence of ByteRequest or None
+            The parts to read. None stands for the whole value.
+        prototype : BufferPrototype
+            Determines the type of the buffers.
+        **_
+            zarr's options for merging reads, which we ignore.
+
+        Returns
+        -------
+        sequence of (int, Buffer)
+            Each range's position in `byte_ranges`, and its bytes.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the shard was replaced or deleted after its index was read.
+        ExceptionGroup
+            Containing a `FileNotFoundError`, if the key does not exist.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> [(_, part)] = store.get_ranges_sync("a/b", [None], prototype=cpu.buffer_prototype)
+        >>> part.to_bytes()
+        b'hello'
         """
         index = _LAST_INDEX.get()
         _LAST_INDEX.set(None)
         if index is not None and index.store is self and index.key == key:
-            # This error must stay outside a group. Otherwise zarr would return fill values for the
-            # shard.
+            # If the shard was replaced, the read raises a bare `NotFoundError`. We must not wrap it
+            # in an `ExceptionGroup`, which zarr takes for a missing shard and answers with fill
+            # values.
             buffers = []
             for request in byte_ranges:
                 buffers.append(_buffer(prototype, index.version.read(_slice_of(request))))
@@ -197,7 +360,30 @@ class Store(_Store):
     async def get_partial_values(
         self, prototype: BufferPrototype, key_ranges: Iterable[tuple[str, ByteRequest | None]]
     ) -> list[Buffer | None]:
-        """See `zarr.abc.store.Store`. All ranges of one key are from one version."""
+        """Read parts of several values. All parts of one key come from a single version.
+
+        Parameters
+        ----------
+        prototype : BufferPrototype
+            Determines the type of the buffers.
+        key_ranges : iterable of (str, ByteRequest or None)
+            The key and byte range of each part. A key can occur several times.
+
+        Returns
+        -------
+        list of Buffer or None
+            The parts in the requested order, with None where a key does not exist.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> wanted = [("a/b", None), ("missing", None)]
+        >>> found, missing = asyncio.run(store.get_partial_values(cpu.buffer_prototype, wanted))
+        >>> found.to_bytes(), missing
+        (b'hello', None)
+        """
         key_ranges = [*key_ranges]
         requests: dict[str, list[ByteRequest | None]] = {}
         for key, request in key_ranges:
@@ -225,21 +411,106 @@ class Store(_Store):
         return [_buffer(prototype, data) for data in parts]
 
     async def exists(self, key: str) -> bool:
-        """See `zarr.abc.store.Store`."""
+        """Check whether a key exists.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+
+        Returns
+        -------
+        bool
+            Whether a value is stored under the key.
+
+        Examples
+        --------
+        >>> asyncio.run(mcomp.zarr.Store("demo").exists("missing"))
+        False
+        """
         return await asyncio.to_thread(self._cluster._core.find, self._name(key)) is not None
 
     async def set(self, key: str, value: Buffer) -> None:
-        """See `zarr.abc.store.Store`."""
+        """Store a value, atomically replacing any previous one.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        value : Buffer
+            The bytes to store.
+
+        Raises
+        ------
+        MemoryError
+            If the cluster has no room for the new value in addition to the old one.
+        ValueError
+            If the store is read-only.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> asyncio.run(mcomp.zarr.Store("demo").set("a/b", cpu.Buffer.from_bytes(b"hello")))
+        >>> mcomp.get("demo/a/b")
+        b'hello'
+        """
         await self._ensure_open()
         _LAST_INDEX.set(None)
         await asyncio.to_thread(self.set_sync, key, value)
 
     def set_sync(self, key: str, value: Buffer) -> None:
-        """Like `set`, in the calling thread."""
+        """Store a value like `set`, but in the calling thread.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        value : Buffer
+            The bytes to store.
+
+        Raises
+        ------
+        MemoryError
+            If the cluster has no room for the new value in addition to the old one.
+        ValueError
+            If the store is read-only.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> mcomp.get("demo/a/b")
+        b'hello'
+        """
         self._store(key, value, True)
 
     async def set_if_not_exists(self, key: str, value: Buffer) -> None:
-        """See `zarr.abc.store.Store`."""
+        """Store a value unless the key exists. If several writers race, exactly one value is kept.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+        value : Buffer
+            The bytes to store.
+
+        Raises
+        ------
+        MemoryError
+            If the cluster has no room for the value.
+        ValueError
+            If the store is read-only.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(store.set_if_not_exists("a/b", cpu.Buffer.from_bytes(b"ignored")))
+        >>> store.get_sync("a/b").to_bytes()
+        b'hello'
+        """
         with contextlib.suppress(ExistsError):
             await asyncio.to_thread(self._store, key, value, False)
 
@@ -251,34 +522,150 @@ class Store(_Store):
         _values.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
 
     async def delete(self, key: str) -> None:
-        """See `zarr.abc.store.Store`."""
+        """Delete a key, if it exists.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+
+        Raises
+        ------
+        ValueError
+            If the store is read-only.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(store.delete("a/b"))
+        >>> mcomp.ls("demo/")
+        []
+        """
         _LAST_INDEX.set(None)
         await asyncio.to_thread(self.delete_sync, key)
 
     def delete_sync(self, key: str) -> None:
-        """Like `delete`, in the calling thread."""
+        """Delete a key like `delete`, but in the calling thread.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+
+        Raises
+        ------
+        ValueError
+            If the store is read-only.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> store.delete_sync("a/b")
+        >>> mcomp.ls("demo/")
+        []
+        """
         self._check_writable()
         self._cluster.remove(self._name(key), missing_ok=True)
 
     async def getsize(self, key: str) -> int:
-        """See `zarr.abc.store.Store`."""
+        """Return the size of a value without reading it.
+
+        Parameters
+        ----------
+        key : str
+            The key, relative to the store's prefix.
+
+        Returns
+        -------
+        int
+            The size in bytes.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the key does not exist.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(store.getsize("a/b"))
+        5
+        """
         allocation = await asyncio.to_thread(self._cluster._core.find, self._name(key))
         if allocation is None:
             raise NotFoundError(f"{self} has no key {key!r}")
         return _values.size_of(allocation)
 
     async def list(self) -> AsyncIterator[str]:
-        """See `zarr.abc.store.Store`."""
+        """List all keys in the store.
+
+        Yields
+        ------
+        str
+            Each key, in sorted order.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(anext(store.list()))
+        'a/b'
+        """
         async for key in self.list_prefix(""):
             yield key
 
     async def list_prefix(self, prefix: str) -> AsyncIterator[str]:
-        """See `zarr.abc.store.Store`."""
+        """List the keys that start with a prefix.
+
+        Parameters
+        ----------
+        prefix : str
+            The start of the keys, relative to the store's own prefix.
+
+        Yields
+        ------
+        str
+            Each matching key in full, in sorted order.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(anext(store.list_prefix("a/")))
+        'a/b'
+        """
         for name in await asyncio.to_thread(self._cluster.ls, self._name(prefix)):
             yield name[len(self._name("")) :]
 
     async def list_dir(self, prefix: str) -> AsyncIterator[str]:
-        """See `zarr.abc.store.Store`."""
+        """List the immediate children of a folder, treating slashes in keys as separators.
+
+        Parameters
+        ----------
+        prefix : str
+            The folder, or "" for the root of the store.
+
+        Yields
+        ------
+        str
+            The name of each key or subfolder, relative to the folder.
+
+        Examples
+        --------
+        >>> from zarr.core.buffer import cpu
+        >>> store = mcomp.zarr.Store("demo")
+        >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
+        >>> asyncio.run(anext(store.list_dir("")))
+        'a'
+        """
         folder = f"{prefix.rstrip('/')}/" if prefix.strip("/") else ""
         found: dict[str, None] = {}
         async for key in self.list_prefix(folder):
@@ -296,14 +683,10 @@ with contextlib.suppress(ImportError):
     _token_by_pickle = normalize_token.dispatch(StorePath)  # type: ignore[no-untyped-call]
 
     def _token_of_path(path: StorePath) -> object:
-        """Dask would hash a pickle of an array's path, and would not call
-        `Store.__dask_tokenize__`.
-        """
-        return (
-            path.store._token(path.path)
-            if isinstance(path.store, Store)
-            else _token_by_pickle(path)
-        )
+        """Tokenize our stores by their contents. Dask would just hash the pickled `StorePath`."""
+        if isinstance(path.store, Store):
+            return path.store._token(path.path)
+        return _token_by_pickle(path)
 
     normalize_token.register(StorePath, _token_of_path)  # type: ignore[no-untyped-call]
 

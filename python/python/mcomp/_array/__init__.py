@@ -1,8 +1,12 @@
-"""`Array`: an array in the memory of a cluster.
+"""`Array`, an array in a cluster's memory, and the modules that implement its operations.
 
-An array is a handle of one allocation and a `View` of its elements. It never looks up its name
-again: the servers reject its requests after the allocation has ended. The array of a shard has the
-same handle, and a view of some rows.
+An array combines a *handle*, a native client that is confined to one allocation, with a `View`,
+which says where the elements lie within that allocation. We never look up the name again after
+attaching, because the servers reject a handle's requests once its allocation has been freed. A
+shard's array shares the handle, and has a view of only some rows.
+
+An indexing operation first narrows the view (`_view`, `_index`), then converts the values
+(`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`).
 """
 
 from __future__ import annotations
@@ -26,18 +30,37 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 _JOBLIB_PROTOCOL = 3
-"""Protocol of the pickles that joblib hashes. It has no other hook for the key of a cache."""
+"""The pickle protocol that joblib uses to hash arguments.
+
+joblib offers no hook for cache keys, so we recognize it by this protocol and add a checksum of the
+contents to the pickle.
+"""
 
 
 class Array(Operators):
-    """An array in the memory of a cluster. Every process with the same name uses the same memory.
+    """An array in a cluster's memory, shared by every process that attaches to its name.
 
-    `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take all indices of NumPy,
-    and the last duplicate wins. `a[i] += 1` is a read and a write, not an atomic operation: see
-    `add_at`. An access is atomic inside one block of 4 KiB, so rows of 2**n bytes up to that size
-    never tear: see `align_rows` of `create`. `a + 1` and `a == 0` are a `TypeError`: compute with
-    `a[...]` or `map`. After the array was removed or replaced, each access raises
-    `FileNotFoundError`.
+    Get one from `mcomp.create`, `mcomp.put` or `mcomp.attach`.
+
+    ``a[i]`` reads elements into a private ndarray, and ``a[i] = v`` writes them. Both accept any
+    NumPy index, and if an assignment repeats an index, the last value wins. ``a[i] += 1`` is a read
+    followed by a write, so it can lose concurrent updates; use `add_at` instead.
+
+    Accesses are atomic within each block of 4 KiB. Rows whose size is a power of two up to 4 KiB
+    are therefore never torn; see `align_rows` in `mcomp.create` for other sizes.
+
+    There are no operators: ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
+    ``a[...]``, or on the shared memory itself with `map`.
+
+    A pickle contains a reference to the array, not its elements. Once the array has been removed or
+    replaced, every access raises `FileNotFoundError`.
+
+    Examples
+    --------
+    >>> grid = mcomp.create("grid", (3, 2), "i4")
+    >>> grid[[0, 2]] = [1, 2]
+    >>> grid[...].tolist()
+    [[1, 2], [0, 0], [1, 2]]
     """
 
     __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_rows", "_whole")
@@ -48,10 +71,11 @@ class Array(Operators):
         self._allocation = allocation
         self._name = allocation.name or ""
         self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
+        # For a shard, the start and end of its rows within the stored array.
         self._rows: tuple[int, int] | None = None
 
     def _with_rows(self, rows: slice) -> Array:
-        """A view of consecutive rows. `_rows` has their start and their end in the stored array."""
+        """Return an array that shares our handle, but covers only these consecutive rows."""
         if (rows.start, rows.stop) == (0, self.shape[0] if self.shape else 1):
             return self
         part = Array.__new__(Array)
@@ -64,84 +88,119 @@ class Array(Operators):
         return part
 
     def _bytes(self) -> tuple[int, int]:
-        """Start and end of the bytes that the array uses in its allocation."""
+        """Return the start and end offsets of this array's bytes within its allocation."""
         if self._rows is None:
             return 0, self._allocation.size
         return self._whole.bounds() if self.size else (0, 0)
 
     @property
     def name(self) -> str:
-        """Name with which other processes attach."""
+        """The name by which other processes attach to this array."""
         return self._name
 
     @property
     def order(self) -> str:
-        """Order of the elements in the memory: "C" or "F"."""
+        """The memory layout: "C" for row-major, or "F" for column-major."""
         return self._order
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """Type of the elements."""
+        """The data type of the elements."""
         return self._whole.dtype
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Number of elements in each dimension."""
+        """The number of elements in each dimension."""
         return self._whole.shape
 
     @property
     def ndim(self) -> int:
-        """Number of dimensions."""
+        """The number of dimensions."""
         return len(self._whole.shape)
 
     @property
     def size(self) -> int:
-        """Number of elements."""
+        """The total number of elements."""
         return self._whole.size
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the elements, without the padding of aligned rows."""
+        """The size of the elements in bytes, excluding the padding added by `align_rows`."""
         return self._whole.nbytes
 
     @property
     def addr(self) -> int:
-        """First address in the cluster; a split array has none. Calls with it continue after the
-        array has ended.
+        """The address of the first element in the cluster's address space.
+
+        Calls that use this address are not tied to the array, so they keep working after it has
+        been removed. An array that is split across servers has no address, and raises
+        `AttributeError`.
         """
         if self._allocation.is_split:
+            # Python now falls back to `Operators.__getattr__`, which supplies the message.
             raise AttributeError("addr")
         return self._allocation.addr + self._whole.offset
 
     @property
     def shards(self) -> tuple[_shards.Shard, ...]:
-        """The rows of each server, in their order. A row that spans two servers belongs to that of
-        its first byte.
+        """The rows that each server holds, as a tuple of `Shard` in row order.
+
+        A row that straddles two servers is assigned to the server that holds its first byte.
+
+        Examples
+        --------
+        >>> table = mcomp.create("table", (6, 1024), "f4", split=True)
+        >>> [(shard.server, shard.rows.start, shard.rows.stop) for shard in table.shards]
+        [(0, 0, 2), (1, 2, 4), (2, 4, 6)]
         """
         found = _shards.rows_by_server(self._handle, self._whole)
         return tuple(_shards.Shard(server, rows, self._with_rows(rows)) for server, rows in found)
 
     @property
     def local(self) -> Array:
-        """The rows on this machine, perhaps none, as a view. Raises `ValueError` unless they are
-        adjacent.
+        """The rows held by servers on this machine, as an `Array` that shares their memory.
+
+        The result can be empty. If the local rows are not adjacent, this raises `ValueError`.
+
+        Examples
+        --------
+        >>> table = mcomp.create("table", (6, 1024), "f4", split=True)
+        >>> with table.local.map() as rows:
+        ...     rows += 1
         """
         return self._with_rows(_shards.local_rows(self._handle, self._whole, self._name))
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
-        """A Dask array that reads this one when it is computed. `chunks` is Dask's, but no chunk
-        crosses a shard.
+        """Wrap this array in a Dask array, which reads the elements when it is computed.
 
-        With a `Client`, each chunk is read on the machine of its shard, and the result can only be
-        computed by that client. Each call gives a new token, so Dask reuses no result of an earlier
-        call.
+        If a `distributed.Client` is active, each chunk is preferably read on the machine that holds
+        it, and only that client can compute the result. Every call creates new task keys, so Dask
+        never reuses stale results from an earlier call.
+
+        Parameters
+        ----------
+        chunks : int, tuple or str, default "auto"
+            As in `dask.array.from_array`. Chunks are also cut at every shard boundary.
+
+        Returns
+        -------
+        dask.array.Array
+            A lazy array with the same shape and dtype.
+
+        Examples
+        --------
+        >>> ramp = mcomp.put("ramp", np.arange(10))
+        >>> int(ramp.to_dask(chunks=5).sum().compute())
+        45
         """
         from mcomp import _dask
 
         return _dask.to_dask(self, self.shards, chunks)
 
     def _facts(self) -> dict[str, object]:
-        # A server may hold bytes of a whole array, although no row begins there.
+        """Return the fields that `repr` and the notebook table show."""
+        # For a whole array we list every server that holds any of its bytes, even if no row starts
+        # there.
         facts: dict[str, object] = {}
         if self._rows:
             facts["rows"] = "{}:{}".format(*self._rows)
@@ -161,7 +220,7 @@ class Array(Operators):
     def _repr_html_(self) -> str:
         return _display.table(("mcomp.Array", self.name), *self._facts().items())
 
-    # Pickles and caches
+    # Pickling and cache keys
 
     def __reduce__(self) -> tuple[Any, ...]:
         identity = _pickles.identity_of(self._handle)
@@ -220,8 +279,9 @@ class Array(Operators):
         return found[()] if is_element(index, view) else found
 
     def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
-        """Returns `[a[i] for i in ids]`, in one round trip. A `DataLoader` of PyTorch calls this
-        for each batch.
+        """Return ``[a[i] for i in ids]`` with a single indexing operation.
+
+        PyTorch's `DataLoader` calls this method to fetch a whole batch at once.
         """
         positions = np.asarray(ids)
         return list(self[positions]) if positions.size > 0 else []
@@ -230,7 +290,36 @@ class Array(Operators):
         _transfer.write(self._handle, *self._assignment(index, value), self._name)
 
     def read(self, index: Any = ..., out: NDArray[Any] | None = None) -> NDArray[Any]:
-        """Returns the elements of an index. `out` is filled and returned if it is given."""
+        """Copy the selected elements into private memory.
+
+        Unlike ``a[index]``, this can reuse an existing array, and never returns a scalar.
+
+        Parameters
+        ----------
+        index : array_like, slice or tuple, optional
+            Any NumPy index. Defaults to the whole array.
+        out : ndarray, optional
+            The array to fill. It must have exactly the shape and dtype of the selection.
+
+        Returns
+        -------
+        ndarray
+            The selected elements. This is `out` if it was given.
+
+        Raises
+        ------
+        IndexError
+            If the index is invalid or out of bounds.
+        ValueError
+            If `out` has the wrong shape or dtype.
+
+        Examples
+        --------
+        >>> ramp = mcomp.put("ramp", np.arange(5.0))
+        >>> out = np.empty(2)
+        >>> ramp.read([4, 1], out=out)
+        array([4., 1.])
+        """
         view = self._whole.select(index)
         if out is None:
             return self._read(view, self._zeros(view))
@@ -248,12 +337,41 @@ class Array(Operators):
     def write(
         self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None
     ) -> None:
-        """Like `a[index] = values`. With `signal=(counters, i)`, it then adds 1 to the integer
-        `counters[i]`, exactly once.
+        """Assign ``a[index] = values``, and optionally signal a counter afterwards.
 
-        A process that sees the new count also sees all values. The count never grows after an
-        incomplete write. Up to 1 MiB take one round trip if one server without replicas has the
-        elements and the counter, and otherwise two.
+        Parameters
+        ----------
+        index : array_like, slice or tuple
+            Any NumPy index. If it repeats an element, the last value wins.
+        values : array_like
+            Broadcast to the selection, and cast as in a NumPy assignment.
+        signal : tuple of (Array, index), optional
+            One int64 or uint64 element that is incremented, exactly once, after the write. A
+            process that sees the new count also sees all the values, and an incomplete write never
+            increments the counter.
+
+        Raises
+        ------
+        IndexError
+            If an index is invalid or out of bounds.
+        ValueError
+            If either array is read-only, the values cannot be broadcast, or `signal` does not
+            select exactly one 64-bit integer.
+
+        Notes
+        -----
+        A signaled write of up to 1 MiB takes one round trip if the elements and the counter are on
+        the same server and the cluster has no replicas. Otherwise it takes two.
+
+        Examples
+        --------
+        >>> halo = mcomp.create("halo", 3)
+        >>> ready = mcomp.create("ready", 1, "i8")
+        >>> halo.write(..., 1.5, signal=(ready, 0))
+        >>> ready.wait(0, seen=0, timeout=60)  # usually in another process
+        1
+        >>> halo[:]
+        array([1.5, 1.5, 1.5])
         """
         if signal is None:
             self[index] = values
@@ -273,20 +391,23 @@ class Array(Operators):
         return out
 
     def _zeros(self, view: View) -> NDArray[Any]:
-        """A private array for the elements of a view. NumPy never writes the padding of records, so
-        it stays zero.
+        """Allocate a private array for a view's elements.
+
+        We zero it because NumPy never writes the padding bytes of records, which would otherwise
+        keep whatever was on the heap.
         """
         return np.zeros(view.shape, view.dtype, self._order)  # type: ignore[call-overload]
 
     def _assignment(self, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
-        """The view of an index and its new elements, both in the order of the memory."""
+        """Return the view and the new elements for an assignment, both in memory order."""
         self._check_writable()
         view = self._whole.select(index)
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
 
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
-        """The offset and the bytes of an assignment to contiguous elements, or to adjacent rows
-        with their padding.
+        """Turn an assignment into the offset and bytes of a single write, for `Batch.set`.
+
+        The elements must be contiguous, or be adjacent whole rows, whose padding we then write too.
         """
         view, data = self._assignment(index, value)
         if view.nbytes == 0:
@@ -313,26 +434,84 @@ class Array(Operators):
 
     @contextmanager
     def map(self, mode: str = "r+", *, prefetch: bool = False) -> Iterator[NDArray[Any]]:
-        """Like `mapped`, for a `with` block. At its end, the servers have all stores."""
+        """Map the array for a `with` block, and flush the stores to the servers at its end.
+
+        This is `mapped` followed by `mcomp.sync`. If the block raises, we do not wait for the
+        flush, but stores already made are not undone.
+
+        Parameters
+        ----------
+        mode : {"r+", "r"}, default "r+"
+            With "r", the mapping is read-only.
+        prefetch : bool, default False
+            Fetch all pages up front, which saves round trips if the accesses are random.
+
+        Yields
+        ------
+        ndarray
+            The shared memory itself. See `mapped`.
+
+        Raises
+        ------
+        mcomp.MapError
+            If the array cannot be mapped, or the mapping is lost before the flush.
+
+        Examples
+        --------
+        >>> ramp = mcomp.put("ramp", np.arange(4))
+        >>> with ramp.map() as memory:
+        ...     memory *= 2
+        >>> ramp[:].tolist()
+        [0, 2, 4, 6]
+        """
         memory = self.mapped(mode, prefetch=prefetch)
         yield memory
         _mappings.sync(memory)
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NDArray[Any]:
-        """The shared memory itself as a NumPy array. `mcomp.sync` waits until the servers have its
-        stores.
+        """Map the array into this process, and return the shared memory as an ndarray.
 
-        The memory stays mapped while a part of the array is in use. That holds after `remove` too.
-        After a restore, an access ends the process, as with a mapped file that was truncated.
+        The memory stays mapped for as long as any view of it exists, even if the array is removed.
+        Call `mcomp.sync` to wait until your stores have reached the servers. If the cluster's
+        memory is restored from a snapshot, the next access kills the process, as with a truncated
+        memory-mapped file.
 
-        Mode "r" gives an array for reading only. A store that ignores NumPy's flag ends the
-        process. For an array that was attached with mode "r+", that protection ends when this
-        process also maps it for writing.
+        Parameters
+        ----------
+        mode : {"r+", "r"}, default "r+"
+            With "r", the result is read-only, and a store that bypasses NumPy's writeable flag
+            kills the process. If this array was attached with mode "r+", the operating system stops
+            enforcing that once this process also maps it for writing. An array attached with mode
+            "r" is always mapped read-only.
+        prefetch : bool, default False
+            Fetch all pages up front, which saves round trips if the accesses are random.
 
-        The result is a subclass of ndarray. Its views pickle by name, and its copies are plain
-        arrays.
+        Returns
+        -------
+        ndarray
+            An ndarray subclass with this array's shape and dtype. Its views are pickled as
+            references to the shared memory, while copies and computed results are plain ndarrays.
 
-        `prefetch` fetches all pages now. That saves round trips if the accesses are random.
+        Raises
+        ------
+        mcomp.MapError
+            If this system or cluster does not allow the mapping.
+
+        Warns
+        -----
+        CacheWarning
+            If the array is larger than this machine's page cache for remote memory.
+        OverlapWarning
+            If the same elements are also mapped at another address, and one mapping is writable.
+
+        Examples
+        --------
+        >>> grid = mcomp.create("grid", 3)
+        >>> memory = grid.mapped()
+        >>> memory[0] = 1
+        >>> mcomp.sync(memory)
+        >>> grid[:]
+        array([1., 0., 0.])
         """
         _check_mode(mode)
         if self.size == 0:
@@ -346,7 +525,8 @@ class Array(Operators):
             is_read_only=is_reader or mode == "r",
             prefetch=prefetch,
         )
-        # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
+        # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
+        # `setflags` cannot make the array writable.
         return _mapped.new(
             self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0
         )
@@ -359,8 +539,9 @@ class Array(Operators):
         dl_device: tuple[int, int] | None = None,
         copy: bool | None = None,
     ) -> Any:
-        """Exports the result of `mapped`, or with `copy=True` that of `read`. Otherwise it raises
-        `BufferError`.
+        """Export the mapped array through DLPack, or a private copy with ``copy=True``.
+
+        Raises `BufferError` if the array cannot be mapped and no copy was requested.
         """
         return _mapped.to_dlpack(
             self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device
@@ -371,12 +552,34 @@ class Array(Operators):
 
     @contextmanager
     def map_release(self) -> Iterator[NDArray[Any]]:
-        """A private copy for a `with` block. At its end, only the changed bytes are written; after
-        an exception, none.
+        """Work on a private copy during a `with` block, then write back the bytes that changed.
 
-        So many processes can change different elements of one page, such as columns. This works
-        with replicas too, and needs twice the size of the array in this process. Storing the value
-        that an element had is no change.
+        Several processes can thus update different elements of the same page, such as different
+        columns, without the page bouncing between them. Unlike `map`, this also works with
+        replicas. It needs twice the array's size in local memory.
+
+        Changes are found by comparison, so storing the value that an element already had writes
+        nothing back. If the block raises, nothing is written back.
+
+        Yields
+        ------
+        ndarray
+            A copy of the whole array. It becomes read-only when the block exits.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the array is removed or replaced before the block exits.
+        ValueError
+            If the array is read-only.
+
+        Examples
+        --------
+        >>> grid = mcomp.create("grid", (2, 2), "i4")
+        >>> with grid.map_release() as copy:
+        ...     copy[:, 1] = 7
+        >>> grid[...].tolist()
+        [[0, 7], [0, 7]]
         """
         self._check_writable()
         start, end = self._bytes()
@@ -397,24 +600,97 @@ class Array(Operators):
     # Atomic operations
 
     def add_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.add.at`, computed by the servers. Every duplicate counts, and no concurrent
-        addition is lost.
+        """Add `values` to the selected elements in place, like `numpy.add.at`.
 
-        The elements are native integers, which wrap around, float32 or float64. `values` broadcast,
-        and are cast by "same_kind". Each element changes atomically and exactly once, and the whole
-        call is not atomic. A task that Dask or Ray runs again adds again.
+        Each element is updated atomically on its server, so concurrent additions are never lost.
+        The call as a whole is not atomic. It is applied exactly once even if requests have to be
+        resent, but it is not idempotent: a retried Dask or Ray task adds twice.
+
+        Parameters
+        ----------
+        index : array_like, slice or tuple
+            Any NumPy index. Repeated indices accumulate.
+        values : array_like
+            Broadcast to the selection and cast with ``casting="same_kind"``. Integers wrap around.
+
+        Raises
+        ------
+        TypeError
+            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
+            be cast to it.
+        ValueError
+            If the array is read-only, or the elements are an unaligned field of a record.
+
+        Examples
+        --------
+        >>> counts = mcomp.create("counts", 3, "i4")
+        >>> counts.add_at([0, 2, 2], 1)
+        >>> counts[:].tolist()
+        [1, 0, 2]
         """
         self._accumulate("add", index, values)
 
     def min_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.minimum.at`, with the rules of `add_at`. NaN propagates. A repetition is
-        harmless.
+        """Lower the selected elements to `values` in place, like `numpy.minimum.at`.
+
+        Each element is updated atomically on its server, but the call as a whole is not atomic.
+        Unlike `add_at`, it is idempotent. NaN propagates.
+
+        Parameters
+        ----------
+        index : array_like, slice or tuple
+            Any NumPy index. A repeated index takes the smallest of its values into account.
+        values : array_like
+            Broadcast to the selection and cast with ``casting="same_kind"``.
+
+        Raises
+        ------
+        OverflowError
+            If an integer value does not fit in the array's dtype.
+        TypeError
+            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
+            be cast to it.
+        ValueError
+            If the array is read-only, or the elements are an unaligned field of a record.
+
+        Examples
+        --------
+        >>> best = mcomp.put("best", np.array([5, 5]))
+        >>> best.min_at([0, 0, 1], [4, 2, 9])
+        >>> best[:].tolist()
+        [2, 5]
         """
         self._accumulate("min", index, values)
 
     def max_at(self, index: Any, values: ArrayLike) -> None:
-        """Like `np.maximum.at`, with the rules of `add_at`. NaN propagates. A repetition is
-        harmless.
+        """Raise the selected elements to `values` in place, like `numpy.maximum.at`.
+
+        Each element is updated atomically on its server, but the call as a whole is not atomic.
+        Unlike `add_at`, it is idempotent. NaN propagates.
+
+        Parameters
+        ----------
+        index : array_like, slice or tuple
+            Any NumPy index. A repeated index takes the largest of its values into account.
+        values : array_like
+            Broadcast to the selection and cast with ``casting="same_kind"``.
+
+        Raises
+        ------
+        OverflowError
+            If an integer value does not fit in the array's dtype.
+        TypeError
+            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
+            be cast to it.
+        ValueError
+            If the array is read-only, or the elements are an unaligned field of a record.
+
+        Examples
+        --------
+        >>> best = mcomp.put("best", np.array([5, 5]))
+        >>> best.max_at([0, 0, 1], [6, 8, 1])
+        >>> best[:].tolist()
+        [8, 5]
         """
         self._accumulate("max", index, values)
 
@@ -425,16 +701,68 @@ class Array(Operators):
         )
 
     def add(self, index: Any, value: int) -> int:
-        """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and
-        done exactly once.
+        """Atomically add to one 64-bit integer, and return its previous value.
+
+        The addition is applied exactly once, even if the request has to be resent.
+
+        Parameters
+        ----------
+        index : int or tuple
+            Must select exactly one int64 or uint64 element.
+        value : int
+            The amount to add, which can be negative. The sum wraps around.
+
+        Returns
+        -------
+        int
+            The element's value before the addition.
+
+        Raises
+        ------
+        ValueError
+            If the index does not select exactly one 64-bit integer, or the array is read-only.
+
+        Examples
+        --------
+        >>> tickets = mcomp.create("tickets", 1, "i8")
+        >>> tickets.add(0, 1), tickets.add(0, 1)
+        (0, 1)
         """
         self._check_writable()
         view = self._integer(index)
         return _from_bits(view, self._handle.add(view.offset, operator.index(value) % 2**64))
 
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
-        """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was.
-        Atomic, and done once.
+        """Atomically replace one 64-bit integer if it has the expected value.
+
+        The operation is applied exactly once, even if the request has to be resent.
+
+        Parameters
+        ----------
+        index : int or tuple
+            Must select exactly one int64 or uint64 element.
+        expected : int
+            The value that the element must have.
+        new : int
+            The value to store.
+
+        Returns
+        -------
+        bool
+            Whether the element was equal to `expected`, and so was replaced.
+
+        Raises
+        ------
+        OverflowError
+            If `expected` or `new` does not fit in the array's dtype.
+        ValueError
+            If the index does not select exactly one 64-bit integer, or the array is read-only.
+
+        Examples
+        --------
+        >>> owner = mcomp.create("owner", 1, "i8")
+        >>> owner.compare_exchange(0, 0, 7), owner.compare_exchange(0, 0, 8)
+        (True, False)
         """
         self._check_writable()
         view = self._integer(index)
@@ -444,8 +772,38 @@ class Array(Operators):
         return swapped
 
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
-        """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See
-        `Cluster.wait`.
+        """Block until one 64-bit integer differs from `seen`, like a futex.
+
+        Any mcomp call that changes the element wakes the waiters. A store through a mapping does
+        not, so follow it with `notify`; otherwise waiters take up to a second to notice it.
+
+        Parameters
+        ----------
+        index : int or tuple
+            Must select exactly one int64 or uint64 element.
+        seen : int
+            The value that the caller last saw.
+        timeout : float, optional
+            Maximum time to wait, in seconds. By default, wait forever.
+
+        Returns
+        -------
+        int
+            The new value.
+
+        Raises
+        ------
+        TimeoutError
+            If the element still equals `seen` after `timeout` seconds.
+        ValueError
+            If the index does not select exactly one 64-bit integer.
+
+        Examples
+        --------
+        >>> steps = mcomp.create("steps", 1, "i8")
+        >>> steps[0] = 3  # usually in another process
+        >>> steps.wait(0, seen=0, timeout=60)
+        3
         """
         view = self._integer(index)
         bits = self._handle.wait(view.offset, _to_bits(view, seen), timeout)
@@ -456,17 +814,68 @@ class Array(Operators):
         return _from_bits(view, bits)
 
     def notify(self, index: Any) -> bool:
-        """Lets all callers of `wait` for this integer read it again, after a mapped store. Returns
-        whether any slept.
+        """Make all callers of `wait` check their element again, after a store through a mapping.
+
+        Parameters
+        ----------
+        index : int or tuple
+            Must select exactly one int64 or uint64 element.
+
+        Returns
+        -------
+        bool
+            Whether any caller was waiting.
+
+        Raises
+        ------
+        ValueError
+            If the index does not select exactly one 64-bit integer.
+
+        Examples
+        --------
+        >>> flag = mcomp.create("flag", 1, "i8")
+        >>> with flag.map() as memory:
+        ...     memory[0] = 1
+        >>> flag.notify(0)
+        False
         """
         return self._handle.notify(self._integer(index).offset)
 
     def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
-        """Waits until `parties` callers have arrived at one integer of 8 bytes, and returns the
-        number of the round, from 1.
+        """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 
-        The integer is zero before the first round, and counts all arrivals. A call takes two round
-        trips. After `timeout` seconds it takes its arrival back, and raises `TimeoutError`.
+        The element counts the arrivals of all rounds, so it must be zero before the first round. A
+        call takes up to two round trips, plus one for each further second of waiting.
+
+        Parameters
+        ----------
+        index : int or tuple
+            Must select exactly one int64 or uint64 element.
+        parties : int
+            Number of callers per round, including this one. All callers must pass the same number.
+        timeout : float, optional
+            Maximum time to wait, in seconds. By default, wait forever.
+
+        Returns
+        -------
+        int
+            The number of the round, starting at 1.
+
+        Raises
+        ------
+        TimeoutError
+            If too few parties arrive in time. Our arrival is withdrawn, so the call can be retried.
+        ValueError
+            If the index does not select exactly one 64-bit integer, the array is read-only, or
+            `parties` is less than 1.
+
+        Examples
+        --------
+        >>> from concurrent.futures import ThreadPoolExecutor
+        >>> arrivals = mcomp.create("arrivals", 1, "i8")
+        >>> with ThreadPoolExecutor(2) as pool:
+        ...     list(pool.map(lambda _: arrivals.barrier(0, parties=2, timeout=60), range(2)))
+        [1, 1]
         """
         handle, offset = self._counter(index)
         return handle.barrier_at(offset, _signals.parties_of(parties), timeout)
@@ -498,7 +907,7 @@ def create(
     align_rows: bool,
     placement: _shards.Placement,
 ) -> Array:
-    """See `Cluster.create`."""
+    """Implement `Cluster.create`."""
     _values.check_name(name)
     view = View.dense(np.dtype(dtype), _lengths(shape), order)
     if align_rows:
@@ -523,7 +932,7 @@ def put(
     align_rows: bool,
     placement: _shards.Placement,
 ) -> Array:
-    """See `Cluster.put`."""
+    """Implement `Cluster.put` for a value that becomes an array, adding `labels` to it."""
     data = np.asarray(array)
     order = "C" if align_rows else _transfer.order_of(data)
     view = View.dense(data.dtype, data.shape, order)
@@ -539,7 +948,7 @@ def put(
 
 
 def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:
-    """See `Cluster.attach`."""
+    """Implement `Cluster.attach`."""
     _check_mode(mode)
     return Array(core, find(core, name, wait), mode)
 
@@ -553,8 +962,10 @@ def _unpickle(
     rows: tuple[int, int] | None,
     _checksum: int | None = None,
 ) -> Array:
-    """The array of a pickle, which may have another name by now. The checksum only serves the hash
-    of the pickle.
+    """Load a pickled `Array`. Stored pickles refer to this function by module and name.
+
+    We find the allocation by address and generation, because its name might have changed or been
+    reused. The checksum is ignored: it only exists to make joblib's hash depend on the contents.
     """
     core = _pickles.client_of(*identity).core
     allocation = core.find_at(addr)
@@ -573,7 +984,7 @@ def _check_mode(mode: str) -> None:
 
 
 def _lengths(shape: Any) -> tuple[int, ...]:
-    """A shape as a tuple of Python's integers."""
+    """Normalize a shape to a tuple of Python integers."""
     lengths = tuple(shape) if np.iterable(shape) else (shape,)
     is_unordered = isinstance(shape, (set, frozenset, dict))
     if is_unordered or any(isinstance(length, (bool, np.bool_)) for length in lengths):
@@ -582,7 +993,7 @@ def _lengths(shape: Any) -> tuple[int, ...]:
 
 
 def _to_bits(view: View, value: int) -> int:
-    """A value of the view's integer type as an unsigned integer."""
+    """Reinterpret a value of the view's 64-bit type as unsigned, the form that servers use."""
     bits = operator.index(value) % 2**64
     if _from_bits(view, bits) != value:
         raise OverflowError(f"{value} is out of bounds for {view.dtype}")

@@ -1,4 +1,7 @@
-"""`add_at`, `min_at` and `max_at`: the checks and the cast of their values. The servers compute."""
+"""The client side of `add_at`, `min_at` and `max_at`.
+
+We validate the dtype, cast the values and send them. The servers do the arithmetic.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,13 @@ _TYPES = {
     np.dtype(name).str: name
     for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8")
 }
-"""Names of the types in which servers compute, by their `dtype.str`."""
+"""The element types that servers can compute in, from `dtype.str` to the Rust client's name."""
 
 
 def accumulate(
     handle: _core.Cluster, operation: Operation, view: View, order: str, values: Any, name: str
 ) -> None:
-    """Combines each element of a view with its value. `name` is for the progress bar and for
-    errors.
-    """
+    """Combine each element of `view` with its value. `name` labels errors and the progress bar."""
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
     if view.size > 0:
@@ -36,6 +37,7 @@ def accumulate(
 
 
 def _check(view: View, operation: Operation) -> None:
+    """Raise unless the elements have a supported dtype and are aligned to their size."""
     if view.dtype.str not in _TYPES:
         raise TypeError(
             f"{operation}_at does not support dtype {view.dtype}: "
@@ -53,12 +55,16 @@ def _check(view: View, operation: Operation) -> None:
 
 
 def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[Any]:
-    """Casts by "same_kind". Integers of Python have no kind, so they suit unsigned types too."""
+    """Cast `values` with ``casting="same_kind"``.
+
+    Python integers are neither signed nor unsigned, so we accept them for unsigned dtypes too.
+    """
     array = np.asarray(values)
     is_integer = array.dtype.kind in "iu" or array.size == 0
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
     cast = array.astype(dtype, casting="unsafe" if is_untyped else "same_kind", copy=False)
-    # A sum wraps to the same result in each type. A comparison does not.
+    # Wrapping a value into the dtype does not change a sum, which wraps anyway. It would change a
+    # minimum or maximum, though, so those values must be in range.
     if (
         operation != "add"
         and dtype.kind != "f"

@@ -1,5 +1,6 @@
-"""Values for the elements of a `View`, converted and broadcast by the rules of NumPy. All errors
-come before a request.
+"""Conversion and broadcasting of an assigned value, following NumPy's rules.
+
+This happens before any request is sent, so an invalid value never causes a partial write.
 """
 
 from __future__ import annotations
@@ -15,15 +16,17 @@ from mcomp._array._view import View, is_element
 
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
-    """The elements that `array[index] = value` stores. `view` is that of the index."""
+    """Return the elements that ``array[index] = value`` stores. `view` is the index's selection."""
     if is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
         return np.asarray(value)
     is_record = view.dtype.names is not None
-    # Only the shape of the target tells a sequence of records from one of fields.
+    # A Python sequence could be a list of records or the fields of one record. NumPy can only tell
+    # from the target's shape, so we must not convert such a value on its own.
     is_ambiguous = is_record and not isinstance(value, np.ndarray)
     if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and not is_ambiguous):
         value = _fitted(view, np.asarray(value, view.dtype))
-        # The padding of converted records has old bytes of the heap.
+        # Converted records have uninitialized padding, so they go through the zeroed array below to
+        # avoid leaking heap contents.
         if not is_record:
             return value
     data = np.zeros(view.shape, view.dtype)
@@ -32,9 +35,7 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
 
 
 def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:
-    """Broadcasts a value for an index with arrays. It may have further leading dimensions of length
-    1.
-    """
+    """Broadcast a value for advanced indexing, which allows extra leading axes of length 1."""
     if view.kind is Kind.MASK and value.ndim > 1:
         raise TypeError(
             f"too many dimensions ({value.ndim}) for assignment through a boolean mask: "

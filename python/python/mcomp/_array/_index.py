@@ -1,11 +1,11 @@
-"""The rules of NumPy for an index: which elements it selects, and in which shape.
+"""NumPy's indexing rules: which elements an index selects, and the shape of the result.
 
-Example: an array has the shape (100, 8) and the strides (32, 4). The index `[7, 0, 7], 2:5` gives
-the shape (3, 3), the strides (0, 4), the offset 8, and one `Lookup` with the positions [[7], [0],
-[7]] and the stride 32.
+For example, take an array with shape (100, 8) and strides (32, 4). The index ``[7, 0, 7], 2:5``
+selects shape (3, 3) with strides (0, 4) at offset 8, plus one `Lookup` with positions [[7], [0],
+[7]] and stride 32.
 
-No array of integers is copied or converted here, so a large one needs no further memory. The errors
-are those of NumPy: a rejected index is tried on an ndarray whose elements have no bytes.
+We never copy or convert an integer ndarray here, so a large index costs no extra memory. To raise
+exactly NumPy's errors, we replay a rejected index on a dummy ndarray with zero-sized elements.
 """
 
 from __future__ import annotations
@@ -20,33 +20,35 @@ from numpy.typing import NDArray
 
 
 class Kind(enum.Enum):
-    """Kinds of index that differ in their rules for an assignment."""
+    """The kinds of index that have different assignment rules."""
 
     BASIC = enum.auto()
     ARRAYS = enum.auto()
     MASK = enum.auto()
-    """One mask for all dimensions."""
+    """A single boolean mask that covers all dimensions."""
     FIELDS = enum.auto()
-    """A list of fields. The other bytes of each record must not change."""
+    """A list of field names. An assignment must leave the rest of each record untouched."""
 
 
 @dataclass(slots=True)
 class Lookup:
-    """Checked positions in one dimension of an array. They have the dimensions of the result, or
-    the length 1 there.
+    """The bounds-checked positions that an index array selects along one axis.
+
+    `positions` has as many dimensions as the result, and broadcasts to its shape. `stride` is the
+    indexed axis's stride in bytes.
     """
 
     positions: NDArray[Any]
     stride: int
     period: int
-    """Bytes of the whole dimension if a position is negative, and otherwise 0."""
+    """The axis's length in bytes, used to wrap negative positions. Zero if there are none."""
 
     def with_positions(self, positions: NDArray[Any]) -> Lookup:
-        """The same dimension with some or all of these positions."""
+        """Return a lookup on the same axis with a subset, copy or transpose of our positions."""
         return Lookup(positions, self.stride, self.period)
 
     def offsets(self) -> NDArray[np.int64]:
-        """The positions in bytes, as a new array in C order."""
+        """Return the positions as byte offsets, in a new C-ordered array."""
         offsets: NDArray[np.int64] = np.multiply(
             self.positions, self.stride, dtype=np.int64, order="C"
         )
@@ -56,19 +58,24 @@ class Lookup:
 
 
 Selection = tuple[tuple[int, ...], tuple[int, ...], int, tuple[Lookup, ...], Kind]
-"""Shape, strides, offset, lookups and kind. Each lookup has at least two positions."""
+"""Shape, strides, byte offset, lookups and kind.
+
+A lookup with a single position is folded into the offset, so each has at least two.
+"""
 
 
 def select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Selection:
-    """The elements of an index in an array. Raises as NumPy does."""
+    """Apply an index to an array with this shape and strides, raising the same errors as NumPy."""
     if type(index) is int and shape and 0 <= index < shape[0]:
         return shape[1:], strides[1:], index * strides[0], (), Kind.BASIC
     try:
         return _select(shape, strides, index)
     except (IndexError, TypeError, ValueError):
         pass
+    # Let NumPy raise its own error for this index.
     np.empty(shape, "V0")[index]
-    # Old versions of NumPy accept a few more indices, with a warning.
+    # Old NumPy versions accept a few more indices, with only a warning. We still reject those, so
+    # run again to raise our own error.
     return _select(shape, strides, index)
 
 
@@ -113,22 +120,22 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
 
 @dataclass(slots=True)
 class _IndexArray:
-    """An array of integers or a mask, with the dimensions to which it applies."""
+    """An integer array or boolean mask within an index, and the axes that it applies to."""
 
     array: NDArray[Any]
     axis: int
     lengths: tuple[int, ...]
     strides: tuple[int, ...]
     at: int
-    """Number of the result's dimensions that the earlier parts of the index give."""
+    """The number of result dimensions produced by the basic indices before this one."""
 
     def positions(self) -> tuple[tuple[int, ...], tuple[NDArray[Any], ...]]:
-        """The shape of the positions, and the positions in each dimension."""
+        """Return the shape of the selected positions, and one position array per indexed axis."""
         array = self.array
         if len(self.lengths) != _dimensions(array):
             raise IndexError(f"too many indices, starting at axis {self.axis}")
         if array.dtype != bool:
-            # NumPy takes 2**64 - 1 as -1.
+            # NumPy reinterprets uint64 indices as signed, so 2**64 - 1 means -1.
             is_wide = array.dtype.kind == "u" and array.itemsize == 8
             if is_wide:
                 array = array.view(array.dtype.str.replace("u", "i"))
@@ -146,7 +153,7 @@ class _IndexArray:
         return positions[0].shape, positions
 
     def lookup(self, dimension: int, positions: NDArray[Any]) -> Lookup:
-        """Checks the positions in one of the dimensions."""
+        """Bounds-check the positions for one of the indexed axes, and wrap them in a `Lookup`."""
         length = self.lengths[dimension]
         stride = self.strides[dimension]
         lowest = int(positions.min())
@@ -158,8 +165,10 @@ class _IndexArray:
 def _with_arrays(
     basic: Selection, arrays: list[_IndexArray], are_adjacent: bool, kind: Kind
 ) -> Selection:
-    """Inserts the dimensions of the arrays: in their place if they are adjacent, and otherwise in
-    front.
+    """Add the index arrays' broadcast dimensions to the selection made by the basic indices.
+
+    As in NumPy, these dimensions replace the indexed axes if the arrays are adjacent in the index,
+    and otherwise come first.
     """
     lengths, steps, offset, _, _ = basic
     shapes, positions = zip(*(array.positions() for array in arrays), strict=True)
@@ -185,8 +194,9 @@ def _with_arrays(
 
 
 def _part(part: Any) -> Any:
-    """A part of an index as None, `...`, a slice, an int, a mask, or an array of integers with
-    dimensions.
+    """Normalize one entry of an index to None, `...`, a slice, an int, a mask or an int array.
+
+    A 0-dimensional integer array becomes an int.
     """
     if type(part) is int or type(part) is slice or part is None or part is ...:
         return part
@@ -205,14 +215,14 @@ def _part(part: Any) -> Any:
 
 
 def _dimensions(part: Any) -> int:
-    """Number of the array's dimensions to which a part applies."""
+    """Return how many of the array's axes this entry of an index consumes."""
     if part is None or part is ...:
         return 0
     return part.ndim if isinstance(part, np.ndarray) and part.dtype == bool else 1
 
 
 def _unused_dimensions(parts: list[Any], ndim: int) -> int:
-    """Number of dimensions for which `...` stands."""
+    """Return how many axes the ellipsis stands for."""
     unused = ndim - sum(map(_dimensions, parts))
     if unused < 0 or sum(part is ... for part in parts) > 1:
         raise IndexError(f"the index has several ellipses, or more than {ndim} dimensions")
@@ -220,7 +230,7 @@ def _unused_dimensions(parts: list[Any], ndim: int) -> int:
 
 
 def _are_adjacent(parts: list[Any]) -> bool:
-    """Whether no slice, None or `...` separates the arrays and the integers."""
+    """Return whether no slice, None or `...` lies between the index's arrays and integers."""
     places = [at for at, part in enumerate(parts) if isinstance(part, (int, np.ndarray))]
     return places[-1] - places[0] + 1 == len(places)
 

@@ -1,16 +1,18 @@
-"""The label of an allocation that holds an array: its dtype, its shape and its order, as JSON.
+"""The label that marks an allocation as an array, and stores its dtype, shape and order.
 
-An array with padded rows also has "row_stride": the smallest power of two that holds the bytes of a
-row.
+Labels are key-value pairs in an allocation's metadata. This one has the key "array", and a JSON
+object with "dtype", "shape" and "order" as its value. An array with padded rows also has
+"row_stride", the row size in bytes rounded up to a power of two.
 
-A dtype is described as one of:
+The dtype takes one of these forms:
 
-    "<f4"                                                    a type of NumPy
-    {"name": "bfloat16", "byteorder": "<"}                   a type of another package
-    {"base": DTYPE, "shape": [3]}                            an array in a field
-    {"fields": [[NAME, DTYPE, OFFSET, TITLE], ...], "itemsize": 12, "aligned": true, "record": false}
+    "<f4"                                      a built-in NumPy type
+    {"name": "bfloat16", "byteorder": "<"}     a type registered by another package
+    {"base": DTYPE, "shape": [3]}              a subarray within a field
+    {"fields": [[NAME, DTYPE, OFFSET, TITLE], ...],
+     "itemsize": 12, "aligned": true, "record": false}     a structured type; TITLE is optional
 
-The title is optional. Any client can write a label, so `decode` trusts no part of it.
+Any client can write a label, so `decode` treats it as untrusted input.
 """
 
 from __future__ import annotations
@@ -31,16 +33,17 @@ from mcomp._errors import make
 from mcomp._values import ARRAY, OBJECT
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
-"""The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such
-as "M8[s/0]".
+"""Matches the strings that `dtype.str` can produce.
+
+NumPy's own parser accepts more, and crashes the process on some inputs, such as "M8[s/0]".
 """
 
 _MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
-"""The exceptions with which json and NumPy reject a description."""
+"""The exceptions that `json` and NumPy raise for an invalid description."""
 
 
 def encode(view: View, order: str) -> tuple[str, str]:
-    """The label of a whole array. Raises unless `decode` gives the same array."""
+    """Return the key and value of a whole array's label. Raises unless it would round-trip."""
     _check(view, order)
     description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
     if view != View.dense(view.dtype, view.shape, order):
@@ -55,7 +58,7 @@ def encode(view: View, order: str) -> tuple[str, str]:
 
 
 def decode(allocation: Allocation) -> tuple[View, str]:
-    """The whole array of an allocation, and its order. All elements are inside the allocation."""
+    """Return the view and order of the array in an allocation, checking that it fits inside."""
     labels = dict(allocation.labels)
     text = labels.get(ARRAY)
     if OBJECT in labels:
@@ -80,7 +83,7 @@ def decode(allocation: Allocation) -> tuple[View, str]:
 
 
 def parse(text: str) -> tuple[View, str]:
-    """The array and the order that the text of a label describes."""
+    """Return the view and order that a label's JSON text describes."""
     description = json.loads(text)
     shape = _shape_of(description["shape"])
     order = description["order"]
@@ -97,7 +100,7 @@ def parse(text: str) -> tuple[View, str]:
 
 
 def _check(view: View, order: str) -> None:
-    """Raises unless NumPy can have such an array in shared memory."""
+    """Raise unless this is a valid NumPy array whose elements can live in shared memory."""
     dtype = view.dtype
     shape = view.shape
     if dtype.hasobject:
@@ -115,7 +118,7 @@ def _check(view: View, order: str) -> None:
         raise make("usage", f"shape {shape} has a negative dimension: use lengths of 0 or more")
     if math.prod(max(length, 1) for length in shape) * dtype.itemsize > sys.maxsize:
         raise make("usage", f"shape {shape} is too large for NumPy: use smaller lengths")
-    # The maximum number of dimensions depends on the version of NumPy.
+    # Let NumPy check the number of dimensions, because the limit depends on its version.
     np.empty((0,) * len(shape))
 
 
@@ -170,14 +173,14 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
 
 def _single(name: str) -> np.dtype[Any]:
     dtype = np.dtype(name)
-    # NumPy 1 lets the size of a type such as "U1073741825" overflow.
+    # In NumPy 1, the item size of a type such as "U1073741825" silently overflows.
     if dtype.itemsize < 0 or name.lstrip("<>|") not in (dtype.str[1:], dtype.name):
         raise ValueError(f"{name!r} is not the exact name of a type")
     return dtype
 
 
 def _registered(name: str) -> np.dtype[Any]:
-    """A type that a package registers with NumPy at its import."""
+    """Look up a dtype, such as bfloat16, that another package registers with NumPy on import."""
     with contextlib.suppress(ImportError):
         importlib.import_module("ml_dtypes")
     try:

@@ -1,8 +1,8 @@
-"""Special methods of an array for which the default of Python would be a wrong result.
+"""Special methods for `Array`, mostly where Python's default would silently do the wrong thing.
 
-Other methods only add a remedy to an error of Python. Conversions and unary operators are missing,
-so Python raises `TypeError`. NumPy's functions read the array through `__array__`, and reject it as
-an output.
+The remaining methods only add advice to an error that Python would raise anyway. We leave out
+conversions and unary operators, so those raise Python's usual `TypeError`. NumPy functions read the
+array through `__array__`, and refuse to use it as an output.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mcomp._core import Unbuffered
 
 
 class Operators(Unbuffered):
-    """Each method gives the result of an ndarray, or raises."""
+    """A base class whose methods either behave as for an ndarray, or raise."""
 
     __slots__ = ()
 
@@ -28,7 +28,7 @@ class Operators(Unbuffered):
         def read(self, index: Any = ...) -> NDArray[Any]: ...
 
     else:
-        # A type checker would accept each attribute if it saw this method.
+        # Hidden from type checkers, which would otherwise accept any attribute name.
         def __getattr__(self, name: str) -> NoReturn:
             if name == "addr":
                 raise AttributeError("a split array has no address: use its name, or an index")
@@ -76,14 +76,15 @@ class Operators(Unbuffered):
                 "a shared array has no operators: "
                 "compute with a[...], which is a copy, or use map()"
             )
-        # An operand such as an ndarray computes the result itself.
+        # Let the other operand, such as an ndarray, compute the result.
         return NotImplemented
 
     __sub__ = __mul__ = __matmul__ = __truediv__ = __floordiv__ = __mod__ = __pow__ = __add__
     __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = __rpow__ = __add__
     __lt__ = __le__ = __gt__ = __ge__ = __add__
 
-    # Without these methods, `a += ndarray` would bind `a` to a private sum.
+    # Without in-place operators, `a += ndarray` would rebind `a` to a private sum and leave the
+    # shared array unchanged.
     def __iadd__(self, other: object) -> NoReturn:
         raise TypeError(
             "a shared array has no operators: "
@@ -95,7 +96,7 @@ class Operators(Unbuffered):
     )
     __ilshift__ = __irshift__ = __iand__ = __ior__ = __ixor__ = __iadd__
 
-    # Without these methods, a copy would be a second handle of the same memory.
+    # By default, `copy` would go through pickling and return a second handle to the same memory.
     def __copy__(self) -> NDArray[Any]:
         return self.read()
 
@@ -104,8 +105,6 @@ class Operators(Unbuffered):
 
 
 def read_only(copy: NDArray[Any]) -> NDArray[Any]:
-    """Protects a copy that stands where NumPy gives the array's own memory. A store to it would be
-    lost.
-    """
+    """Make a copy read-only where an ndarray would return a view, since stores would be lost."""
     copy.flags.writeable = False
     return copy

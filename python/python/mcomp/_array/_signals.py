@@ -1,7 +1,7 @@
-"""Writes that add 1 to a counter when they are complete.
+"""Writes that increment a counter once they are complete.
 
-The extension sends a short write together with its addition. A long one is an ordinary transfer,
-with a progress bar, and the addition follows it.
+For a short write, one native call sends both the data and the increment. A long write is an
+ordinary transfer with a progress bar, followed by a separate increment.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from mcomp._array._index import Kind
 from mcomp._array._view import View
 from mcomp._errors import Error, make
 
-# Limits of a short write.
+# A write counts as short if it stays within both limits.
 _MAX_BYTES = 1 << 24
 _MAX_RUNS = 1 << 16
 
 Counter = tuple[_core.Cluster, int]
-"""A handle, and the offset of a word in it."""
+"""A handle, and the byte offset of a 64-bit integer within its allocation."""
 
 
 def write(
     handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter
 ) -> None:
-    """Like `_transfer.write`, and then adds 1 to the counter."""
+    """Write like `_transfer.write`, then add 1 to the counter."""
     nbytes = data.size * view.dtype.itemsize
     axis, length = view.run()
     if nbytes == 0:
@@ -47,7 +47,7 @@ def write(
 
 
 def parties_of(parties: int) -> int:
-    """Checks the number of parties of a barrier."""
+    """Validate and return the number of parties for a barrier."""
     if not 0 < operator.index(parties) < 2**32:
         raise make("usage", f"invalid number of barrier parties ({parties}): use 1 to {2**32 - 1}")
     return parties
@@ -57,7 +57,8 @@ def _write_long(
     handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter
 ) -> None:
     counters, offset = counter
-    # A counter that has ended or is unaligned prevents the write.
+    # Probe the counter with a zero-timeout wait, so that we fail before writing any data if it has
+    # been freed or is unaligned.
     counters.wait(offset, 0, 0)
     _transfer.write(handle, view, data, name)
     try:

@@ -1,11 +1,14 @@
-"""Copies between a `View` of an allocation and a NumPy array of the same dtype and shape.
+"""Copying between a `View` of cluster memory and a local ndarray of the same shape and dtype.
 
-A view of many runs is copied in pieces, so its offsets need little memory. No piece ends inside a
-run, and the pieces of a write follow each other, so the last duplicate wins.
+A view consists of *runs*, equally long stretches of elements that are contiguous in memory. We send
+the native client a list of their offsets. To bound the size of that list, a large view is cut into
+*pieces*, which we transfer one after another, so that the last of several writes to an element
+wins. Reads and writes never cut a run in two, which keeps each run atomic within a block.
 
-The array, and those of the index, may be a mapping of the same allocation. As in NumPy, the result
-is then that of a copy through private memory. All functions are fastest after
-`View.in_memory_order`.
+The local array and the index arrays might themselves be mappings of the same allocation. As in
+NumPy, the result must then be as if the data had gone through a temporary copy.
+
+All functions are fastest if the caller has applied `View.in_memory_order`.
 """
 
 from __future__ import annotations
@@ -22,43 +25,43 @@ from mcomp import _core, _display
 from mcomp._array._index import Kind
 from mcomp._array._view import View
 
-# Limits of the runs in a piece.
+# Bounds for the maximum number of runs in one piece.
 _MIN_RUNS = 1 << 13
 _MAX_RUNS = 1 << 16
 
 _BYTES_PER_RUN = 128
-"""Memory for one run in a piece, here and in the extension. Within the limits, a piece needs less
-than the whole array.
+"""Estimated bookkeeping memory per run, here and in the native client.
+
+Within the bounds above, we size pieces so that this overhead stays below the size of the data.
 """
 
 _RANGE_BYTES = 16
-"""Bytes with which a request names one run."""
+"""The bytes that a request needs to specify one run."""
 
 _CLOSE = 4
-"""Elements that fill at least one in this many bytes of their range are read together with the gaps
-between them.
-"""
+"""If elements fill at least 1/_CLOSE of the range they span, we read the gaps along with them."""
 
 Send = Callable[[NDArray[np.uint64], int, NDArray[Any]], None]
-"""A call that changes runs. It takes their offsets, the length of each, and their bytes."""
+"""A native call that modifies runs, given their offsets, their common length and their data."""
 
 
 def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
-    """Fills `out`. `name` is for the progress bar."""
-    # NumPy gives one byte to each element of an array of "S0".
+    """Read the view's elements into `out`. `name` labels the progress bar."""
+    # `out.nbytes` would be wrong for dtype "S0", which NumPy widens to one byte per element.
     nbytes = out.size * view.dtype.itemsize
     if nbytes == 0:
         return
     if not view.is_contiguous() or not out.flags.c_contiguous:
         _read_runs(handle, view, out, name)
     elif nbytes <= _display.PART or _is_mapped(out):
+        # A mapped target might overlap the source, which is only safe within a single call.
         handle.read_into(view.offset, out)
     else:
         _display.transfer(handle.read_into, view.offset, bytes_of(out), name)
 
 
 def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
-    """Writes `data`. `name` is for the progress bar and for errors."""
+    """Write `data` to the view's elements. `name` labels errors and the progress bar."""
     nbytes = data.size * view.dtype.itemsize
     if nbytes == 0:
         return
@@ -77,7 +80,11 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
 
 
 def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> None:
-    """Passes the runs of a view with their `data` to `call`. A piece may always have `uncut` bytes."""
+    """Pass the view's runs and their `data` to `call`, one piece at a time.
+
+    The size limit for a piece is raised to `uncut` bytes if necessary, so that a stretch of that
+    length is never cut.
+    """
     max_size = _piece_size(view, view.run()[0], uncut)
     if view.size <= max_size:
         _send_piece(call, view, data)
@@ -91,8 +98,9 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
 
 
 def is_plain(value: Any) -> bool:
-    """Whether a value is an array that consists of its elements only. Other subclasses may have
-    masks or units.
+    """Return whether a value is an ndarray that is fully described by its elements.
+
+    Subclasses other than `numpy.memmap` and our own might carry a mask or units.
     """
     kind = type(value)
     is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
@@ -100,26 +108,24 @@ def is_plain(value: Any) -> bool:
 
 
 def order_of(array: NDArray[Any]) -> str:
-    """The order in which an array needs no copy, if there is one."""
+    """Return "F" if the array is only Fortran-contiguous, and "C" otherwise."""
     return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
 
 
 def copy_of(array: NDArray[Any]) -> NDArray[Any]:
-    """A copy in C order. NumPy's own copy would have old bytes of the heap in the padding of
-    records.
-    """
+    """Return a C-ordered copy. Unlike NumPy's, it leaks no heap contents in record padding."""
     copy = np.zeros(array.shape, array.dtype)
     copy[...] = array
     return copy
 
 
 def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:
-    """The memory of an array in C order. `memoryview` rejects some types, such as datetime64."""
+    """View a C-contiguous array as bytes. `memoryview` would reject dtypes such as datetime64."""
     return np.ndarray(array.nbytes, "u1", array)
 
 
 def padded(view: View, data: NDArray[Any]) -> NDArray[np.uint8]:
-    """The bytes of whole rows, as the memory has them. `data` is in the order of the memory."""
+    """Return whole rows as laid out in the cluster, with any padding. `data` is in memory order."""
     if view.padded_bytes == view.nbytes:
         return bytes_of(data if data.flags.c_contiguous else copy_of(data))
     memory = np.zeros(view.padded_bytes, "u1")
@@ -135,6 +141,7 @@ def _send_piece(call: Send, view: View, data: NDArray[Any]) -> None:
 
 
 def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
+    """Write a selection of fields one by one, leaving the rest of each record untouched."""
     fields = {key: view.field(key) for key in view.dtype.names or ()}
     with _display.progress(
         name, sum(field.nbytes for field in fields.values()), writes=True
@@ -150,6 +157,8 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
     if view.size <= max_size:
         _read_piece(handle, view, axis, out)
         return
+    # If `out` might be the source or an index array, filling in one piece could corrupt the later
+    # ones, so we read into a temporary array.
     is_input = _is_mapped(out) or any(
         np.may_share_memory(out, lookup.positions) for lookup in view.lookups
     )
@@ -163,7 +172,7 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
 
 
 def _read_piece(handle: _core.Cluster, view: View, axis: int, out: NDArray[Any]) -> None:
-    """Reads the dimensions from `axis` on as one run, with their gaps."""
+    """Read one piece, fetching the axes from `axis` on as a single range, including any gaps."""
     offsets = view.offsets(axis)
     run_axis, _ = view.run()
     if run_axis <= axis and out.flags.c_contiguous:
@@ -180,8 +189,10 @@ def _read_piece(handle: _core.Cluster, view: View, axis: int, out: NDArray[Any])
 def _gather(
     handle: _core.Cluster, offsets: NDArray[np.int64], length: int, out: NDArray[Any]
 ) -> None:
-    """Reads runs. Short ones are read with their gaps, if that moves no more bytes than a list of
-    them.
+    """Read `length` bytes from each offset into `out`.
+
+    For short, densely packed runs we read their whole span and pick them out locally, if that moves
+    fewer bytes than sending their offsets would.
     """
     if len(offsets) == 1:
         handle.read_into(int(offsets[0]), out)
@@ -199,7 +210,10 @@ def _gather(
 
 
 def _first_close_axis(view: View) -> int:
-    """The first axis from which on the elements are close to each other, and have no lookup."""
+    """Return the first axis from which the elements are dense enough to read with their gaps.
+
+    An axis along which a lookup varies never qualifies.
+    """
     axis, _ = view.run()
     while axis > 0 and (view.strides[axis - 1] != 0 or view.shape[axis - 1] == 1):
         inner = view.inner(axis - 1)
@@ -211,7 +225,7 @@ def _first_close_axis(view: View) -> int:
 
 
 def _piece_size(view: View, axis: int, uncut: int) -> int:
-    """Elements of a piece whose runs consist of the dimensions from `axis` on."""
+    """Return the maximum elements per piece, if each run spans the axes from `axis` on."""
     runs = min(max(view.nbytes // _BYTES_PER_RUN, _MIN_RUNS), _MAX_RUNS)
     max_bytes = max(_display.PART // _CLOSE, uncut)
     return min(runs * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
@@ -225,7 +239,7 @@ def _with_private_lookups(view: View) -> View:
 
 
 def _private(array: NDArray[Any]) -> NDArray[Any]:
-    """The array, or a copy if an earlier piece could change it."""
+    """Copy a mapped array, since an earlier piece could modify it. Return others as they are."""
     return copy_of(array) if _is_mapped(array) else array
 
 

@@ -1,7 +1,7 @@
-"""`View`: the positions of an array's elements in its allocation.
+"""`View`, which describes where an array's elements lie within its allocation.
 
-A view is plain numbers, and the arrays of its index. It has no pointer to shared memory, so a
-debugger can show all of it.
+A view holds only numbers and index arrays. It contains no pointer into shared memory, so a debugger
+can safely display it.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from mcomp._array._index import Kind, Lookup
 from mcomp._errors import make
 
 BLOCK = 4096
-"""Bytes of a block, the unit of atomicity."""
+"""The size of a block in bytes. Accesses within one block are atomic."""
 
 
 @dataclass(slots=True)
 class View:
-    """Elements of one type. `strides` and `offset` are in bytes.
+    """The layout of a set of elements, like an ndarray without its data.
 
-    The offset of an element is the sum of `offset`, its position times `strides`, and its entry in
-    each of the `lookups`. A dimension in which a lookup varies has the stride 0.
+    An element's byte offset is the sum of `offset`, the dot product of its position with `strides`,
+    and its entry in each of the `lookups`, which represent index arrays. An axis along which a
+    lookup varies has stride 0.
     """
 
     dtype: np.dtype[Any]
@@ -39,8 +40,9 @@ class View:
 
     @classmethod
     def dense(cls, dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> View:
-        """A whole array. As in NumPy, the dimensions of a dtype such as "(3,)f4" become dimensions
-        of the array.
+        """Lay out a whole array without padding.
+
+        As in NumPy, the dimensions of a subarray dtype such as "(3,)f4" are appended to the shape.
         """
         while dtype.subdtype is not None:
             dtype, inner = dtype.subdtype
@@ -52,9 +54,7 @@ class View:
         return cls(dtype, shape, tuple(strides))
 
     def with_aligned_rows(self, order: str) -> View:
-        """This dense array with a power of two as the stride of its rows. So no row crosses the
-        border of a block.
-        """
+        """Pad this dense layout's rows to a power of two, so that none crosses a block boundary."""
         if order != "C" or not self.shape:
             raise make(
                 "usage",
@@ -73,24 +73,25 @@ class View:
 
     @property
     def size(self) -> int:
-        """Number of elements."""
+        """The number of elements."""
         return math.prod(self.shape)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the elements."""
+        """The size of the elements in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
 
     @property
     def padded_bytes(self) -> int:
-        """Bytes of whole rows, with their padding."""
+        """The size in bytes including row padding, for a view of whole rows."""
         if not self.shape or self.size == 0:
             return self.nbytes
         return max(self.nbytes, self.shape[0] * self.strides[0])
 
     def select(self, index: Any) -> View:
-        """The elements of an index. They are always a subset of these elements, which have no
-        lookups.
+        """Return the view that an index selects. This view must not have lookups itself.
+
+        The index is bounds-checked, so the result never reaches outside this view.
         """
         if isinstance(index, str):
             return self.field(index)
@@ -105,7 +106,7 @@ class View:
         return View(self.dtype, shape, strides, self.offset + offset, lookups, kind)
 
     def field(self, name: str) -> View:
-        """One field of these records, which have no lookups."""
+        """Return the view of one field of a structured dtype. This view must not have lookups."""
         if self.dtype.fields is None:
             raise IndexError(
                 f"cannot index with {name!r}, because dtype {self.dtype} has no fields"
@@ -122,9 +123,10 @@ class View:
         )
 
     def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
-        """This view and an array of its shape, both transposed so that C order follows the memory.
+        """Transpose this view and an array of the same shape, so that C order follows the memory.
 
-        The dimensions of the lookups keep their order, so the last duplicate stays the last one.
+        The lookups' axes keep their relative order, so the last of several duplicate indices is
+        still written last.
         """
         if order == "C" and not self.lookups:
             return self, array
@@ -143,11 +145,11 @@ class View:
         return View(self.dtype, shape, strides, self.offset, lookups, self.kind)
 
     def inner(self, axis: int) -> View:
-        """The dimensions from `axis` on, at offset 0 and without the lookups."""
+        """Return the layout of the axes from `axis` on, at offset 0 and without lookups."""
         return View(self.dtype, self.shape[axis:], self.strides[axis:])
 
     def bounds(self) -> tuple[int, int]:
-        """Offsets of the first byte and of the end of the elements, without the lookups."""
+        """Return the start and end of the byte range that the elements span, ignoring lookups."""
         first = self.offset
         last = self.offset
         for length, stride in zip(self.shape, self.strides, strict=True):
@@ -158,8 +160,10 @@ class View:
         return first, last + self.dtype.itemsize
 
     def run(self) -> tuple[int, int]:
-        """The first axis and the bytes of each run: the elements that follow each other in the
-        memory as in C order.
+        """Return the first axis of a run, and a run's length in bytes.
+
+        A run consists of the trailing axes that are C-contiguous in memory. The axis is 0 if the
+        whole view is one run, and `ndim` if each element is a run of its own.
         """
         axis = len(self.shape)
         length = self.dtype.itemsize
@@ -169,11 +173,11 @@ class View:
         return axis, length
 
     def is_contiguous(self) -> bool:
-        """Whether the elements are one run, and an assignment changes all of its bytes."""
+        """Return whether the elements form one run, all of whose bytes an assignment overwrites."""
         return self.run()[0] == 0 and self.kind is not Kind.FIELDS
 
     def is_rows_of(self, whole: View) -> bool:
-        """Whether the elements are adjacent whole rows of an array."""
+        """Return whether this view consists of adjacent, complete rows of `whole`."""
         return (
             self.kind is Kind.BASIC
             and self.strides == whole.strides
@@ -181,10 +185,10 @@ class View:
         )
 
     def offsets(self, axis: int) -> NDArray[np.int64]:
-        """The offset of the first element for each position in the dimensions before `axis`, in C
-        order.
+        """Return one byte offset per position in the axes before `axis`, flattened in C order.
 
-        No lookup varies in a later dimension.
+        Each offset is that of the first element at this position. No lookup may vary along `axis`
+        or a later axis.
         """
         offsets = np.full(
             self.shape[:axis] + (1,) * (len(self.shape) - axis), self.offset, np.int64
@@ -199,10 +203,10 @@ class View:
         return offsets.ravel()
 
     def pieces(self, max_size: int) -> Iterator[tuple[tuple[slice, ...], View]]:
-        """Cuts a larger view into pieces of at most `max_size` elements, in C order. Each comes
-        with its index.
+        """Cut a view with more than `max_size` elements into pieces of at most that size.
 
-        Inner dimensions stay whole if they fit into a piece.
+        Yields the index and the view of each piece, in C order. Trailing axes stay whole as long as
+        they fit in a piece.
         """
         axis = 0
         while math.prod(self.shape[axis + 1 :]) > max_size:
@@ -228,9 +232,7 @@ class View:
 
 
 def is_element(index: Any, view: View) -> bool:
-    """Whether NumPy treats the `view` of an index as a scalar, and not as an array without
-    dimensions.
-    """
+    """Return whether NumPy would return a scalar for this index, rather than an array."""
     if view.shape or index is ... or isinstance(index, (str, list)):
         return False
     return not (isinstance(index, tuple) and any(part is ... for part in index))

@@ -1,7 +1,8 @@
-"""Launchers: the ways to start the guard of a scratch cluster on each machine.
+"""Launchers, which start a scratch cluster's node daemon on each machine.
 
-The command starts guards through ssh and Slurm by itself. Dask and Ray need this process, and their
-workers must learn of the cluster.
+The node daemon runs that machine's servers on behalf of the controller, the `mcomp scratch`
+process. The controller can start daemons locally, over ssh and through Slurm by itself. For Dask
+and Ray, this process has to start them, and also has to tell the workers about the new cluster.
 """
 
 from __future__ import annotations
@@ -14,18 +15,22 @@ from collections.abc import Callable, Iterator
 from mcomp import _command
 
 TIMEOUT = 120
-"""Seconds for a step on another machine."""
+"""Seconds to wait for one step on another machine."""
 
 
 class LaunchSpec:
-    """The line with the secret. Dask and Ray log the `repr` of arguments, which does not show it."""
+    """The line of input that a node daemon needs to start, which includes the cluster's secret.
+
+    Dask and Ray log the `repr` of task arguments, so we wrap the line to keep it out of their logs.
+    """
 
     def __init__(self, line: str) -> None:
         self._line = line
 
     def start_node_daemon(self, host: str) -> str:
-        """Starts the guard of this machine, and returns its output. It is no child, because workers
-        kill those.
+        """Start a node daemon on this machine, and return what it prints during startup.
+
+        We detach it through a shell, because Dask and Ray workers kill their child processes.
         """
         near, far = socket.socketpair()
         with near:
@@ -34,7 +39,8 @@ class LaunchSpec:
                 _command.wait(_command.spawn(["/bin/sh", "-c", '"$@" <&1 &', "sh", *daemon], far))
             near.settimeout(TIMEOUT)
             output = b""
-            # A guard that ends without reading resets the connection, after its message.
+            # If the daemon exits without reading its input, the connection is reset. We still want
+            # the error message that it printed first.
             with contextlib.suppress(ConnectionError):
                 near.sendall(self._line.encode(), socket.MSG_NOSIGNAL)
             with contextlib.suppress(ConnectionError):
@@ -44,13 +50,20 @@ class LaunchSpec:
 
 
 class Launcher:
-    """A launcher of the command. `flags` are its arguments."""
+    """A way to reach the machines. `flags` are extra arguments for `mcomp scratch`.
+
+    Used directly, this class leaves all the work to the controller. Subclasses pass one `--machine`
+    flag per machine, and start the node daemons themselves.
+    """
 
     def __init__(self, *flags: str) -> None:
         self.flags = flags
 
     def launch(self, launch_spec: str, report: Callable[[int, str], None]) -> None:
-        """Starts a guard for each `--machine`. A thread passes its number and output to `report`."""
+        """Start a node daemon for each `--machine` flag, in background threads.
+
+        Each thread calls `report` with the machine's index, and the daemon's output or an error.
+        """
 
         def run(machine: int) -> None:
             try:
@@ -62,10 +75,10 @@ class Launcher:
             threading.Thread(target=run, args=[machine], name="mcomp-launch", daemon=True).start()
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
-        """Calls `launch_spec.start_node_daemon` on a machine."""
+        """Run `LaunchSpec.start_node_daemon` on the machine with this index."""
         raise NotImplementedError
 
     @contextlib.contextmanager
     def shared(self, config: str) -> Iterator[None]:
-        """Makes the cluster the default of the launcher's workers."""
+        """Make the new cluster the default in the job's workers, during a `with` block."""
         yield

@@ -1,4 +1,4 @@
-"""A scratch cluster on the machines of Dask's workers."""
+"""Running a scratch cluster on the machines of a Dask cluster's workers."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from mcomp._jobs._discovery import is_private
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _END_TIMEOUT = 10
-"""Seconds for which a silent worker delays the end of the cluster."""
+"""The longest time, in seconds, that an unresponsive worker can delay the cluster's shutdown."""
 
 _CHECK_INTERVAL_MS = 500
 
 
 class DaskLauncher(Launcher):
-    """Starts each guard from one worker of its machine."""
+    """Starts each machine's node daemon from one of the Dask workers there."""
 
     def __init__(self, client: Any) -> None:
         if client.asynchronous:
             raise make("usage", "the Dask Client is asynchronous: pass a synchronous one")
         self._client = client
-        # `scheduler_info` lists only a few workers.
+        # We list the workers with `nthreads`, because `scheduler_info` truncates its list.
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
         self._workers = sorted(worker_by_host.items())
         if not self._workers:
@@ -52,8 +52,8 @@ class DaskLauncher(Launcher):
             self._client.register_plugin(plugin)
             yield
         finally:
-            # Dask may have ended first. The exit of a forked child comes here too, and lacks the
-            # threads of the client.
+            # Dask might have shut down already. A forked child also gets here when it exits, but it
+            # lacks the Dask client's threads, so it must not call the client.
             with contextlib.suppress(Exception):
                 if self._client.status == "running" and os.getpid() == pid:
                     remove = self._client.scheduler.unregister_worker_plugin
@@ -61,16 +61,15 @@ class DaskLauncher(Launcher):
 
 
 async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
-    """A thread waits for the guard, because this runs in the event loop of the worker."""
+    """Start the daemon from a thread, to avoid blocking the worker's event loop."""
     return await asyncio.to_thread(launch_spec.start_node_daemon, host)
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
-    """Makes a scratch cluster the default of each worker, also of those that start later on its
-    machines.
+    """Makes a scratch cluster the default in each worker on its machines, including later ones.
 
-    A killed creator cannot remove the plugin, so the plugin also ends with the folder of the
-    cluster.
+    If the process that owns the cluster is killed, nobody unregisters the plugin. So the plugin
+    also deactivates itself when the cluster's folder disappears.
     """
 
     def __init__(self, config: str) -> None:

@@ -1,8 +1,6 @@
-"""A scratch cluster on the nodes of Ray.
+"""Running a scratch cluster on the nodes of a Ray cluster.
 
-Ray starts workers at any time, and a running job cannot change their environment. So the folder of
-the cluster gets a file that names the node and the job, and the default cluster of a worker looks
-for that file at each call.
+See `_discovery` for how the Ray workers then find it.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from mcomp._jobs._launchers import TIMEOUT, Launcher, LaunchSpec
 
 
 class RayLauncher(Launcher):
-    """Starts each guard from a task on its node."""
+    """Starts each machine's node daemon from a Ray task pinned to that node."""
 
     def __init__(self) -> None:
         ray = import_ray()
@@ -51,7 +49,7 @@ class RayLauncher(Launcher):
 
 
 def _submit(node: str, function: Any, *arguments: Any) -> Any:
-    """Starts a task on a node, even if other tasks use all its cores."""
+    """Start a task on a specific node. It reserves no CPU, so it runs even if the node is full."""
     ray = import_ray()
     strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
     return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(function).remote(

@@ -1,7 +1,7 @@
-"""`Scratch`: a temporary cluster.
+"""`Scratch`, the client that `mcomp.scratch` returns.
 
-The command `mcomp scratch` creates and removes it. cli/src/scratch/owner.rs describes the lines
-between both processes.
+The actual work of creating and removing the cluster is done by the *controller*, an `mcomp scratch`
+process that we spawn. cli/src/scratch/owner.rs describes the JSON lines that we exchange with it.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from mcomp._errors import make
 from mcomp._jobs._launchers import Launcher
 
 _SECTIONS = ""
-"""Further sections of mcomp.cfg, for tests."""
+"""Extra sections for the cluster's mcomp.cfg. Only tests set this."""
 
 
 class Scratch(Cluster):
-    """A client that owns its cluster. See `mcomp.scratch`."""
+    """A client that owns a temporary cluster. See `mcomp.scratch`."""
 
     def __init__(
         self,
@@ -64,7 +64,10 @@ class Scratch(Cluster):
         atexit.register(self.close)
 
     def close(self) -> None:
-        """Stops the servers, and removes their memory. In a forked process, only its own locks end."""
+        """Stop the servers and discard their memory.
+
+        In a forked child, this only closes the child's client, and the cluster keeps running.
+        """
         try:
             super().close()
         finally:
@@ -74,7 +77,7 @@ class Scratch(Cluster):
 
 
 def _choose_launcher(on: Any) -> Launcher:
-    """The launcher for the argument `on` of `scratch`."""
+    """Return the launcher for the `on` argument of `mcomp.scratch`."""
     if on is None:
         return Launcher()
     if (
@@ -82,6 +85,7 @@ def _choose_launcher(on: Any) -> Launcher:
         and on
         and all(isinstance(host, str) and "," not in host for host in on)
     ):
+        # The trailing comma marks a host list, even if its only host is named "slurm".
         return Launcher(f"--on={','.join(on)},")
     if isinstance(on, str) and on == "slurm":
         return Launcher("--on=slurm")
@@ -99,7 +103,7 @@ def _choose_launcher(on: Any) -> Launcher:
 
 
 class _Controller:
-    """The process `mcomp scratch`, which lives as long as this one."""
+    """The `mcomp scratch` process. It removes the cluster when we disconnect or exit."""
 
     def __init__(self, flags: list[str]) -> None:
         self._socket, far = socket.socketpair()
@@ -111,10 +115,10 @@ class _Controller:
             )
 
     def start(self, launcher: Launcher) -> str:
-        """Returns the path of mcomp.cfg when the cluster works."""
+        """Wait until the cluster is ready, and return the path to its mcomp.cfg."""
         said = ""
         for line in self._lines():
-            # The other lines are those of stderr.
+            # The socket also carries stderr. We collect those lines to explain a failed start.
             message = json.loads(line) if line.startswith('{"') else {}
             if "config" in message:
                 return message["config"]
@@ -133,7 +137,7 @@ class _Controller:
         )
 
     def _lines(self) -> Iterator[str]:
-        """The output of the process. Its end may reset the connection."""
+        """Yield the controller's output lines until it exits, which can reset the connection."""
         with (
             self._socket.makefile(encoding="utf-8", errors="replace") as lines,
             contextlib.suppress(ConnectionResetError),
@@ -142,12 +146,12 @@ class _Controller:
 
     def _report(self, machine: int, output: str) -> None:
         line = json.dumps({"machine": machine, "output": output}) + "\n"
-        # The start may have been given up.
+        # The controller might already have abandoned the start and closed the connection.
         with self._sending, contextlib.suppress(OSError):
             self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
-        """Returns when the cluster is removed."""
+        """Tell the controller to remove the cluster, and wait until it has exited."""
         with self._socket, contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         _command.wait(self._pid)

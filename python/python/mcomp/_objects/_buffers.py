@@ -1,4 +1,4 @@
-"""The buffers of an object, which hold the bytes of its leaves. `_objects` describes the format."""
+"""The buffers of an object, which hold the raw bytes of its leaves. See `_codec` for the format."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ from collections.abc import Callable
 from typing import Any
 
 Leaf = dict[str, Any]
-"""The description of a value that has a buffer, as JSON."""
+"""The JSON description of a value whose bytes are stored in a buffer, such as an array."""
 
 _ALIGNMENT = 64
 
 
 class UnsupportedError(TypeError):
-    """A value would not return exactly, except from a pickle."""
+    """The value cannot be stored exactly in our format, so it needs a pickle."""
 
 
 def aligned(offset: int) -> int:
-    """The first offset from this one on at which a buffer may begin."""
+    """Round an offset up to the next position at which a buffer can start."""
     return offset + -offset % _ALIGNMENT
 
 
 class Buffers:
-    """Numbered buffers. A writer adds them as pieces of its own memory, and a reader uses each one
-    once.
+    """The numbered buffers of one object.
+
+    An encoder collects them with `add`, without copying. A decoder finds them with `of`, and then
+    claims each one through `take` or `share`.
     """
 
     def __init__(self) -> None:
@@ -31,17 +33,17 @@ class Buffers:
         self._shared: dict[int, Any] = {}
 
     def add(self, *pieces: Any) -> int:
-        """Adds a buffer of contiguous pieces without a copy, and returns its index."""
+        """Add a buffer made by concatenating contiguous pieces, and return its index."""
         views = [memoryview(piece) for piece in pieces]
         self._pieces.append([view.cast("B") for view in views if view.nbytes > 0])
         return len(self._pieces) - 1
 
     def sizes(self) -> list[int]:
-        """Bytes of each buffer."""
+        """Return the size of each buffer in bytes."""
         return [sum(map(len, pieces)) for pieces in self._pieces]
 
     def behind(self, head: bytes) -> list[memoryview]:
-        """`head`, and then all pieces with their padding."""
+        """Return `head` followed by every buffer's pieces, with padding to align each buffer."""
         found = [memoryview(head)]
         end = len(head)
         for pieces, size in zip(self._pieces, self.sizes(), strict=True):
@@ -52,7 +54,7 @@ class Buffers:
 
     @classmethod
     def of(cls, memory: memoryview, start: int, sizes: Any) -> Buffers:
-        """The buffers that follow each other from `start` on. `sizes` is not trusted."""
+        """Locate consecutive buffers in `memory`, beginning at `start`. `sizes` is untrusted."""
         buffers = cls()
         for index, size in enumerate(sizes):
             if type(size) is not int or not 0 <= size <= len(memory) - start:
@@ -65,14 +67,17 @@ class Buffers:
         return buffers
 
     def take(self, index: Any) -> memoryview:
-        """A buffer for reading only. A second use raises, because a small object could otherwise
-        cause many copies.
+        """Claim a buffer as a read-only view.
+
+        A second claim raises, because otherwise a small forged object could make us copy the same
+        buffer any number of times.
         """
         return self._pop(index).toreadonly()
 
     def share(self, index: Any, convert: Callable[[memoryview], Any]) -> Any:
-        """The result of `convert` for a buffer, which may be writable. All uses get the same
-        result.
+        """Claim a buffer that several leaves can use, and return ``convert(buffer)``.
+
+        `convert` runs only once per buffer, and receives a view that might be writable.
         """
         if index not in self._shared:
             self._shared[index] = convert(self._pop(index))

@@ -1,19 +1,30 @@
-"""The bytes of an object: an immutable value of containers, scalars, arrays, tensors and tables.
+"""The byte format of an *object*, an immutable tree of containers, arrays, tensors and tables.
 
-    "mcomp.o1" | length of the tree, 8 bytes, little-endian | the tree, as JSON | the buffers, each at a multiple of 64
+An object consists of, in this order:
 
-The tree is {"buffers": [SIZE, ...], "leaves": [LEAF, ...], "value": NODE}. A node is one of:
+- the magic bytes "mcomp.o1";
+- the length of the tree, as 8 little-endian bytes;
+- the tree, as JSON;
+- the buffers, each starting at a multiple of 64 bytes.
+
+The tree is {"buffers": [SIZE, ...], "leaves": [LEAF, ...], "value": NODE}, and a node is one of:
 
     null, true, 7, 0.5, "text"
-    ["int", "ffffffffffffffffff"], ["float", "7ff8000000000000"]     numbers that JSON may change, in hexadecimal
-    ["list", NODE, ...], ["tuple", NODE, ...], ["dict", KEY, NODE, ...]
-    ["ordered", DICT, DICT]                                          an OrderedDict, and its attribute `_metadata`
-    ["leaf", INDEX]                                                  several nodes may have the same leaf
-    ["pickle", BUFFER, BUFFER, ...]                                  only as the root: a pickle and its buffers
+    ["int", "ffffffffffffffffff"]       an integer too large for JSON, in hexadecimal
+    ["float", "7ff8000000000000"]       the bits of a NaN or an infinity, in hexadecimal
+    ["list", NODE, ...]
+    ["tuple", NODE, ...]
+    ["dict", KEY, NODE, ...]
+    ["ordered", DICT, DICT]             an OrderedDict's items, and its `_metadata` attribute
+    ["leaf", INDEX]                     several nodes can refer to the same leaf
+    ["pickle", BUFFER, BUFFER, ...]     a pickle and its out-of-band buffers; only as the root
 
-A leaf has a "kind" and the index of a "buffer". Any client can write an object, so `decode` trusts
-no part of it. The tree names no code, and only tensors can share a buffer. NumPy, PyTorch and Arrow
-are imported for their own leaves only.
+A *leaf* describes a value whose bytes are in a buffer. It has a "kind" and the index of its
+"buffer". Only tensors can share a buffer.
+
+Any client can write an object, so `decode` treats it as untrusted input. Apart from a pickle,
+nothing in the tree can name code to run. We import NumPy, PyTorch and Arrow only when we meet a
+leaf that needs them.
 """
 
 from __future__ import annotations
@@ -39,17 +50,17 @@ _HEAD = struct.Struct("<8sQ")
 _FLOAT = struct.Struct(">d")
 
 _MAX_DEPTH = 100
-"""Containers inside each other. Every reader has enough stack for these."""
+"""The maximum nesting of containers, low enough that no reader runs out of stack."""
 
 _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError, struct.error)
-"""The exceptions with which Python, NumPy and PyTorch reject a description."""
+"""The exceptions that Python, NumPy and PyTorch raise for an invalid description."""
 
 
 def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
-    """The pieces of an object, in order. Those of contiguous arrays and tensors are their own
-    memory.
+    """Encode a value as a list of pieces, whose concatenation is the object.
 
-    Raises `TypeError` unless `decode` gives the same value.
+    Contiguous arrays and tensors are not copied, so their pieces alias the caller's memory. If
+    `decode` would not return the same value, we pickle it if allowed, or else raise `TypeError`.
     """
     try:
         encoder = _Encoder()
@@ -62,10 +73,10 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
 
 
 def decode(memory: Any, allow_pickle: bool) -> Any:
-    """The value of an object. Its arrays are read-only views of the buffer `memory`.
+    """Decode the object in `memory`. Arrays in the result are read-only views of that buffer.
 
-    PyTorch has no read-only tensors. They are views of a writable `memory`, which must be private,
-    and otherwise copies.
+    PyTorch has no read-only tensors. So if `memory` is writable, tensors are views of it, and it
+    must be private to this process. If it is read-only, tensors are copies.
     """
     try:
         tree, buffers = _split(memoryview(memory).cast("B"))
@@ -90,19 +101,18 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
 
 
 class _Encoder:
-    """The leaves and the buffers of one object."""
+    """Collects the leaves and buffers of one object while we walk its value."""
 
     def __init__(self) -> None:
         self._buffers = Buffers()
         self._leaves: list[Leaf] = []
         self._tensors: list[tuple[Leaf, Any]] = []
-        # Each entry keeps its value, because the id of a freed one is used again.
+        # Maps the `id()` of a value to its leaf index. We keep the value alive too, since Python
+        # could otherwise reuse its ID for a different one.
         self._seen: dict[int, tuple[int, Any]] = {}
 
     def node(self, value: Any, depth: int) -> Any:
-        """The node of a value. Types must match exactly, because a subclass would return as its
-        base.
-        """
+        """Encode a value as a node. Types must match exactly: a subclass would load as its base."""
         kind = type(value)
         if value is None or kind in (bool, str):
             return value
@@ -131,7 +141,7 @@ class _Encoder:
         return ["ordered", self.node(dict(value), depth), self.node(vars(value), depth)]
 
     def leaf(self, value: Any) -> int:
-        """The index of a value's leaf."""
+        """Return the index of a value's leaf, adding the leaf the first time we see the value."""
         if id(value) not in self._seen:
             self._leaves.append(self._describe(value))
             self._seen[id(value)] = len(self._leaves) - 1, value
@@ -162,7 +172,7 @@ class _Encoder:
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
-        """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""
+        """Return a pickle node. We pickle the whole value, to preserve shared parts and cycles."""
         file = io.BytesIO()
         outside: list[pickle.PickleBuffer] = []
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
@@ -176,10 +186,11 @@ class _Encoder:
         return node
 
     def pieces(self, root: Any) -> list[memoryview]:
-        """All bytes of the object."""
+        """Finish the object whose root node is `root`, and return its pieces."""
         _tensors.place(self._tensors, self._buffers)
         tree = {"buffers": self._buffers.sizes(), "leaves": self._leaves, "value": root}
-        # With escapes, two lone surrogates would return as one character.
+        # We avoid JSON's ASCII escapes, because two adjacent lone surrogates would then be decoded
+        # as a single character.
         text = json.dumps(tree, ensure_ascii=False, separators=(",", ":")).encode(
             errors="surrogatepass"
         )
@@ -187,7 +198,7 @@ class _Encoder:
 
 
 class _Pickler(pickle.Pickler):
-    """Leaves the memory of arrays outside the pickle."""
+    """A pickler that keeps array data in out-of-band buffers, so that readers can share it."""
 
     def __init__(
         self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder
@@ -196,9 +207,7 @@ class _Pickler(pickle.Pickler):
         self._encoder = encoder
 
     def reducer_override(self, value: Any) -> Any:
-        """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change
-        or end.
-        """
+        """Pickle a mapped array by value. A reference would let an immutable object change."""
         if _is_instance(value, "numpy", "ndarray"):
             from mcomp._array import _transfer
 
@@ -208,7 +217,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _TensorPickler(_Pickler):
-    """Also turns tensors into leaves, because PyTorch would copy them into the pickle."""
+    """A pickler that also stores tensors as leaves, since PyTorch would copy them in-band."""
 
     def persistent_id(self, value: Any) -> int | None:
         if _tensors.is_plain(value) and not vars(value):
@@ -226,12 +235,12 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _is_instance(value: Any, package: str, name: str) -> bool:
-    """Like `isinstance`, without an import. A package that is not imported has no instances."""
+    """Check `isinstance` without importing the package. If it isn't loaded, it has no instances."""
     return isinstance(value, getattr(sys.modules.get(package), name, ()))
 
 
 def _split(memory: memoryview) -> tuple[Any, Buffers]:
-    """The tree and the buffers of an object."""
+    """Parse an object's header, and return its tree and its buffers."""
     magic, length = _HEAD.unpack_from(memory)
     end = _HEAD.size + length
     if magic != _MAGIC or end > len(memory):

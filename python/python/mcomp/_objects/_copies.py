@@ -1,16 +1,19 @@
-"""One copy of each object for all processes of a user on this machine, as a file in /dev/shm.
+"""A cache in /dev/shm that lets all of a user's processes share one copy of each object.
 
-A file is named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`. cli/src/commands/purge/copies.rs knows
-that form too. All rules rest on flock(2), so a killed process leaves no lock:
+Each copy is a file named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`, a pattern that
+cli/src/commands/purge/copies.rs also relies on. Processes coordinate only through flock(2), so a
+killed process never leaves a lock behind:
 
-- The *filler* locks `NAME-new` exclusively, writes it, and renames it. The others wait while that
-  file changes.
-- A user of the file has a shared lock, its *hold*.
-- A file without a lock may be removed, under an exclusive lock. A removal harms no mapping.
+- One process, the *filler*, locks `NAME-new` exclusively, downloads the object into it, and renames
+  it to `NAME`. Other processes wait for as long as that file keeps changing.
+- Every process that uses the copy keeps a shared lock on it, which we call a *hold*.
+- Anyone who can lock a file exclusively may delete it. Existing mappings survive the deletion.
 
-A lock lasts as long as its open file is mapped. So a hold is a mapping of one page, and needs no
-descriptor. The child of a fork inherits it, and the lock ends with the last of these processes. If
-anything prevents a file, the copy is private.
+A lock lasts as long as its open file description, which a mapping keeps alive. So we implement a
+hold as a one-page mapping, and need no file descriptor for it. Forked children inherit the hold,
+and the lock is released when the last of these processes drops it.
+
+If we cannot use a shared file for any reason, we fall back to a private copy.
 """
 
 from __future__ import annotations
@@ -31,34 +34,35 @@ from mcomp._errors import CopyWarning, Error
 FOLDER = "/dev/shm"
 
 STALL_SECONDS = 5.0
-"""Time without a change of a locked file, after which its process counts as stopped."""
+"""If a locked file does not change for this long, we assume that its filler has been stopped."""
 
 _NEW = "-new"
 _POLL = 0.002
 
 _PART = 8 << 20
-"""Bytes of one step of a filler."""
+"""The bytes that a filler downloads in one step."""
 
 _holds: dict[object, tuple[int, object]] = {}
-"""The inode and the hold for each mapping of this process."""
+"""The inode and the hold of each copy that this process has mapped, under a unique key."""
 
 _exit_pid = 0
-"""The last process that has asked multiprocessing to call `release`."""
+"""The PID that last registered `release` with multiprocessing. A fork must register again."""
 
 
 class _UnusableError(OSError):
-    """A file or its filler cannot be relied on."""
+    """We cannot trust the shared file or its filler, and must fall back to a private copy."""
 
 
 def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
-    """All bytes of an immutable allocation. Stores to the result are private.
+    """Return the bytes of an immutable allocation. Stores to the result stay in this process.
 
-    Raises `NotFoundError` if the allocation ends before its copy is complete.
+    Raises `NotFoundError` if the allocation is freed before the copy is complete.
     """
     path = _path_of(handle.name, allocation)
     remove_unused(but=path)
     try:
         return _shared(path, handle, allocation)
+    # Some cluster errors are also OSErrors, but a private copy would not help with those.
     except Error:
         raise
     except OSError as error:
@@ -71,7 +75,7 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
 
 
 def remove_unused(but: str | None = None) -> None:
-    """Removes the files of this user that no process holds, of all clusters."""
+    """Delete this user's copies that no process holds, for all clusters, except the path `but`."""
     held = {inode for inode, _ in _holds.copy().values()}
     infix = f"copy-{os.geteuid()}-"
     with contextlib.suppress(OSError), os.scandir(FOLDER) as entries:
@@ -84,14 +88,16 @@ def remove_unused(but: str | None = None) -> None:
 
 
 def release() -> None:
-    """Ends the holds of a process that exits. Its mappings stay valid."""
+    """Drop this process's holds when it exits, and delete unused copies. Mappings stay valid."""
     _holds.clear()
     remove_unused()
 
 
 def _path_of(cluster: str, allocation: _core.Allocation) -> str:
-    """Two clusters may have the same name and generation. The label of each `put` is random, so the
-    digest differs.
+    """Return the path of an allocation's copy.
+
+    Two clusters can have the same name and reach the same generation, so we add a digest of the
+    labels, which include a random value for each `put`.
     """
     import hashlib
 
@@ -100,18 +106,20 @@ def _path_of(cluster: str, allocation: _core.Allocation) -> str:
 
 
 def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
-    """Maps the file, after this process or another one has filled it."""
+    """Map the shared copy, after either filling it ourselves or waiting for another filler."""
     seen = None
     since = time.monotonic()
     while True:
-        # The time comes before the attempt, because this process may be the slow one.
+        # Read the clock before trying. If this process is the one that was paused, it then gets
+        # another attempt before it blames the filler.
         waited = time.monotonic() - since
         memory = _map(path, allocation.size)
         if memory is not None:
             return memory
         with _opened(path + _NEW, os.O_RDWR | os.O_CREAT) as file:
             if _try_lock(file, fcntl.LOCK_EX) and _has_path(file, path + _NEW):
-                # The lock of the filler protects the file until it has a hold.
+                # We keep the filler's lock until we have a hold, so that nobody deletes the file in
+                # between.
                 with _unlocking(file):
                     _publish(file, path, handle, allocation)
                     memory = _map(path, allocation.size)
@@ -127,13 +135,14 @@ def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> m
 
 
 def _map(path: str, size: int) -> memoryview | None:
-    """Maps and holds a complete file. None if it is missing, or about to be removed."""
+    """Map and hold a complete copy. Returns None if it is missing or about to be deleted."""
     from mcomp._objects._pages import map_privately
 
     with contextlib.suppress(FileNotFoundError), _opened(path) as locked:
         if not _try_lock(locked, fcntl.LOCK_SH):
             return None
-        # The memory outlasts the hold at the exit, so it has an open file of its own.
+        # At exit we drop the hold while the data is still mapped. So the data needs a separate open
+        # file description, or its mapping would keep the lock alive.
         with _opened(path) as file:
             status = os.fstat(file)
             if not os.path.sameopenfile(file, locked):
@@ -153,7 +162,7 @@ def _map(path: str, size: int) -> memoryview | None:
 
 
 def _release_at_the_end_of_a_worker() -> None:
-    """A forked worker of multiprocessing skips the handlers of `atexit`."""
+    """Register `release` with multiprocessing, whose forked workers skip `atexit` handlers."""
     global _exit_pid
     processes = sys.modules.get("multiprocessing.util")
     if processes is not None and _exit_pid != os.getpid():
@@ -162,11 +171,12 @@ def _release_at_the_end_of_a_worker() -> None:
 
 
 def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allocation) -> None:
-    """Fills the locked new file, and gives it the name `path`, unless another filler was faster."""
+    """Fill the locked `-new` file and rename it to `path`, unless another filler was faster."""
     try:
         if os.path.lexists(path):
             return
         _fill(file, handle, allocation)
+        # Downgrade our lock, so that readers can take their holds as soon as the file is renamed.
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         if not _has_path(file, path + _NEW):
             raise _UnusableError(f"{path + _NEW} was removed while it was being written")
@@ -177,17 +187,19 @@ def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allo
 
 
 def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> None:
-    """Writes each part while the next one arrives. Unlike a store to a mapping, a write reports a
-    full folder.
+    """Download an allocation into `file`, writing each part while the next one arrives.
+
+    We use write calls rather than a mapping, because a write reports a full file system as an
+    error, where a store would raise SIGBUS.
     """
     from mcomp._objects._overlap import Overlap
 
-    # A killed filler may have left bytes.
+    # Discard whatever a killed filler left behind.
     os.ftruncate(file, 0)
     folder = os.fstatvfs(file)
     free = folder.f_bavail * folder.f_frsize
     size = allocation.size
-    # A folder without a limit has no blocks.
+    # A tmpfs without a size limit reports zero blocks.
     if folder.f_blocks > 0 and free < size:
         raise _UnusableError(
             f"it needs {_display.size(size)}, but only {_display.size(free)} are free"
@@ -198,7 +210,8 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
             part = parts[offset // _PART % 2][: size - offset]
             handle.read_into(offset, part)
             writer.wait()
-            # After Ctrl-C a write may outlast this call, so it has a descriptor of its own.
+            # After Ctrl-C, a background write can outlive this call and our caller's descriptor, so
+            # it gets a duplicate.
             if offset + _PART < size:
                 writer.start(_write_and_close, os.dup(file), part, offset)
             else:
@@ -222,7 +235,7 @@ def _private(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
 
 
 def _anonymous(size: int) -> memoryview:
-    """Private memory that begins at a page."""
+    """Allocate private, page-aligned memory."""
     import mmap
 
     return memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE))
@@ -236,8 +249,9 @@ def _remove_if_unused(path: str) -> None:
 
 @contextlib.contextmanager
 def _opened(path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
-    """A file that only this user can have written. Any user can put a file, a link or a pipe under
-    its name.
+    """Open a file, and verify that only this user can have written to it.
+
+    /dev/shm is world-writable, so another user could have put a file, link or FIFO at this path.
     """
     file = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     try:
@@ -252,8 +266,10 @@ def _opened(path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _unlocking(file: int) -> Iterator[None]:
-    """Ends a lock after the block. Closing is too little, because another thread may have forked
-    meanwhile.
+    """Unlock the file explicitly after the block.
+
+    Closing it would not be enough if another thread has forked meanwhile, because the child's
+    descriptor would keep the lock alive.
     """
     try:
         yield
@@ -270,6 +286,7 @@ def _try_lock(file: int, kind: int) -> bool:
 
 
 def _has_path(file: int, path: str) -> bool:
+    """Return whether `path` still refers to this open file."""
     try:
         return os.path.samestat(os.fstat(file), os.lstat(path))
     except FileNotFoundError:

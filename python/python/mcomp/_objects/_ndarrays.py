@@ -1,5 +1,6 @@
-"""Arrays and scalars of NumPy as leaves of an object. A leaf has the same description as the label
-of an `Array`.
+"""NumPy arrays and scalars as leaves of an object.
+
+A leaf describes its dtype, shape and order in the same format as the label of an `Array`.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
 def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
-    """The bytes of all elements, in the order of `order_of`."""
+    """Return an array's elements as bytes in `_transfer.order_of` order, copying only if needed."""
     ordered = array if _transfer.order_of(array) == "C" else array.T
     return _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
 
 
 def describe(value: Any, buffers: Buffers) -> Leaf:
-    """The leaf of an array or a scalar."""
+    """Return the leaf for an array or scalar, and add its bytes to `buffers`."""
     array = np.asarray(value)
     is_scalar = isinstance(value, np.generic)
     if is_scalar and not _is_same_scalar(value, array[()]):
@@ -41,14 +42,14 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
 
 
 def _is_same_scalar(value: Any, kept: Any) -> bool:
-    # An array drops the zeros at the end of a text.
+    # Strings and bytes lose their trailing NULs when they pass through an array.
     return type(kept) is type(value) and (
         not isinstance(value, (str, bytes)) or len(kept) == len(value)
     )
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """A read-only array, or a scalar."""
+    """Return a leaf's value, as a scalar or as a read-only view of its buffer."""
     view, _ = _label.parse(leaf["layout"])
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)
@@ -57,6 +58,7 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
             f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of "
             f"{len(memory)} bytes"
         )
-    # `frombuffer` keeps the view, so `setflags` cannot make the array writable.
+    # `frombuffer` keeps our read-only memoryview as the array's base, so `setflags` cannot make the
+    # array writable.
     array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)
     return array[()] if leaf["kind"] == "scalar" else array

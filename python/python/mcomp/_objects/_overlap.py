@@ -1,4 +1,4 @@
-"""`Overlap`: calls that run in order, each one beside the caller's next step."""
+"""A one-step pipeline, which lets a background call overlap with the caller's next step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class Overlap:
-    """Runs at most one call at a time in a thread. The end of its `with` block waits for that call."""
+    """Runs one call at a time in a background thread. Leaving its `with` block joins the thread."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
@@ -22,22 +22,23 @@ class Overlap:
         self._join()
 
     def start(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Starts a call. `wait` must have ended the previous one."""
+        """Start a call in the background. The caller must `wait` for the previous call first."""
         thread = threading.Thread(target=self._run, args=(call, arguments), name="mcomp-copy")
-        # The thread inherits the mask, so it takes no signal of the program.
+        # Block all signals while we start the thread. It inherits this mask, and so never receives
+        # a signal meant for the application.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             thread.start()
             self._thread = thread
         except RuntimeError:
-            # The process has too many threads, or exits.
+            # We hit the thread limit or the interpreter is shutting down, so run the call here.
             call(*arguments)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def wait(self) -> None:
-        """Waits for the call, and raises its exception."""
+        """Wait for the current call to finish, and re-raise its exception if it failed."""
         self._join()
         if self._error is not None:
             raise self._error

@@ -1,7 +1,7 @@
-"""Private mappings of files, without a descriptor.
+"""Copy-on-write file mappings that do not keep a file descriptor open.
 
-Python's `mmap` keeps a descriptor open. A program may hold thousands of objects, and a daemon
-closes all descriptors.
+Python's `mmap` module holds a descriptor for each mapping. That doesn't suit us, because a program
+can have thousands of objects loaded, and a process that daemonizes closes all its descriptors.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _libc.munmap.argtypes = ctypes.c_void_p, ctypes.c_size_t
 
 
 class _Pages:
-    """Unmaps pages at its end. Unlike `weakref.finalize`, that also works in an exit handler."""
+    """Unmaps pages when it is destroyed. Unlike `weakref.finalize`, this works in exit handlers."""
 
     def __init__(self, address: int, size: int) -> None:
         self._unmap = functools.partial(_libc.munmap, address, size)
@@ -38,9 +38,7 @@ class _Pages:
 
 
 def map_privately(file: int, size: int) -> ctypes.Array[ctypes.c_char]:
-    """The first bytes of a file, as a buffer whose stores stay in this process. They are unmapped
-    with the result.
-    """
+    """Map a file's first `size` bytes copy-on-write, until the returned buffer is destroyed."""
     address = _libc.mmap(
         None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _MAP_NORESERVE, file, 0
     )

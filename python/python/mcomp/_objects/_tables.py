@@ -1,9 +1,9 @@
-"""Arrow tables and DataFrames as leaves of an object. Their buffer is a stream of Arrow's IPC
-format.
+"""Arrow tables and pandas DataFrames as leaves of an object, stored as an Arrow IPC stream.
 
-A DataFrame passes through Arrow, which changes some values in silence. So `describe_frame` reads
-its result back, and compares it. The leaf has three things that Arrow forgets: the columns of
-Python objects, their missing values other than None, and the frequency of the index.
+Converting a DataFrame to Arrow silently changes some values. So `describe_frame` converts the
+result back, and rejects the frame if it differs. The leaf records three things that Arrow would
+lose: which columns hold Python objects ("objects"), their missing values other than None ("gaps"),
+and the index's frequency ("frequency").
 """
 
 from __future__ import annotations
@@ -17,26 +17,27 @@ from typing import Any
 from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 _OLDEST_ARROW = 15
-"""Major version. Arrow before 14.0.1 loads pickles that it finds in a schema."""
+"""The oldest major version we accept. Before 14.0.1, pyarrow loaded pickles found in a schema."""
 
 _DIVIDED_UNIT = re.compile(r"/\W*\d")
-"""NumPy ends the process for a type such as "M8[s/0]"."""
+"""Matches a time unit with a divisor. NumPy crashes the process on a dtype such as "M8[s/0]"."""
 
 
 class _Sink(list[Any]):
-    """A file that keeps the buffers of Arrow, without a copy."""
+    """A file-like object that collects the buffers that Arrow writes, without copying them."""
 
     closed = False
     write = list.append
 
 
 def describe_table(table: Any, buffers: Buffers) -> Leaf:
-    """The leaf of an Arrow table."""
+    """Return the leaf for an Arrow table, and add its bytes to `buffers`."""
     arrow = _arrow()
     sink = _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
-        # Dictionaries are written with a batch, and a table without rows has none.
+        # Arrow only writes a column's dictionary along with a record batch, and an empty table
+        # produces none, so we add an empty batch.
         if table.num_rows == 0 and table.num_columns > 0:
             writer.write_batch(
                 arrow.record_batch(
@@ -47,7 +48,7 @@ def describe_table(table: Any, buffers: Buffers) -> Leaf:
 
 
 def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
-    """The leaf of a DataFrame."""
+    """Return the leaf for a DataFrame, and add its bytes to `buffers`."""
     if type(frame) is not sys.modules["pandas"].DataFrame:
         raise UnsupportedError(
             f"a {type(frame).__name__} might hold more than its columns: "
@@ -90,8 +91,10 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
 
 
 def _has_python_objects(column: Any) -> bool:
-    """Whether a column has objects other than arrays. Arrow would turn lists into arrays, and
-    integers into floats.
+    """Return whether a column has dtype object and contains no ndarrays.
+
+    We rebuild such columns from Python values when loading, because Arrow's conversion to pandas
+    would turn lists into arrays, and integers next to a missing value into floats.
     """
     return column.dtype == object and not any(
         type(cell) is sys.modules["numpy"].ndarray for cell in column
@@ -99,7 +102,7 @@ def _has_python_objects(column: Any) -> bool:
 
 
 def _gaps(column: Any) -> dict[str, list[int]]:
-    """The rows of each missing value other than None, by its text."""
+    """Return the row numbers of each missing value other than None, keyed by its `str()`."""
     gaps: dict[str, list[int]] = {}
     cells = column.to_numpy()
     for row in column.isna().to_numpy().nonzero()[0].tolist():
@@ -109,6 +112,7 @@ def _gaps(column: Any) -> dict[str, list[int]]:
 
 
 def _first_change(frame: Any, kept: Any) -> str | None:
+    """Name the first part of `frame` that differs in its round-tripped copy, or return None."""
     from pandas.api.types import infer_dtype
 
     axes = [
@@ -124,7 +128,8 @@ def _first_change(frame: Any, kept: Any) -> str | None:
         ):
             return what
     for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
-        # Arrow turns integers and booleans beside a float into floats, which are equal to them.
+        # Arrow converts integers and booleans in a column with floats to floats. Those still
+        # compare equal, so we compare the inferred types too.
         has_other_type = column.dtype != kept_column.dtype or infer_dtype(column) != infer_dtype(
             kept_column
         )
@@ -134,7 +139,7 @@ def _first_change(frame: Any, kept: Any) -> str | None:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """A table or a DataFrame. Columns stay in their buffer where their type allows that."""
+    """Return a leaf's table or DataFrame. Columns are views of the buffer if their type allows."""
     arrow = _arrow()
     memory = buffers.take(leaf["buffer"])
     if leaf["kind"] == "frame":
@@ -142,7 +147,7 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     try:
         options = arrow.ipc.IpcReadOptions(use_threads=False)
         table = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).read_all()
-        # Arrow follows the offsets of strings and lists without a check.
+        # The buffer is untrusted, and Arrow follows string and list offsets without bounds checks.
         table.validate(full=True)
         return table if leaf["kind"] == "table" else _frame_of(table, leaf)
     except (arrow.ArrowException, OSError, AttributeError, AssertionError, SyntaxError) as error:
@@ -151,8 +156,9 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
 
 @functools.cache
 def _register_types_of_pandas() -> None:
-    """Arrow reads periods and intervals as plain numbers until this process has converted such a
-    value.
+    """Make pandas register its Arrow extension types, by converting a dummy period array.
+
+    Until then, Arrow would load periods and intervals as plain numbers.
     """
     import pandas
 

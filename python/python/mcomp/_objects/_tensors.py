@@ -1,7 +1,8 @@
-"""Tensors of PyTorch as leaves of an object.
+"""PyTorch tensors as leaves of an object.
 
-Tensors whose memory overlaps get one buffer, and keep their strides. So tied weights are stored
-once, and return tied. The rest of a storage is left out: a row of a large matrix costs one row.
+Tensors that overlap in memory share one buffer and keep their strides, so tied weights are stored
+once and are still tied after loading. We store only the part of a storage that the tensors use, so
+one row of a large matrix costs just that row.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
 def is_plain(value: Any) -> bool:
-    """Whether a value is a dense tensor in the memory of the CPU."""
+    """Return whether a value is an ordinary dense tensor or parameter on the CPU."""
     torch = sys.modules["torch"]
     if type(value) not in (torch.Tensor, torch.nn.Parameter):
         return False
@@ -24,7 +25,7 @@ def is_plain(value: Any) -> bool:
 
 
 def describe(tensor: Any) -> Leaf:
-    """The leaf of a tensor. `place` completes it."""
+    """Return the leaf for a tensor. `place` later adds its buffer, offset and strides."""
     if not is_plain(tensor):
         found = (
             f"{type(tensor).__name__} of {tensor.dtype} with layout {tensor.layout} on "
@@ -44,7 +45,7 @@ def describe(tensor: Any) -> Leaf:
 
 @dataclasses.dataclass
 class _Span:
-    """A tensor, and the bytes of its storage from its first element to its last one."""
+    """A tensor, and the byte range that it spans within the storage at address `storage`."""
 
     leaf: Leaf
     tensor: Any
@@ -60,7 +61,7 @@ class _Span:
             return cls(leaf, tensor, 0, 0, 0)
         start = tensor.storage_offset() * size
         end = start + _extent(tensor.shape, tensor.stride()) * size
-        # Sharded training frees the storages of tensors that it does not need at present.
+        # Sharded training frees the storage of tensors that it does not currently need.
         if end > storage.nbytes():
             raise ValueError(
                 f"a tensor of shape {tuple(tensor.shape)} extends past its storage, "
@@ -73,10 +74,8 @@ class _Span:
 
 
 def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
-    """Adds the memory of all tensors of an object to its buffers, and their positions to their
-    leaves.
-    """
-    # PyTorch conjugates and negates lazily, with a flag.
+    """Add the memory of all of an object's tensors to `buffers`, and complete their leaves."""
+    # PyTorch records conjugation and negation as flags. Apply them, since we only store the bytes.
     spans = [
         _Span.of(leaf, tensor.detach().resolve_conj().resolve_neg()) for leaf, tensor in tensors
     ]
@@ -85,6 +84,7 @@ def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
 
 
 def _overlapping(spans: list[_Span]) -> Iterator[list[_Span]]:
+    """Group the spans that overlap, directly or through other spans, each sorted by start."""
     group: list[_Span] = []
     end = 0
     for span in sorted(spans, key=lambda span: (span.storage, span.start, -span.end)):
@@ -99,7 +99,10 @@ def _overlapping(spans: list[_Span]) -> Iterator[list[_Span]]:
 
 
 def _without_gaps(group: list[_Span]) -> list[_Span]:
-    """Replaces a view such as a column by a copy, unless another view shares its memory."""
+    """Replace a strided view, such as a column, by a compact copy.
+
+    We can only do that if all tensors in the group are the same view, since it would untie others.
+    """
     first = group[0]
     has_gaps = first.end - first.start > first.tensor.numel() * first.tensor.element_size()
     if not has_gaps or any(span.layout() != first.layout() for span in group):
@@ -109,18 +112,22 @@ def _without_gaps(group: list[_Span]) -> list[_Span]:
 
 
 def _add(group: list[_Span], buffers: Buffers) -> None:
+    """Store a group of overlapping tensors in one buffer."""
     import numpy as np
     import torch
 
-    # Storages of one NumPy array have the same address, but may differ in their lengths.
+    # Storages created from one NumPy array can share an address but differ in length, so we read
+    # through the one that reaches furthest.
     last = max(group, key=lambda span: span.end)
     start = group[0].start
     end = last.end
-    # Views of several types need a start at which an element of each could begin.
+    # Offsets are counted in elements. If the views have different dtypes, pad the front so that
+    # each one still starts at a multiple of its element size.
     padding = start % max(span.tensor.element_size() for span in group)
     memory = torch.empty(0, dtype=torch.uint8, device="cpu")
     memory.set_(last.tensor.untyped_storage(), start, (end - start,), (1,))
-    # `Tensor.numpy` would forbid the program to resize its storage.
+    # We use DLPack because `Tensor.numpy` would permanently make the caller's storage
+    # non-resizable.
     index = buffers.add(bytes(padding), np.from_dlpack(memory))
     for span in group:
         offset = (span.start - start + padding) // span.tensor.element_size()
@@ -128,10 +135,10 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """A tensor in its buffer."""
+    """Return a leaf's tensor, after validating its untrusted dtype and layout."""
     import torch
 
-    # `getattr` would import the submodule with this name.
+    # Avoid `getattr`, which would let an untrusted name trigger the import of a torch submodule.
     dtype = vars(torch).get(leaf["dtype"])
     if not isinstance(dtype, torch.dtype) or leaf["dtype"].startswith("q"):
         raise ValueError(f"PyTorch {torch.__version__} has no dense type {leaf['dtype']!r}")
@@ -165,6 +172,6 @@ def _storage_of(memory: memoryview) -> Any:
 
 
 def _extent(shape: Any, strides: Any) -> int:
-    """Number of elements from the first one to the last one."""
+    """Return how many elements a layout spans from its first to its last, including gaps."""
     last = sum((length - 1) * stride for length, stride in zip(shape, strides, strict=True))
     return 0 if 0 in shape else last + 1

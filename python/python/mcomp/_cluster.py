@@ -595,7 +595,7 @@ class Cluster:
         return _array.create(self._core, name, shape, dtype, order, lifetime, align_rows, placement)
 
     @overload
-    def put(
+    def put(  # numpydoc ignore=GL08
         self,
         name: str,
         value: NDArray[Any],
@@ -607,7 +607,7 @@ class Cluster:
     ) -> Array: ...
 
     @overload
-    def put(
+    def put(  # numpydoc ignore=GL08
         self,
         name: str,
         value: Any,

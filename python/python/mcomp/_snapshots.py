@@ -55,7 +55,7 @@ class _Unopened:
         return _accept(dataset, self._core, False)
 
 
-class Snapshot:
+class Snapshot:  # numpydoc ignore=PR01
     """The named values of a cluster as of one instant (the *cut*), stored in a file.
 
     Get one from `mcomp.snapshot` or `mcomp.open_snapshot`. Like a dict, it supports iteration over

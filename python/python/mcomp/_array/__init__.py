@@ -37,7 +37,7 @@ contents to the pickle.
 """
 
 
-class Array(Operators):
+class Array(Operators):  # numpydoc ignore=PR01
     """An array in a cluster's memory, shared by every process that attaches to its name.
 
     Get one from `mcomp.create`, `mcomp.put` or `mcomp.attach`.

@@ -81,8 +81,8 @@ def connect(
     seeds : str or sequence of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
-        Seconds that a server may take for one step of an operation before we give up on it.
-        Defaults to the configured timeout.
+        Seconds that a request can go without progress before it fails. Defaults to the
+        `client.timeout` setting.
 
     Returns
     -------

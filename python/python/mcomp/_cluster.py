@@ -56,7 +56,7 @@ class Cluster:
     seeds : str or iterable of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
-        Seconds that a server may take for one step of an operation.
+        Seconds that a request can go without progress before it fails.
 
     Raises
     ------

@@ -46,8 +46,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     NumPy index, and if an assignment repeats an index, the last value wins. ``a[i] += 1`` is a read
     followed by a write, so it can lose concurrent updates; use `add_at` instead.
 
-    Accesses are atomic within each block of 4 KiB. Rows whose size is a power of two up to 4 KiB
-    are therefore never torn; see `align_rows` in `mcomp.create` for other sizes.
+    These reads and writes are atomic within each block of 4 KiB. Rows whose size is a power of two
+    up to 4 KiB are therefore never torn; see `align_rows` in `mcomp.create` for other sizes.
 
     There are no operators: ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
     ``a[...]``, or on the shared memory itself with `map`.
@@ -454,7 +454,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         Raises
         ------
         mcomp.MapError
-            If the array cannot be mapped, or the mapping is lost before the flush.
+            If this machine does not allow the mapping, or the mapping is lost before the flush.
+        ValueError
+            If the cluster has replicas. Use `map_release` instead.
 
         Examples
         --------
@@ -495,12 +497,14 @@ class Array(Operators):  # numpydoc ignore=PR01
         Raises
         ------
         mcomp.MapError
-            If this system or cluster does not allow the mapping.
+            If this machine does not allow the mapping.
+        ValueError
+            If the cluster has replicas. Use `map_release` instead.
 
         Warns
         -----
         CacheWarning
-            If the array is larger than this machine's page cache for remote memory.
+            If the array is larger than this machine's cache for remote pages.
         OverlapWarning
             If the same elements are also mapped at another address, and one mapping is writable.
 

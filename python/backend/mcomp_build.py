@@ -33,8 +33,7 @@ def build_library():
     command = [
         "cargo",
         "build",
-        "--profile",
-        "release",
+        "--release",
         "-p",
         "mcomp-preload",
         "--message-format",

@@ -1,9 +1,9 @@
 //! Reads and writes the label that marks an allocation as an array. The label is a JSON object with
 //! the dtype, shape and element order.
 //!
-//! `python/python/mcomp/_label.py` defines the format for all dtypes. We support only the numeric
-//! types that C and Fortran have. Any client can write a label, so [`Layout::of`] validates every
-//! part of it and rejects unknown keys.
+//! `python/python/mcomp/_array/_label.py` defines the format for all dtypes. We support only the
+//! numeric types that C and Fortran have. Any client can write a label, so [`Layout::of`] validates
+//! every part of it and rejects unknown keys.
 
 use mcomp_client::Error;
 use mcomp_client::meta::Allocation;

@@ -2,7 +2,7 @@
 //! those in use.
 //!
 //! A copy holds no data of its own, so it is deleted also while servers run. Each of its users has
-//! a shared lock on it. `python/python/mcomp/_copies.py` has the names and the rules.
+//! a shared lock on it. `python/python/mcomp/_objects/_copies.py` has the names and the rules.
 
 use std::fs::{self, File};
 use std::io;

@@ -48,39 +48,56 @@ type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
 /// A handle, and the address of a word in it.
 type Counter<'py> = (Bound<'py, Cluster>, u64);
 
-/// An allocation at the time of the call.
+/// A piece of allocated cluster memory, as returned by `mcomp.alloc`.
+///
+/// Pass it as the place to `mcomp.read`, `mcomp.write` and similar calls, or to `mcomp.free`. Once
+/// the memory has been freed, those calls raise `FileNotFoundError`, even if its address has been
+/// reused. The attributes describe the allocation when it was returned, and are never updated.
+///
+/// Examples
+/// --------
+/// >>> allocation = mcomp.alloc(16, "buffer")
+/// >>> assert (allocation.name, allocation.size) == ("buffer", 16)
+/// >>> mcomp.write((allocation, 8), b"hi")
+/// >>> mcomp.free(allocation)
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Allocation(meta::Allocation);
 
 #[pymethods]
 impl Allocation {
+    /// The address of the first byte in the cluster's address space. See also `is_split`.
     #[getter]
     fn addr(&self) -> u64 {
         self.0.addr
     }
 
+    /// The size in bytes.
     #[getter]
     fn size(&self) -> u64 {
         self.0.size
     }
 
-    /// Number that no other allocation has ever had.
+    /// An ID that the cluster never reuses. It distinguishes allocations with the same address.
     #[getter]
     fn generation(&self) -> u64 {
         self.0.generation
     }
 
+    /// The name, or None for an unnamed allocation.
     #[getter]
     fn name(&self) -> Option<&str> {
         self.0.name.as_deref()
     }
 
+    /// The allocation's metadata, as a list of (key, value) pairs of strings.
     #[getter]
     fn labels(&self) -> Vec<(String, String)> {
         self.0.labels.clone()
     }
 
-    /// Whether it has extents on several servers. `addr` then only identifies it.
+    /// Whether the allocation consists of separate extents on several servers.
+    ///
+    /// If so, its addresses are not contiguous, and `addr` only serves to identify it.
     #[getter]
     fn is_split(&self) -> bool {
         self.0.is_split()

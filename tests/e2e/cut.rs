@@ -130,8 +130,8 @@ fn violation(image: &[u8]) -> Option<String> {
                 return Some(format!("block {block} of server {server} is mixed"));
             }
             *newest_count = word(at).max(*newest_count);
-            for other in 0..SERVERS {
-                seen[other] = seen[other].max(word(at + 8 + 8 * other));
+            for (other, newest) in seen.iter_mut().enumerate() {
+                *newest = (*newest).max(word(at + 8 + 8 * other));
             }
         }
     }

@@ -234,7 +234,7 @@ fn mixed_sections_of_two_snapshots_are_rejected() {
     let parts: Vec<Range<usize>> = borders.windows(2).map(|pair| pair[0]..pair[1]).collect();
     for choice in 1..(1usize << parts.len()) - 1 {
         let part =
-            |(at, range): (usize, &Range<usize>)| files[choice >> at & 1][range.clone()].to_vec();
+            |(at, range): (usize, &Range<usize>)| files[(choice >> at) & 1][range.clone()].to_vec();
         let mixed: Vec<u8> = parts.iter().enumerate().flat_map(part).collect();
         // Sections that are equal in both files make no difference.
         if !files.contains(&mixed) {

@@ -339,7 +339,7 @@ impl Forger {
     fn replace_server(cluster: &mut Cluster) -> [Forger; 2] {
         let records = cluster.client().members().expect("a leader").servers;
         let disk = |server: u32| records[server as usize].disk.expect("a member");
-        let raft_id = |server: u32| disk(server) << 16 | u64::from(server);
+        let raft_id = |server: u32| (disk(server) << 16) | u64::from(server);
         cluster.kill_server(1);
         stand_in_for_server(&cluster.address(1));
         HONEST.map(|receiver| {

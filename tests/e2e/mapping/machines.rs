@@ -62,8 +62,8 @@ impl Machines {
     /// Runs a test with both kinds of machines.
     pub(super) fn both_ways(setup: Setup, test: impl Fn(Machines)) {
         test(Machines::named(setup.clone().start_servers()));
-        for Machine in Machines::in_namespaces(setup) {
-            test(Machine);
+        if let Some(machines) = Machines::in_namespaces(setup) {
+            test(machines);
         }
     }
 

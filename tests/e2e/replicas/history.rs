@@ -102,7 +102,7 @@ pub(super) fn record(cluster: &mut Cluster, max: u64, seed: u64) -> Vec<History>
         while !stop.load(Relaxed) {
             let block = random.u64(..BLOCKS);
             let addr = (block % 3) * part + (block / 3) * BLOCK;
-            let request = random_request(&mut random, (client as u64) << 32 | done.load(Relaxed));
+            let request = random_request(&mut random, ((client as u64) << 32) | done.load(Relaxed));
             let call_time = began.elapsed().as_nanos() as i64;
             let result = execute(&clients[client], addr, request);
             let now = began.elapsed().as_nanos() as i64;

@@ -255,7 +255,7 @@ impl Blocks for HolderTable {
 
     fn expired(&self) -> u128 {
         self.pager_states.iter().rev().fold(0, |bits, pager_state| {
-            bits << 1 | u128::from(*pager_state != PagerState::Live)
+            (bits << 1) | u128::from(*pager_state != PagerState::Live)
         })
     }
 

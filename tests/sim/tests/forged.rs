@@ -145,7 +145,7 @@ fn reply(rng: &mut Rng) -> RegisterReply<Word> {
 }
 
 fn ballot(rng: &mut Rng) -> Ballot {
-    Ballot::from_bits(number(rng) << u16::BITS | rng.u64(..4))
+    Ballot::from_bits((number(rng) << u16::BITS) | rng.u64(..4))
 }
 
 fn op_id(rng: &mut Rng) -> OpId {
@@ -243,7 +243,7 @@ fn damage(table: &mut BlockTable, rng: &mut Rng) {
         0 => table.set_holders(
             block,
             Holders {
-                pagers: rng.u128(..8) | rng.u128(..2) << 127,
+                pagers: rng.u128(..8) | (rng.u128(..2) << 127),
                 is_exclusive: rng.bool(),
             },
         ),

@@ -68,7 +68,7 @@ impl Blocks for BlockTable {
 
     fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
         self.expired =
-            self.expired & !(1 << pager) | u128::from(pager_state != PagerState::Live) << pager;
+            self.expired & !(1 << pager) | (u128::from(pager_state != PagerState::Live) << pager);
     }
 }
 

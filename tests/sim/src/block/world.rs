@@ -423,7 +423,7 @@ impl World {
         if !server.is_up || server.is_deaf {
             return;
         }
-        let ticket = (client as u64) << 32 | number;
+        let ticket = ((client as u64) << 32) | number;
         match wish {
             Wish::Read => server.coordinator.read(&mut server.copy, ticket),
             _ => server.coordinator.write(&mut server.copy, ticket, id, wish),

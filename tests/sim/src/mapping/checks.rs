@@ -28,7 +28,7 @@ impl World {
         ensure(
             self.servers
                 .iter()
-                .any(|server| server.deprived >> pager & 1 == 1),
+                .any(|server| (server.deprived >> pager) & 1 == 1),
             "programs end without a reason",
         )
     }
@@ -52,7 +52,7 @@ impl World {
             for uplink in self.pagers().map(|pager| self.uplink(pager, home)) {
                 let mut needed = self
                     .blocks()
-                    .filter(|block| uplink.wire.needed >> block & 1 == 1);
+                    .filter(|block| (uplink.wire.needed >> block) & 1 == 1);
                 ensure(needed.all(is_stranded), "a fault waits for ever")?;
                 ensure(
                     uplink.wire.needed != 0 || !uplink.cache.has_fetches(),

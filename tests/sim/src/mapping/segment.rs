@@ -63,7 +63,7 @@ impl Segment {
 
     pub(super) fn expired_pagers(&self) -> Vec<PagerId> {
         (0..self.pager_states.len() as PagerId)
-            .filter(|pager| self.expired() >> pager & 1 == 1)
+            .filter(|pager| (self.expired() >> pager) & 1 == 1)
             .collect()
     }
 
@@ -72,7 +72,7 @@ impl Segment {
     }
 
     pub(super) fn revoke_token(&mut self, pager: PagerId) {
-        let revoked = self.revoked | 1 << pager;
+        let revoked = self.revoked | (1 << pager);
         self.fuse.store(&mut self.revoked, revoked);
     }
 
@@ -138,7 +138,7 @@ impl Blocks for Segment {
             pager_state.is_some_and(|pager_state| pager_state != PagerState::Live)
         };
         self.pager_states.iter().rev().fold(0, |bits, pager_state| {
-            bits << 1 | u128::from(is_expired(pager_state))
+            (bits << 1) | u128::from(is_expired(pager_state))
         })
     }
 

@@ -124,7 +124,7 @@ impl Server {
             if self.mistake != Some(Mistake::TrustPoison) {
                 self.note_taken(|_, segment| Home::recover(pager, segment.all(), segment));
             }
-            if self.segment.revoked >> pager & 1 == 1 {
+            if (self.segment.revoked >> pager) & 1 == 1 {
                 self.expel(pager);
             }
         }
@@ -188,7 +188,7 @@ impl Server {
         let blocks = self
             .segment
             .all()
-            .filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
+            .filter(|block| !trusts_read_ahead || (self.needed >> block) & 1 == 1);
         self.home.expire(pager, blocks, &mut self.segment);
         if self.mistake == Some(Mistake::ExpelAtLease) {
             self.home

@@ -159,7 +159,7 @@ impl World {
         uplink.store(block, value, mistake);
         // Otherwise the page is stale from now on.
         let is_overwritten =
-            server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
+            (server.segment.expired() >> pager) & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;
         }
@@ -172,7 +172,7 @@ impl World {
             .cache
             .discard(&mut (block..block + 1), &mut uplink.pages);
         let is_overwritten =
-            server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
+            (server.segment.expired() >> pager) & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             let sent = uplink
                 .carried()

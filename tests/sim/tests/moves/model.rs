@@ -344,7 +344,7 @@ impl Model {
             return;
         };
         steps.add("cancel", |state| state.append(Entry::Cancel));
-        if state.proposed >> attempt & 1 == 1
+        if (state.proposed >> attempt) & 1 == 1
             || state.proposed != 0 && self.bug == Bug::SwitchOfAnyAttempt
         {
             steps.add("switch", |state| state.append(Entry::Switch));

@@ -1,8 +1,8 @@
-//! Changes of the servers that are in progress, as `mcomp health`, the page and the metrics show
-//! them.
+//! Describes the membership changes in progress (moving, adding or removing a server) for
+//! `mcomp health`, the web page and the metrics.
 //!
-//! The list of servers names each change. Its progress is in the status of the server that does the
-//! work.
+//! The server list in the metadata says which changes are under way. The progress of a copy comes
+//! from the status of the server that is doing it.
 
 use std::fmt;
 
@@ -14,37 +14,37 @@ use crate::members::{ServerMove, ServerRecord};
 use crate::meta::MembersReport;
 use crate::moves::{MovePhase, MoveProgress};
 
-/// A change in progress. `Display` describes it in a sentence.
+/// A membership change in progress. `Display` describes it in one line for an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberChange {
-    /// Its kind.
+    /// Whether a server is being moved, added or removed, or an old process is leaving.
     pub kind: ChangeKind,
-    /// Id of the server.
+    /// The ID of the affected server.
     pub server: u32,
-    /// Address of the process that comes or goes.
+    /// The address of the process that is joining or leaving the cluster.
     pub address: String,
-    /// The completed share, from 0 to 100.
+    /// How much of the change is complete, from 0 to 100.
     pub percent: u8,
-    /// The present step, or the event for which the change waits.
+    /// A description of the current step, or of what the change is waiting for.
     pub state: String,
 }
 
-/// Kind of a [`MemberChange`].
+/// The kind of a [`MemberChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
-    /// A server moves to another address.
+    /// A server is being moved to another address.
     Move,
-    /// A server is added.
+    /// A server is being added.
     Add,
-    /// The last server is removed.
+    /// The server with the highest ID is being removed.
     Remove,
-    /// The former process of a moved or removed server is still a member of Raft.
+    /// A server has been moved or removed, but its old process is still a Raft member.
     Leave,
 }
 
 impl ChangeKind {
-    /// All kinds.
+    /// Every kind of change.
     pub const ALL: [ChangeKind; 4] = [
         ChangeKind::Move,
         ChangeKind::Add,
@@ -52,7 +52,7 @@ impl ChangeKind {
         ChangeKind::Leave,
     ];
 
-    /// The word in JSON and in metrics.
+    /// Returns the name used in JSON and metrics.
     pub fn word(self) -> &'static str {
         match self {
             ChangeKind::Move => "move",
@@ -64,8 +64,11 @@ impl ChangeKind {
 }
 
 impl MemberChange {
-    /// All changes in `list`, for blocks with so many `replicas`. `statuses` are those of any
-    /// servers. Without the right one, a change shows less progress than it has.
+    /// Returns all changes that are in progress according to the server list. `replicas` is the
+    /// cluster's replication factor.
+    ///
+    /// `statuses` can come from any subset of the servers. If the status of the server doing the
+    /// work is missing, its change is still listed, but with too little progress.
     pub fn all(
         list: &MembersReport,
         replicas: u32,

@@ -1,28 +1,30 @@
-//! Chunk of a snapshot, sent by a snapshot process to the master. The master writes its bytes to
-//! the file unchanged.
+//! The body of a SNAPSHOT_CHUNK frame. Each snapshot process streams its server's memory to the
+//! snapshot master in chunks, and the master writes their bytes to the snapshot file without
+//! decoding them.
 
 use crate::{Malformed, limits};
 
-/// Length of the header of a chunk in bytes.
+/// The length of a chunk's header in bytes.
 const HEAD_LEN: usize = 24;
 
-/// A chunk. Its bytes remain in the frame.
+/// One contiguous range of memory in a snapshot, possibly compressed. It borrows its bytes from the
+/// frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk<'a> {
-    /// First address of the memory.
+    /// The start address of the memory range.
     pub addr: u64,
-    /// Length of the memory in bytes, at most [`limits::MAX_PAYLOAD`].
+    /// The uncompressed length of the range in bytes, at most [`limits::MAX_PAYLOAD`].
     pub length: u32,
-    /// CRC-32, as in the file.
+    /// The chunk's CRC-32, as it will be stored in the snapshot file.
     pub crc: u32,
-    /// Codec of `stored`, as in the file.
+    /// How `stored` is encoded: 0 for raw bytes, 1 for zstd, or 2 for a range of zeros.
     pub codec: u8,
-    /// The encoded bytes.
+    /// The encoded bytes, exactly as they will be stored in the snapshot file.
     pub stored: &'a [u8],
 }
 
 impl<'a> Chunk<'a> {
-    /// Encodes the header.
+    /// Encodes the chunk's header. In the frame, `stored` follows it.
     pub fn emit_head(&self) -> [u8; HEAD_LEN] {
         let mut head = [0; HEAD_LEN];
         head[..8].copy_from_slice(&self.addr.to_le_bytes());
@@ -32,7 +34,7 @@ impl<'a> Chunk<'a> {
         head
     }
 
-    /// Decodes the body of a frame.
+    /// Decodes the body of a SNAPSHOT_CHUNK frame. This checks the lengths, but not the CRC.
     pub fn parse(body: &'a [u8]) -> Result<Chunk<'a>, Malformed> {
         let (head, stored) = body
             .split_first_chunk::<HEAD_LEN>()

@@ -1,19 +1,21 @@
-//! The encoding of control bodies: postcard, without trailing bytes.
+//! Encodes and decodes the bodies of control messages with postcard.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::Malformed;
 
-/// Encodes a control body.
+/// Encodes the body of a control message.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    // Most messages are shorter. A buffer that grows from 0 would be allocated five times.
+    // Most messages fit in 128 bytes. Growing an empty buffer to that size would take five
+    // allocations.
     let room = Vec::with_capacity(128);
     postcard::to_extend(message, room)
         .expect("control messages hold nothing that postcard cannot encode")
 }
 
-/// Decodes a control body. Trailing bytes are an error.
+/// Decodes the body of a control message. Trailing bytes are an error, and any failure of postcard
+/// itself is reported as [`Malformed::Short`].
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Malformed> {
     match postcard::take_from_bytes(body) {
         Ok((message, [])) => Ok(message),

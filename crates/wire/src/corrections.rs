@@ -1,26 +1,30 @@
-//! Corrections: the last part of the reply to a large read.
+//! Corrections, which form the second frame of the reply to a large read.
 //!
-//! The kernel sends such a read straight from the segment, so bytes may change while they are sent.
-//! The last part then has the blocks that have changed, each as it was at one instant.
+//! To avoid a copy, the server lets the kernel send a large read straight from the segment, so a
+//! concurrent write can change the bytes while they are being sent. The server therefore follows up
+//! with a consistent copy of each block that changed. Once the client has applied these
+//! corrections, every block has been read atomically.
 
 use crate::Malformed;
 
-/// Length of the header of a correction: offset and length, 4 bytes each.
+/// The length of a correction's header in bytes: a 4-byte offset and a 4-byte length.
 pub const CORRECTION_HEAD_LEN: usize = 8;
 
-/// Corrections in ascending order, read in place from the frame. They do not overlap.
+/// A validated list of byte ranges that replace parts of a large read, borrowed from the frame. The
+/// ranges are in ascending order and don't overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Corrections<'a>(&'a [u8]);
 
 impl<'a> Corrections<'a> {
-    /// Appends the header of a correction. The caller appends its `len` bytes. `offset` counts from
-    /// the first byte of the read.
+    /// Appends the header of a correction, after which the caller must append `len` bytes. `offset`
+    /// is relative to the start of the read.
     pub fn emit_head(offset: u32, len: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(&offset.to_le_bytes());
         out.extend_from_slice(&len.to_le_bytes());
     }
 
-    /// Parses the corrections of a read of `len` bytes.
+    /// Parses the corrections for a read of `len` bytes, and checks that they are non-empty, in
+    /// ascending order, and inside the read.
     pub fn parse(body: &'a [u8], len: usize) -> Result<Corrections<'a>, Malformed> {
         let mut rest = body;
         let mut end = 0;
@@ -38,7 +42,8 @@ impl<'a> Corrections<'a> {
         Ok(Corrections(body))
     }
 
-    /// Applies the corrections to the bytes of the read. `target` has the length of the read.
+    /// Overwrites the corrected ranges in `target`, which must contain the whole result of the
+    /// read.
     pub fn apply(self, target: &mut [u8]) {
         let mut rest = self.0;
         while let Some((offset, bytes, next)) = split(rest) {
@@ -48,7 +53,8 @@ impl<'a> Corrections<'a> {
     }
 }
 
-/// Splits a body into the offset and the bytes of the first correction, and the rest.
+/// Splits off the first correction. Returns its offset, its bytes and the rest of the body, or
+/// `None` if the body is too short.
 fn split(body: &[u8]) -> Option<(usize, &[u8], &[u8])> {
     let (head, rest) = body.split_first_chunk::<CORRECTION_HEAD_LEN>()?;
     let [offset, len] = [0, 4].map(|at| {

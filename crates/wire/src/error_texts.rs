@@ -1,50 +1,52 @@
-//! Sentences of rejections that the receiving program reads as well.
+//! Error messages that the receiving program has to parse.
 //!
-//! The body of a rejection is a sentence for the user, and programs decide by the status. For the
-//! rejections here, the status is not precise enough. So each sentence is written and read in this
-//! file only.
+//! Normally, the body of an error reply is only shown to the user, and programs act on the status
+//! code. For the handshake errors in this module, the status isn't specific enough. We format and
+//! parse each message in this one place, so that both sides stay in sync.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
-/// Sentence of DENIED for a HELLO without a nonce, from a process that has a secret.
+/// The message of the DENIED reply that a process with a shared secret sends to a client whose
+/// HELLO doesn't start authentication (it contains no nonce).
 pub const SECRET_REQUIRED: &str = "this server requires authentication: set security.secret_file";
 
-/// Whether `message` is [`SECRET_REQUIRED`] or its beginning. The sender cuts it to the bytes that
-/// it has received.
+/// Whether `message` is [`SECRET_REQUIRED`] or a prefix of it. The message can be truncated,
+/// because a server never sends an unauthenticated client more bytes than it has received.
 pub fn is_secret_required(message: &str) -> bool {
     SECRET_REQUIRED.starts_with(message)
 }
 
-/// Sentence of WRONG_CLUSTER: the difference between a HELLO and the mcomp.cfg of the process that
-/// rejects it.
+/// The message of a WRONG_CLUSTER reply to HELLO. It says which setting differs between the client
+/// and the process that rejected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// Name of the cluster, at a server.
+    /// A server and its client disagree on the cluster's name.
     Cluster(Sides<String>),
-    /// Id of the server.
+    /// The client expected a server with a different ID at this address.
     Server(Sides<u32>),
-    /// Number of replicas.
+    /// The two sides disagree on the number of replicas per block.
     Replicas(Sides<u32>),
-    /// Bytes of each server.
+    /// The two sides disagree on the bytes of memory per server.
     Size(Sides<u64>),
-    /// Any of the values that a snapshot process compares.
+    /// A snapshot process rejected the client. It reports all three settings that it compares, at
+    /// least one of which differs.
     Snapshotter {
-        /// Id of its server.
+        /// The ID of the snapshot process, which is also its server's ID.
         id: Sides<u32>,
-        /// Name of the cluster.
+        /// The cluster's name.
         cluster: Sides<String>,
-        /// Bytes of each server.
+        /// The bytes of memory per server.
         k: Sides<u64>,
     },
 }
 
-/// A value on both sides of a connection.
+/// The value of one setting on each side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sides<T> {
-    /// Value of the process that has received the HELLO.
+    /// The value at the server or snapshot process that received the HELLO.
     pub process: T,
-    /// Value in the HELLO.
+    /// The value that the client sent in its HELLO.
     pub client: T,
 }
 
@@ -55,7 +57,8 @@ impl<T: PartialEq> Sides<T> {
     }
 }
 
-// Templates of the sentences. Each `{}` is a value, and text follows it.
+// Templates for both formatting and parsing the messages. Each `{}` stands for a value, and must be
+// followed by literal text so that the parser can find where the value ends.
 const CLUSTER: &str = "the cluster's name is \"{}\" here and \"{}\" in the mcomp.cfg of the client";
 const SERVER: &str = "the server's id is {} here and {} in the mcomp.cfg of the client";
 const REPLICAS: &str = "the number of replicas is {} here and {} in the mcomp.cfg of the client";
@@ -65,8 +68,8 @@ const SNAPSHOTTER: &str = "this is snapshot process {} of cluster \"{}\" with {}
                            with {} bytes on each server: use the same mcomp.cfg on both sides";
 
 impl Mismatch {
-    /// Reads the sentence, which may be a part of a longer `text`. Special characters in names stay
-    /// escaped.
+    /// Searches `text` for a mismatch message and parses it. Special characters in a cluster name
+    /// are not unescaped.
     pub fn find(text: &str) -> Option<Mismatch> {
         if let Some([process, client]) = scan(CLUSTER, text) {
             return Some(Mismatch::Cluster(parse(process, client)?));
@@ -91,8 +94,8 @@ impl Mismatch {
 
 impl Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The client chooses its name freely, and control characters could change the user's
-        // terminal.
+        // Escape the cluster name that the client sent. It can be any string, and control
+        // characters in it could manipulate the terminal that displays this message.
         match self {
             Mismatch::Cluster(name) => {
                 fill(f, CLUSTER, &[&name.process, &name.client.escape_debug()])
@@ -119,7 +122,7 @@ impl Display for Mismatch {
     }
 }
 
-/// Writes `template` with `values` in the places of its `{}`.
+/// Writes `template`, replacing each `{}` with the next of `values`.
 fn fill(f: &mut fmt::Formatter<'_>, template: &str, values: &[&dyn Display]) -> fmt::Result {
     let mut parts = template.split("{}");
     for (value, before) in values.iter().zip(&mut parts) {
@@ -131,7 +134,7 @@ fn fill(f: &mut fmt::Formatter<'_>, template: &str, values: &[&dyn Display]) -> 
     Ok(())
 }
 
-/// Finds `template` in `text`, and returns the values in the places of its `{}`.
+/// Finds a match for `template` in `text`, and returns the substring that matched each `{}`.
 fn scan<'t, const N: usize>(template: &str, text: &'t str) -> Option<[&'t str; N]> {
     let mut parts = template.split("{}");
     let (_, mut rest) = text.split_once(parts.next()?)?;

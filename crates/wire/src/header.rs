@@ -1,45 +1,53 @@
-//! Header of a frame.
+//! The fixed-size header that starts every frame.
 //!
-//! [`Header::parse`] checks the magic number, the version, the checksum, the flags and the maximum
-//! length. It accepts unknown kinds, so that their sender gets an error message and the connection
-//! continues.
+//! [`Header::parse`] checks the magic number, version, checksum, flags and body length. It doesn't
+//! check the frame's kind, so that the receiver can answer an unknown kind with an error reply to
+//! that particular request.
 
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::{Status, limits};
 
-/// First bytes of each frame.
+/// The magic bytes at the start of every frame.
 pub const MAGIC: [u8; 4] = *b"MCMP";
 
-/// Protocol version of this crate.
+/// The protocol version that this build speaks.
 pub const VERSION: u8 = crate::versions::Formats::NEWEST.protocol;
 
-/// Length of a header in bytes.
+/// The length of a frame header in bytes.
 pub const HEADER_LEN: usize = 48;
 
-/// Bits of [`Header::flags`].
+/// The bits of [`Header::flags`].
+///
+/// The flags `FENCED`, `OWNED` and `RETRY_ID` each add a prefix to the body of a data request. The
+/// prefixes appear in that order.
 pub mod flags {
-    /// The frame is a reply to the request with the same id.
+    /// The frame is the reply to the request with the same request ID.
     pub const REPLY: u16 = 1 << 0;
-    /// `body_crc` is the checksum of the body. The handshake decides whether frames have one.
+    /// The header's `body_crc` field contains the body's checksum. Whether bodies are checksummed
+    /// is negotiated in the handshake.
     pub const CHECKSUM: u16 = 1 << 1;
-    /// Another frame of the same reply follows.
+    /// The reply continues in another frame.
     pub const MORE: u16 = 1 << 2;
-    /// A MAC follows the body. The handshake decides whether frames have one, and `length` does not
-    /// include it.
+    /// A message authentication code follows the body, and is not counted in the header's `length`.
+    /// Whether frames carry one is negotiated in the handshake.
     pub const MAC: u16 = 1 << 3;
-    /// A fencing token precedes the body of the data request. `length` includes it.
+    /// The body of this data request starts with a fencing token, which is counted in the header's
+    /// `length`.
     pub const FENCED: u16 = 1 << 4;
-    /// A retry id precedes the body of the data request, after the fencing token and the
-    /// generation. `length` includes it.
+    /// The body of this data request is prefixed with a retry ID, which lets any replica recognize
+    /// a duplicate. The ID comes after the fencing token and the generation, if present, and is
+    /// counted in the header's `length`.
     pub const RETRY_ID: u16 = 1 << 5;
-    /// The generation of an allocation precedes the body of the data request, after the fencing
-    /// token. `length` includes it.
+    /// The body of this data request is prefixed with an allocation's generation (its unique ID),
+    /// so that the server rejects the request if the allocation has been freed. The generation
+    /// comes after the fencing token, if present, and is counted in the header's `length`.
     pub const OWNED: u16 = 1 << 6;
-    /// A replica may have executed the data request before, under the same retry id.
+    /// This data request is a retry, and some replica may already have executed it under the same
+    /// retry ID. The server then searches its whole history of results for the first attempt.
     pub const REPEATED: u16 = 1 << 7;
-    /// All known flags. A frame with an unknown flag is rejected.
+    /// All defined flags. A frame with any other flag is rejected.
     pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID | OWNED | REPEATED;
 }
 
@@ -63,30 +71,32 @@ struct RawHeader {
 const _: () = assert!(size_of::<RawHeader>() == HEADER_LEN);
 const CRC_AT: usize = HEADER_LEN - 4;
 
-/// A decoded header.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// Number of the [`crate::Kind`].
+    /// The frame's [`crate::Kind`] as a raw number, which may be unknown to this build.
     pub kind: u8,
-    /// Bits of [`flags`].
+    /// A combination of the bits in [`flags`].
     pub flags: u16,
-    /// Id of the request, which grows within a session. The reply has the same, and so has a
-    /// repeated request.
+    /// The request's ID, which increases within a client's session. The reply echoes it, and a
+    /// resent request reuses it.
     pub request_id: u64,
-    /// Restore epoch of the sender. A server rejects data requests of another epoch.
+    /// The restore epoch as the sender knows it. The epoch rises each time a snapshot is restored,
+    /// and a server rejects data requests from any other epoch.
     pub restore_epoch: u64,
-    /// Newest snapshot epoch that the sender knows; 0 from clients.
+    /// In a server's reply, its current snapshot epoch, for information only. Must be 0 in
+    /// requests.
     pub cut_epoch: u64,
-    /// Length of the body in bytes.
+    /// The length of the body in bytes.
     pub length: u32,
-    /// Number of the [`Status`]; 0 in requests.
+    /// In a reply, the [`Status`] as a raw number. Must be 0 in requests.
     pub status: u16,
-    /// CRC-32 of the body with [`flags::CHECKSUM`], otherwise 0.
+    /// The CRC-32 of the body if [`flags::CHECKSUM`] is set, otherwise 0.
     pub body_crc: u32,
 }
 
-/// Reason why a frame is invalid. The start of the next frame is then unknown, so the connection is
-/// closed.
+/// Why a frame is invalid. After such an error the receiver can't trust the byte stream any more,
+/// so it closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -96,45 +106,46 @@ pub enum FrameError {
     /// The peer uses another protocol version.
     #[error("unsupported protocol version {0}; this side speaks {VERSION}")]
     Version(u8),
-    /// The checksum of the header is wrong.
+    /// The header's checksum doesn't match.
     #[error("wrong header checksum: computed {found:#010x}, but the frame says {expected:#010x}")]
     HeaderChecksum {
-        /// Computed checksum.
+        /// The checksum that we computed.
         found: u32,
-        /// Checksum in the frame.
+        /// The checksum that the frame contains.
         expected: u32,
     },
-    /// A flag is unknown, or a reserved field is not 0.
+    /// The header contains an unknown flag, or its reserved field is not 0.
     #[error("unknown flags {0:#06x}")]
     Flags(u16),
-    /// The body is too long.
+    /// The body is longer than the receiver allows.
     #[error("body of {length} bytes; at most {max} are allowed here")]
     TooLong {
-        /// Length in the header.
+        /// The body length that the header announces, in bytes.
         length: u32,
-        /// The limit.
+        /// The maximum body length in bytes.
         max: usize,
     },
-    /// The header belongs to a reply, or the agreed checksum is missing.
+    /// We expected a request, but the header is marked as a reply or lacks the body checksum that
+    /// was negotiated.
     #[error(
         "not a request: it has a status, a cut epoch or the flags of a reply, or no body checksum"
     )]
     NotARequest,
-    /// The MAC is wrong, missing or unexpected.
+    /// The frame's message authentication code is wrong, missing or unexpected.
     #[error("the frame's MAC {0}")]
     Mac(&'static str),
-    /// The checksum of the body is wrong.
+    /// The body's checksum doesn't match.
     #[error("wrong body checksum: computed {found:#010x}, but the frame says {expected:#010x}")]
     BodyChecksum {
-        /// Computed checksum.
+        /// The checksum that we computed.
         found: u32,
-        /// Checksum in the frame.
+        /// The checksum that the frame contains.
         expected: u32,
     },
 }
 
 impl FrameError {
-    /// Status of the reply to such a frame.
+    /// Returns the status of the error reply that is sent before the connection is closed.
     pub fn status(&self) -> Status {
         match self {
             FrameError::Version(_) => Status::Version,
@@ -149,7 +160,7 @@ impl FrameError {
 }
 
 impl Header {
-    /// Decodes and checks a header.
+    /// Decodes and validates a frame header.
     #[inline]
     pub fn parse(bytes: &[u8; HEADER_LEN]) -> Result<Header, FrameError> {
         let raw =
@@ -182,7 +193,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Encodes the header with its checksum.
+    /// Encodes the header, including its checksum.
     #[inline]
     pub fn emit(&self) -> [u8; HEADER_LEN] {
         let mut raw = RawHeader {
@@ -204,7 +215,8 @@ impl Header {
         zerocopy::transmute!(raw)
     }
 
-    /// Rejects a body longer than `max`, before memory is allocated for it.
+    /// Fails if the announced body is longer than `max` bytes. Call this before allocating a buffer
+    /// for the body.
     #[inline]
     pub fn check_length(&self, max: usize) -> Result<(), FrameError> {
         if self.length as usize > max {
@@ -216,7 +228,7 @@ impl Header {
         Ok(())
     }
 
-    /// Checks the checksum of the body, if there is one.
+    /// Verifies the body's checksum, if the frame carries one.
     #[inline]
     pub fn check_body(&self, body: &[u8]) -> Result<(), FrameError> {
         if self.flags & flags::CHECKSUM == 0 {
@@ -232,7 +244,7 @@ impl Header {
         Ok(())
     }
 
-    /// Sets the length of `body`, and its checksum if `checksum` is true.
+    /// Fills in the header's body length and, if `checksum` is true, the body's checksum.
     #[inline]
     pub fn for_body(mut self, body: &[u8], checksum: bool) -> Header {
         debug_assert!(
@@ -248,7 +260,7 @@ impl Header {
         self
     }
 
-    /// Like [`Header::for_body`], for a body in several parts.
+    /// Like [`Header::for_body`], for a body that is the concatenation of `parts`.
     pub fn for_parts(mut self, parts: &[&[u8]], checksum: bool) -> Header {
         self.length = parts.iter().map(|part| part.len()).sum::<usize>() as u32;
         if checksum {
@@ -262,8 +274,8 @@ impl Header {
         self
     }
 
-    /// Rejects a header that is not one of a request. `checksum` tells whether bodies must have a
-    /// checksum.
+    /// Checks that this is a valid header for a request, as opposed to a reply. `checksum` says
+    /// whether the handshake made body checksums mandatory.
     #[inline]
     pub fn check_request(&self, checksum: bool) -> Result<(), FrameError> {
         let is_reply = self.flags & (flags::REPLY | flags::MORE) != 0
@@ -283,17 +295,18 @@ impl Header {
     }
 }
 
-/// CRC-32 of a few bytes. A new `Hasher` detects the features of the processor, which would take a
-/// third of the time.
+/// Computes the CRC-32 of a short input, such as a header. We clone a cached `Hasher`, because
+/// creating one detects the CPU's features, which would take a third of the total time.
 fn checksum(bytes: &[u8]) -> u32 {
-    // The child of a fork could wait for ever for the lock of a lazy static.
+    // This is a thread-local because a lazily initialized static takes a lock. A forked child could
+    // inherit that lock while it is held, and wait for it forever.
     thread_local!(static EMPTY: crc32fast::Hasher = crc32fast::Hasher::new());
     let mut hasher = EMPTY.with(Clone::clone);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-/// CRC-32 (IEEE 802.3) of a body.
+/// Computes the CRC-32 (IEEE 802.3) of a frame body.
 pub fn body_checksum(body: &[u8]) -> u32 {
     crc32fast::hash(body)
 }

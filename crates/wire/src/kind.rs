@@ -1,6 +1,7 @@
-//! Kinds of frames, roles of clients, and operations on numbers.
+//! The enums that are sent as one-byte codes: frame kinds, client roles, atomic and accumulate
+//! operations, and element types.
 //!
-//! A number never changes its meaning after a release.
+//! Once a code has been released, its meaning never changes.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,16 +16,16 @@ macro_rules! numbered {
         pub enum $name { $($(#[$vmeta])* $variant = $number,)* }
 
         impl $name {
-            /// All values in the order of their numbers.
+            /// All variants, in ascending order of their wire codes.
             pub const ALL: &'static [$name] = &[$($name::$variant,)*];
 
-            /// Returns the value with this number.
+            /// Returns the variant with this wire code, or `None` if the code is unknown.
             #[inline]
             pub fn from_wire(number: u8) -> Option<$name> {
                 match number { $($number => Some($name::$variant),)* _ => None }
             }
 
-            /// Its name in logs, metrics and JSON.
+            /// Returns the name used in logs, metrics and JSON.
             pub fn word(self) -> &'static str {
                 match self { $($name::$variant => $text,)* }
             }
@@ -39,227 +40,280 @@ macro_rules! numbered {
 }
 
 numbered! {
-    /// The kind of a frame.
+    /// The kind of a frame, which determines the format of its body. Comments and documents write
+    /// kinds in capitals, such as HELLO or CUT_PREPARE.
+    ///
+    /// Unless noted otherwise, a request gets one reply of the same kind. Codes 0x10 to 0x1f are
+    /// data requests, which clients send to servers; [`crate::Request`] describes their fields and
+    /// replies.
     Kind {
-        /// Reply to an invalid frame. The connection is closed after it.
+        /// The last frame before a server or snapshot process closes the connection, for example
+        /// because it received an invalid frame. The body is an error message.
         Error = 0x00 "error",
-        /// First frame on a connection: cluster, role and features.
+        /// The client's first frame on every connection, a [`crate::control::Hello`]. The reply is
+        /// a [`crate::control::Welcome`], or a CHALLENGE frame if authentication is required.
         Hello = 0x01 "hello",
-        /// Last frame of a client that closes its session. Has no reply.
+        /// The last frame from a client that is disconnecting for good, which lets the server
+        /// discard the replies that it has cached for retries. There is no reply.
         Bye = 0x02 "bye",
-        /// Reply to HELLO of a server that has a secret.
+        /// The reply to HELLO from a server that requires authentication, a
+        /// [`crate::control::Challenge`]. The client answers it with PROVE.
         Challenge = 0x03 "challenge",
-        /// Proof of a key. The reply is a WELCOME.
+        /// The client's answer to CHALLENGE, a [`crate::control::Prove`], which shows that it knows
+        /// the key for its role. The reply is a [`crate::control::Welcome`].
         Prove = 0x04 "prove",
-        /// Reads a range.
+        /// Reads a range of memory.
         Read = 0x10 "read",
-        /// Writes bytes.
+        /// Writes bytes to a range of memory.
         Write = 0x11 "write",
-        /// Sets all bytes of a range to one value.
+        /// Sets every byte of a memory range to the same value.
         Fill = 0x12 "fill",
-        /// Copies a range within one server.
+        /// Copies a memory range to another address on the same server.
         Copy = 0x13 "copy",
-        /// Finds the first byte that differs from the given ones.
+        /// Compares a memory range with the bytes in the request, and returns the first difference.
         Compare = 0x14 "compare",
-        /// Computes the CRC-32 of a range.
+        /// Computes the CRC-32 of a memory range.
         Checksum = 0x15 "checksum",
-        /// Atomic operation on 8 bytes; see [`AtomicOp`].
+        /// Applies an [`AtomicOp`] to an 8-byte word, and returns the previous value.
         Atomic = 0x16 "atomic",
-        /// Compare-and-swap of 16 bytes.
+        /// Performs a 16-byte compare-and-swap, and returns the previous value.
         Cas16 = 0x17 "cas16",
-        /// Reads several ranges.
+        /// Reads several memory ranges in one request.
         ReadV = 0x18 "readv",
-        /// Writes several ranges.
+        /// Writes several memory ranges in one request.
         WriteV = 0x19 "writev",
-        /// Executes several requests.
+        /// Executes several data requests, and returns all their replies in one frame.
         Batch = 0x1a "batch",
-        /// Reads a range of one replica with the ballots of its blocks.
+        /// Reads a memory range from a single replica, along with the Paxos ballot of each block.
+        /// The client compares the ballots from a majority of the replicas.
         ReadReplica = 0x1b "read_replica",
-        /// Writes bytes of the connection's staging buffer.
+        /// Like WRITE, but the server takes the bytes from the shared memory buffer that a local
+        /// client has set up with STAGE.
         WriteStaged = 0x1c "write_staged",
-        /// Combines the elements of several ranges with operands; see [`crate::Accumulation`].
+        /// Updates the numbers in several memory ranges elementwise, by sum, minimum or maximum
+        /// with the operands in the request. See [`crate::Accumulation`].
         Accumulate = 0x1d "accumulate",
-        /// Returns the status of a server.
+        /// Asks a server for its [`crate::control::ServerStatus`]. The request is empty.
         Status = 0x20 "status",
-        // 0x21 is retired and must not be reused.
-        /// Creates a staging buffer for the connection.
+        // The code 0x21 is retired and must not be reused.
+        /// Sent by a client on the server's machine to get a *staging buffer*: shared memory
+        /// through which it can pass large writes. The reply carries the buffer's file descriptor.
         Stage = 0x22 "stage",
-        /// Sleeps until a word meets a condition, and returns it: a [`crate::control::Wait`].
+        /// Asks a server to wait until a word of memory meets a condition, like a futex wait. The
+        /// body is a [`crate::control::Wait`], and the reply is the word's value.
         Wait = 0x24 "wait",
-        /// Lets each WAIT for an address read its word again.
+        /// Asks a server to wake the WAIT requests for an address, so that they check their word
+        /// again. The body is a [`crate::control::Notify`].
         Notify = 0x25 "notify",
-        /// Returns the status of a server, and the places and durations of its requests.
+        /// Sent by `mcomp top` and the web page to poll a server. The reply is a
+        /// [`crate::control::Activity`]: the server's status, its request latencies, and which
+        /// parts of its memory are being written.
         Activity = 0x2c "activity",
-        /// To a snapshot process: lists the newest snapshots in its folder.
+        /// Asks a snapshot process for the newest snapshots in its folder. The reply is a list of
+        /// [`crate::control::ListedSnapshot`], newest first.
         SnapshotList = 0x2d "snapshot_list",
-        /// Snapshot: joins a cut.
+        /// Sent by the snapshot master to each server, to prepare it for the cut (the instant that
+        /// the snapshot captures). The reply is a [`crate::control::CutPrepared`].
         CutPrepare = 0x30 "cut_prepare",
-        /// Snapshot: switches to the new epoch and withholds replies.
+        /// Sent by the snapshot master once all servers are prepared. The server switches to the
+        /// new snapshot epoch, and withholds its replies to clients until CUT_RELEASE.
         CutSwitch = 0x31 "cut_switch",
-        /// Snapshot: all servers have switched, so replies are sent again.
+        /// Sent by the snapshot master once all servers have switched to the new snapshot epoch, so
+        /// that they resume replying to clients. The reply is a [`crate::control::CutReleased`].
         CutRelease = 0x32 "cut_release",
-        /// Snapshot: ends the cut and frees the shadow pages.
+        /// Sent by the snapshot master when a snapshot has been copied or has failed. The server
+        /// frees the old block contents that it was preserving for the snapshot.
         CutEnd = 0x33 "cut_end",
-        /// Snapshot: all servers have switched, so replicated blocks are updated.
+        /// Sent by the snapshot master between CUT_SWITCH and CUT_RELEASE if the memory is
+        /// replicated. The server brings the replicas that will be copied from it up to date.
         CutSync = 0x34 "cut_sync",
-        /// Snapshot: fetches most stores of pagers before CUT_PREPARE.
+        /// Sent by the snapshot master before CUT_PREPARE. The server collects most dirty blocks
+        /// from other machines' caches in advance, which shortens the time for which the snapshot
+        /// pauses their programs.
         CutDrain = 0x35 "cut_drain",
-        /// Restore: closes the memory to all other connections.
+        /// Starts a restore. The server then rejects data requests from all other connections,
+        /// while the sender overwrites the memory with a snapshot.
         RestoreBegin = 0x38 "restore_begin",
-        /// Restore: opens the memory under a new restore epoch.
+        /// Completes a restore. The server serves clients again under a new restore epoch, which
+        /// invalidates all older connections.
         RestoreEnd = 0x39 "restore_end",
-        /// Restore: opens the unchanged memory.
+        /// Cancels a restore that hasn't written anything yet, so that the server serves its
+        /// unchanged memory again.
         RestoreAbort = 0x3a "restore_abort",
-        /// Serves the present memory of this server in place of lost memory.
+        /// An operator's request that a server that has lost its memory serve its new, empty memory
+        /// instead. A restore also sends this, to stop replicas from waiting for a rebuild that has
+        /// become impossible.
         AcceptLoss = 0x3b "accept_loss",
-        /// Restore: ends all mappings, and leaves the memory unchanged.
+        /// Sent during a restore, before the first write. The server revokes all programs' mappings
+        /// of its memory, but leaves the contents unchanged.
         RestoreRevoke = 0x3c "restore_revoke",
-        /// Restore: makes written blocks lost.
+        /// Sent during a restore to poison the blocks that were unreadable when the snapshot was
+        /// taken, so that they are unreadable again.
         RestorePoison = 0x3d "restore_mark",
-        /// To the master: creates a snapshot.
+        /// Asks the snapshot master to take a snapshot. It streams SNAPSHOT_PROGRESS frames, and
+        /// finishes with a [`crate::control::SnapshotCreated`].
         SnapshotCreate = 0x40 "snapshot_create",
-        /// To a snapshot process: copies its server's segment as of a cut.
+        /// Sent by the snapshot master to a snapshot process, which streams back its server's
+        /// memory as it was at the snapshot's instant. The body is a
+        /// [`crate::control::SnapshotCollect`].
         SnapshotCollect = 0x41 "snapshot_collect",
-        /// To a snapshot process: returns its status.
+        /// Asks a snapshot process for its [`crate::control::SnapshotterStatus`].
         SnapshotStatus = 0x42 "snapshot_status",
-        /// Progress, in the reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.
+        /// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.
         SnapshotProgress = 0x43 "snapshot_progress",
-        /// A chunk, in the reply to SNAPSHOT_COLLECT.
+        /// A [`crate::Chunk`] of memory within the streamed reply to SNAPSHOT_COLLECT.
         SnapshotChunk = 0x44 "snapshot_chunk",
-        /// Poisoned blocks, in the reply to SNAPSHOT_COLLECT.
+        /// A list of poisoned (unreadable) blocks within the streamed reply to SNAPSHOT_COLLECT.
         SnapshotPoison = 0x45 "snapshot_marks",
-        /// To a snapshot process: returns the names of all snapshot files in its folder.
+        /// Asks a snapshot process for the names of all snapshot files in its folder.
         SnapshotNames = 0x46 "snapshot_names",
-        /// To a snapshot process: reads bytes of a snapshot file in its folder.
+        /// Asks a snapshot process for a byte range of a snapshot file in its folder. The body is a
+        /// [`crate::control::SnapshotRead`].
         SnapshotRead = 0x47 "snapshot_read",
-        /// Changes the metadata: a [`crate::meta::CommandRequest`]. The reply is a
-        /// [`crate::meta::CommandReply`].
+        /// Asks any server to change the metadata through the Raft log. The body is a
+        /// [`crate::meta::CommandRequest`], and the reply is a [`crate::meta::CommandReply`].
         Command = 0x50 "command",
-        /// Reads the metadata: a [`crate::meta::Query`]. The reply is a
-        /// [`crate::meta::QueryResult`].
+        /// Asks any server to read the metadata. The body is a [`crate::meta::Query`], and the
+        /// reply is a [`crate::meta::QueryResult`].
         Query = 0x51 "query",
-        /// Waits until the server has applied a log entry to its memory.
+        /// Asks a server to reply once a Raft log entry has taken effect in its memory, for example
+        /// once a new allocation has been zeroed. The body is a [`crate::control::AwaitApplied`].
         Await = 0x52 "await",
-        /// Returns the milliseconds for which the server may wait for a dead pager.
+        /// Asks a server how many milliseconds it might need to revoke a mapping, which can involve
+        /// waiting for a dead pager's lease to expire. Clients add this to their timeouts for AWAIT
+        /// and RESTORE_REVOKE.
         RevocationTime = 0x53 "revocation_time",
-        /// A [`crate::recover::RecoverStep`]. The reply is a [`crate::recover::LogReport`].
+        /// Sent by `mcomp member recover` to replace a lost metadata log. The body is a
+        /// [`crate::recover::RecoverStep`], and the reply is a [`crate::recover::LogReport`].
         Recover = 0x5f "recover",
-        /// Between servers: part of a message about the metadata. Has no reply.
+        /// Carries metadata traffic between servers, mainly Raft messages. The body is a
+        /// [`crate::meta::PeerFragment`]. There is no reply.
         Peer = 0x60 "peer",
-        /// Between servers: messages about replicated blocks. Has no reply.
+        /// Carries Paxos messages about replicated blocks between servers; see [`crate::replica`].
+        /// The frame itself gets no reply.
         Replicas = 0x61 "replicas",
-        /// From server to server, before the first message: which server has opened this
-        /// connection.
+        /// Sent by a server that has connected to another server, to say who it is before it sends
+        /// PEER or REPLICAS frames. The body is a [`crate::control::Identify`].
         Identify = 0x62 "identify",
-        /// Asks the server at an address whether it has opened the connection with this token.
+        /// Verifies an IDENTIFY. Its receiver connects to the address of the claimed server, and
+        /// asks whether the token really came from there. The reply is empty, or DENIED.
         ConfirmIdentity = 0x63 "confirm_identity",
-        /// From the target of a move to its source: a [`crate::moves::CopyRequest`].
+        /// Sent by a server's new process to its old process, to copy the memory while the server
+        /// moves to another address. The body is a [`crate::moves::CopyRequest`].
         MoveCopy = 0x68 "move_copy",
-        /// From a cluster's only server to the target of its move: the id of the cluster, and its
-        /// list of servers.
+        /// Sent by a cluster's only server to the process that is going to replace it, which would
+        /// otherwise start a cluster of its own. The body contains the cluster ID and the server
+        /// list, and the reply is empty.
         MoveInvite = 0x69 "move_invite",
-        /// Makes the connection the link of a pager: a [`crate::mapping::Attach`].
+        /// Sent by a pager to register with a server and dedicate this connection to mapped memory.
+        /// The body is a [`crate::mapping::Attach`].
         PagerAttach = 0x70 "pager_attach",
-        /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the
-        /// server.
+        /// Carries a batch of messages from a pager to a server. The reply confirms the batch,
+        /// renews the pager's lease, and carries the server's messages for the pager.
         PagerExchange = 0x71 "pager_exchange",
-        /// Messages to a pager between two exchanges, without a request. The pager begins an
-        /// exchange after it.
+        /// An unsolicited batch of messages from a server to a pager, sent while no PAGER_EXCHANGE
+        /// is in flight. The pager responds by starting a new exchange.
         PagerPush = 0x72 "pager_push",
-        /// Returns a [`crate::mapping::MappingsReport`].
+        /// Asks a server which programs map its memory. The reply is a
+        /// [`crate::mapping::MappingsReport`].
         Mappings = 0x73 "mappings",
-        /// Gives up the expired pagers with writable blocks, and serves the older bytes of these
-        /// and of lost blocks.
+        /// An operator's request to accept the loss of stores that were never written back. The
+        /// server expels the pagers whose lease expired while they held writable blocks, and makes
+        /// those blocks, and any lost earlier, readable again with their older contents.
         AcceptLostBlocks = 0x74 "accept_lost_blocks",
-        /// Returns whether a mapping with a tag may exist.
+        /// Asks a server whether a mapping with a given [`crate::mapping::MappingSpec::tag`] might
+        /// still exist. The reply is a `bool`, and only `false` is certain.
         IsMapped = 0x75 "is_mapped",
     }
 }
 
 impl Kind {
-    /// Whether this is a data request: its number is between 0x10 and 0x1f.
+    /// Whether this kind is a data request, meaning one that reads or writes memory.
     pub fn is_data(self) -> bool {
         matches!(self as u8, 0x10..=0x1f)
     }
 }
 
 numbered! {
-    /// Role of a client. With a secret, each role has its own key. Without one, the role is not
-    /// verified.
+    /// The role that a client declares in its HELLO, which determines the requests it may send.
+    ///
+    /// If the cluster has a secret, each role has its own key. Otherwise, the node and admin roles
+    /// are limited to local processes that run as root or as the server's user.
     Role {
-        /// Program that uses the memory.
+        /// An application that uses the memory.
         Client = 1 "client",
-        /// Snapshot process, or another server.
+        /// Another process of the cluster: a server or a snapshot process.
         Node = 2 "node",
-        /// Command of an operator.
+        /// An administrative command run by an operator.
         Admin = 3 "admin",
     }
 }
 
 numbered! {
-    /// Atomic operation on 8 bytes. Arithmetic wraps around; `min` and `max` compare unsigned
-    /// numbers.
+    /// An atomic operation on an 8-byte word. Addition wraps around, and `Min` and `Max` compare
+    /// the values as unsigned.
     AtomicOp {
-        /// Sets `operand` if the value is `expected`.
+        /// Compare-and-swap: stores the operand only if the word equals the expected value.
         CompareExchange = 1 "cas",
-        /// Adds `operand`.
+        /// Adds the operand to the word.
         Add = 2 "add",
-        /// Sets `operand`.
+        /// Replaces the word with the operand.
         Swap = 3 "swap",
-        /// Bitwise and.
+        /// Bitwise AND with the operand.
         And = 4 "and",
-        /// Bitwise or.
+        /// Bitwise OR with the operand.
         Or = 5 "or",
-        /// Bitwise exclusive or.
+        /// Bitwise XOR with the operand.
         Xor = 6 "xor",
-        /// Minimum.
+        /// Keeps the smaller of the word and the operand.
         Min = 7 "min",
-        /// Maximum.
+        /// Keeps the larger of the word and the operand.
         Max = 8 "max",
     }
 }
 
 numbered! {
-    /// Operation that combines an element of the memory with an operand. Integers wrap around, and
-    /// NaN propagates.
+    /// How an ACCUMULATE request combines each element in memory with its operand. Integers wrap
+    /// around, and NaN propagates.
     AccumulateOp {
-        /// Sum.
+        /// Adds the operand to the element.
         Add = 1 "add",
-        /// Minimum.
+        /// Keeps the smaller of the element and the operand.
         Min = 2 "min",
-        /// Maximum.
+        /// Keeps the larger of the element and the operand.
         Max = 3 "max",
     }
 }
 
 numbered! {
-    /// Type of a little-endian number in the memory. Its name is that of NumPy, which counts bytes.
+    /// The type of the little-endian numbers that an ACCUMULATE request operates on. The string
+    /// names follow NumPy, which counts bytes instead of bits, so `"i8"` is a 64-bit integer.
     ElementType {
-        /// `i8`.
+        /// An 8-bit signed integer.
         I8 = 1 "i1",
-        /// `i16`.
+        /// A 16-bit signed integer.
         I16 = 2 "i2",
-        /// `i32`.
+        /// A 32-bit signed integer.
         I32 = 3 "i4",
-        /// `i64`.
+        /// A 64-bit signed integer.
         I64 = 4 "i8",
-        /// `u8`.
+        /// An 8-bit unsigned integer.
         U8 = 5 "u1",
-        /// `u16`.
+        /// A 16-bit unsigned integer.
         U16 = 6 "u2",
-        /// `u32`.
+        /// A 32-bit unsigned integer.
         U32 = 7 "u4",
-        /// `u64`.
+        /// A 64-bit unsigned integer.
         U64 = 8 "u8",
-        /// `f32`.
+        /// A 32-bit IEEE 754 float.
         F32 = 9 "f4",
-        /// `f64`.
+        /// A 64-bit IEEE 754 float.
         F64 = 10 "f8",
     }
 }
 
 impl ElementType {
-    /// Size of an element in bytes. Its address must be a multiple of it.
+    /// Returns the size of an element in bytes, which is also its required alignment.
     pub fn size(self) -> u64 {
         match self {
             ElementType::I8 | ElementType::U8 => 1,
@@ -271,7 +325,8 @@ impl ElementType {
 }
 
 impl AtomicOp {
-    /// Returns the new value, or `None` if a compare-and-swap found another value.
+    /// Computes the word's new value. Returns `None` for a compare-and-swap that fails because
+    /// `current` differs from `expected`.
     pub fn apply(self, current: u64, operand: u64, expected: u64) -> Option<u64> {
         Some(match self {
             AtomicOp::CompareExchange if current != expected => return None,

@@ -1,89 +1,99 @@
-//! Limits of the protocol.
+//! The protocol's limits on sizes, counts and durations.
 //!
-//! A server checks them before it allocates memory, loops or copies. A client splits its requests
-//! accordingly. `docs/protocol.md` lists them.
+//! A server checks a request against these limits before it allocates, loops or copies on its
+//! behalf, and clients split large operations to stay within them. `docs/protocol.md` lists the
+//! same values.
 
-/// Size of a staging buffer in bytes. The longest write fits at any offset within a page.
+/// The size in bytes of a staging buffer, the shared memory through which a local client passes
+/// large writes. The extra page lets the largest write start at the same page offset as its
+/// destination, which makes copying faster.
 pub const STAGING_BYTES: usize = MAX_PAYLOAD + crate::BLOCK_SIZE as usize;
 
-/// Maximum payload of a data request or reply in bytes.
+/// The maximum number of bytes of memory contents in one data request or reply.
 pub const MAX_PAYLOAD: usize = 1 << 20;
 
-/// Maximum length of a range that a client reads from several replicas at once. It reads longer
-/// ranges through one of them.
+/// The maximum number of bytes that a client reads by querying a majority of the replicas itself.
+/// It sends a longer read to a single replica, which coordinates with the others.
 pub const MAX_REPLICA_READ: usize = 64 << 10;
 
-/// Maximum size of a body in addition to its payload: addresses, counts and item headers.
+/// The maximum number of bytes that a frame body needs on top of its payload, for addresses, counts
+/// and batch item headers.
 pub const MAX_OVERHEAD: usize = 128 << 10;
 
-/// Maximum size of a frame's body in bytes.
+/// The maximum size of a frame body in bytes.
 pub const MAX_BODY: usize = MAX_PAYLOAD + MAX_OVERHEAD;
 
-/// Maximum size of a body before the end of the handshake.
+/// The maximum size of a frame body in bytes until the handshake is complete.
 pub const MAX_HELLO: usize = 512;
 
-/// Maximum size of a control body after the handshake.
+/// The maximum body size in bytes of a control request (one that doesn't read or write memory)
+/// after the handshake.
 pub const MAX_CONTROL: usize = 64 << 10;
 
-/// Maximum number of ranges in a vectored request.
+/// The maximum number of ranges in a vectored read or write (READV or WRITEV).
 pub const MAX_RANGES: usize = 4096;
 
-/// Maximum number of ranges in an ACCUMULATE. It exceeds [`MAX_RANGES`], because each such request
-/// costs a round trip. The whole body must still fit into [`MAX_BODY`].
+/// The maximum number of ranges in an ACCUMULATE request. This is higher than [`MAX_RANGES`],
+/// because a client waits for the reply to each ACCUMULATE before it sends the next, so every split
+/// costs a round trip. The whole body must still fit in [`MAX_BODY`].
 pub const MAX_ACCUMULATE_RANGES: usize = 16_384;
 
-/// Maximum number of items in a batch.
+/// The maximum number of requests in a batch.
 pub const MAX_BATCH: usize = 4096;
 
-/// Maximum number of bytes that a fill, copy or checksum processes, and all those of a batch
-/// together. This bounds the time that a server needs for one frame.
+/// The maximum number of bytes that one FILL, COPY or CHECKSUM request can cover. In a batch, the
+/// limit applies to their sum. This bounds the time that a server spends on one frame.
 pub const MAX_SPAN: u64 = 64 << 20;
 
-/// Maximum size of all error messages in the reply to a batch. Further items have no message.
+/// The budget in bytes for all error messages in the reply to a batch. Once it is used up, further
+/// failed items report only their status.
 pub const MAX_BATCH_ERROR_TEXTS: usize = 32 << 10;
 
-/// Maximum length of an error message in bytes.
+/// The maximum length of an error message in bytes.
 pub const MAX_MESSAGE: usize = 512;
 
-/// Maximum number of modifying requests in flight on a connection. The server stores the replies of
-/// this many, so a repeated request gets its first reply.
+/// The maximum number of modifying requests that a client can have in flight on one connection. The
+/// server caches this many replies per session, so that it can answer a resent request without
+/// executing it again.
 pub const MAX_IN_FLIGHT: usize = 128;
 
-/// Maximum time of one WAIT in milliseconds. A waiting client reads its word at least this often.
+/// The longest time in milliseconds that a server lets one WAIT request sleep. A client that waits
+/// longer sends a new request, so its word is checked at least this often.
 pub const MAX_SLEEP_MS: u64 = 1000;
 
-/// Maximum number of commands of a session that wait for locks and barriers. The results of as many
-/// are stored.
+/// The maximum number of commands per session that can be waiting for locks or barriers. The
+/// metadata also stores up to this many of their replies, to answer retries.
 pub const MAX_WAITING: usize = 1024;
 
-/// Maximum size of the stored replies above 24 bytes of a session. The oldest ones are dropped
-/// first. A repeated request then gets `ResultLost`.
+/// The budget in bytes for the large replies (over 24 bytes) that a server caches per session to
+/// answer retries. The oldest are evicted first, and a retry whose reply was evicted gets
+/// [`crate::Status::ResultLost`].
 pub const MAX_REMEMBERED_BYTES: usize = 64 << 10;
 
-/// Maximum length of a cluster name in bytes.
+/// The maximum length of a cluster name in bytes.
 pub const MAX_CLUSTER_NAME: usize = 40;
 
-/// Maximum number of servers.
+/// The maximum number of servers in a cluster.
 pub const MAX_SERVERS: u32 = 256;
-/// Maximum number of replicas.
+/// The maximum number of replicas per block.
 pub const MAX_REPLICAS: u32 = 5;
 
-/// Maximum length of the name of an allocation, lock or barrier in bytes.
+/// The maximum length in bytes of an allocation, lock or barrier name.
 pub const MAX_NAME: usize = 512;
 
-/// Maximum length of a server's address: a host name and a port.
+/// The maximum length of a server's address in bytes: a host name, a colon and a port.
 pub const MAX_ADDRESS: usize = 253 + 6;
 
-/// Maximum number of labels of an allocation.
+/// The maximum number of labels (key-value pairs) on an allocation.
 pub const MAX_LABELS: usize = 16;
 
-/// Maximum length of a label, key and value together.
+/// The maximum length of one label in bytes, counting both key and value.
 pub const MAX_LABEL: usize = 4096;
 
-/// Maximum length of all labels of an allocation together.
+/// The maximum total length of an allocation's labels in bytes.
 pub const MAX_LABEL_BYTES: usize = 8192;
 
-/// Whether the labels of an allocation are within the limits. Each one needs a key.
+/// Whether an allocation's labels are valid: they are within the limits, and no key is empty.
 pub fn are_labels(labels: &[(String, String)]) -> bool {
     let length = |(key, value): &(String, String)| key.len() + value.len();
     labels.len() <= MAX_LABELS
@@ -93,74 +103,83 @@ pub fn are_labels(labels: &[(String, String)]) -> bool {
         && labels.iter().map(length).sum::<usize>() <= MAX_LABEL_BYTES
 }
 
-/// Maximum number of sessions of the metadata.
+/// The maximum number of client sessions in the metadata.
 pub const MAX_SESSIONS: usize = 1 << 16;
 
-/// An origin may have at most this part of the free sessions: 1 / `SESSION_SHARES`.
+/// Keeps one origin (an IP address or a local user) from using up all sessions. It can't open
+/// another once its session count reaches the number of free sessions divided by this value.
 pub const SESSION_SHARES: usize = 8;
 
-/// Maximum size of the metadata in the memory of a server, estimated in bytes.
+/// The limit on the estimated size of the metadata in a server's RAM, in bytes.
 pub const MAX_METADATA_BYTES: usize = 64 << 20;
 
-/// Allowed time to live of a session without heartbeats, in milliseconds.
+/// The allowed range for a session's time to live, in milliseconds. A session expires if it sends
+/// no heartbeat for that long.
 pub const SESSION_TTL_MS: std::ops::RangeInclusive<u64> = 500..=3_600_000;
 
-/// Allowed duration of a lease in milliseconds.
+/// The allowed range for the duration of an allocation's lease, in milliseconds.
 pub const LEASE_MS: std::ops::RangeInclusive<u64> = 1..=30 * 86_400_000;
 
-/// Maximum number of leases.
+/// The maximum number of leased allocations in a cluster.
 pub const MAX_LEASES: usize = 1 << 20;
 
-/// Maximum number of allocations.
+/// The maximum number of allocations in a cluster.
 pub const MAX_ALLOCATIONS: usize = 1 << 24;
 
-/// Maximum number of extents of a split allocation.
+/// The maximum number of extents (contiguous parts) in an allocation that is split across servers.
 pub const MAX_EXTENTS: usize = MAX_SERVERS as usize;
 
-/// Maximum number of locks, semaphores and barriers.
+/// The maximum total number of locks, semaphores and barriers in a cluster.
 pub const MAX_LOCKS: usize = 1 << 16;
 
-/// Maximum of [`Command::ReplaceAllocations`](crate::meta::Command)'s `above`. Replicated blocks
-/// store 48 bits of such numbers.
+/// The highest value to which a restore can advance the counter that issues fencing tokens and
+/// generations; see `above` in [`crate::meta::Command::ReplaceAllocations`]. Replicated blocks
+/// store only 48 bits of a token, so this leaves the counter room to grow.
 pub const MAX_SERIAL_GIVEN: u64 = 1 << 47;
 
-/// Maximum number of sessions that hold a semaphore, wait for a lock, or meet at a barrier.
+/// The maximum number of permits of a semaphore, of waiters for one lock, and of parties at a
+/// barrier.
 pub const MAX_PARTIES: u32 = 4096;
 
-/// Maximum time that a command waits for a lock or a barrier, in milliseconds.
+/// The longest time that a command can wait for a lock or a barrier, in milliseconds.
 pub const MAX_WAIT_MS: u64 = 86_400_000;
 
-/// Maximum size of a part of a message between servers.
+/// The maximum size in bytes of one fragment of a metadata message between servers.
 pub const MAX_PEER_PART: usize = MAX_PAYLOAD;
 
-/// Maximum size of a message between servers, which may have the whole metadata.
+/// The maximum size in bytes of a reassembled metadata message between servers. It is large because
+/// a Raft snapshot contains the entire metadata.
 pub const MAX_PEER_MESSAGE: usize = 1 << 30;
 
-/// Blocks of one message between a pager and a server, and blocks that one frame carries.
+/// The maximum number of blocks that one message between a pager and a server can refer to. It also
+/// limits the number of blocks whose contents travel in one frame.
 pub const MAX_PAGER_BLOCKS: u64 = MAX_PAYLOAD as u64 / crate::BLOCK_SIZE;
 
-/// Messages in a frame between a pager and a server.
+/// The maximum number of messages in one frame between a pager and a server.
 pub const MAX_PAGER_MESSAGES: usize = 2048;
 
-/// Unanswered fetches of a pager at one server.
+/// The maximum number of fetches that a pager can have outstanding at one server.
 pub const MAX_PAGER_FETCHES: usize = 64;
 
-/// Distinct claims of a pager at one server, and of the programs that map its segment in place.
+/// The maximum number of distinct mappings ([`crate::mapping::MappingSpec`]) that one pager can
+/// register at a server. The same limit applies to the local programs that map the server's segment
+/// directly.
 pub const MAX_MAPPING_SPECS: usize = 4096;
 
-/// Bytes of the name of a pager's machine.
+/// The maximum length in bytes of the machine name that a pager reports.
 pub const MAX_MACHINE_NAME: usize = 64;
 
-/// Mappings in the reply to MAPPINGS.
+/// The maximum number of mappings listed in the reply to a MAPPINGS request.
 pub const MAX_REPORTED_MAPPINGS: usize = 512;
 
-/// Shortens an error message to [`MAX_MESSAGE`].
+/// Truncates an error message to at most [`MAX_MESSAGE`] bytes, at a character boundary.
 pub fn cut_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]
 }
 
-/// Returns the error message in the body of a reply, shortened to [`MAX_MESSAGE`]. Invalid and
-/// unsafe characters become U+FFFD, because programs print the errors of the library as they are.
+/// Decodes the error message in a reply's body, truncated to [`MAX_MESSAGE`] bytes. Invalid UTF-8
+/// and characters that are unsafe to print become U+FFFD, because applications print the client
+/// library's errors without escaping them.
 pub fn sentence(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(MAX_MESSAGE)]);
     text.replace(crate::printable::is_unsafe, "\u{fffd}")
@@ -168,7 +187,7 @@ pub fn sentence(body: &[u8]) -> String {
 
 const _: () = assert!(MAX_RANGES * 16 + 8 <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BATCH * 32 <= MAX_OVERHEAD);
-// In the reply to a batch, the item headers of eight bytes do not count as payload; see
-// `BatchItems::parse`.
+// The reply to a batch must fit in a frame. Its 8-byte item headers and its error messages don't
+// count as payload (see `BatchItems::parse`), so they have to fit in the overhead.
 const _: () = assert!(MAX_BATCH * 8 + MAX_BATCH_ERROR_TEXTS + MAX_MESSAGE <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BODY <= u32::MAX as usize);

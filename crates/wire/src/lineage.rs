@@ -1,105 +1,111 @@
-//! The history of a memory: the position of each snapshot in it, and the restores at which it has
-//! branched.
+//! Orders a cluster's snapshots, and tracks which of them descend from which when restores make the
+//! history branch.
 //!
-//! The metadata log survives a power failure, and each restore adds to it. So its index orders the
-//! snapshots of one cluster without a clock. Each restore begins a *timeline*, which continues from
-//! the restored snapshot:
+//! The metadata log survives a power failure, and every restore appends to it. Its index can
+//! therefore order the snapshots of one cluster without relying on a clock. Each restore starts a
+//! new *timeline*, which branches off from the restored snapshot:
 //!
 //! ```text
-//! timeline 0    A ── B ── C        B was restored, so C was passed over.
+//! timeline 0    A ── B ── C        B was restored, so C was rolled back.
 //! timeline 40        └──── D ── E  E descends from D, B and A. Its ancestors are [B].
 //! ```
 //!
-//! Leaves out: files. Crate `snapshot` chooses and removes them by these facts.
+//! This module knows nothing about files. The `snapshot` crate uses these records to choose the
+//! snapshot to restore, and the old ones to delete.
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of restored snapshots that a timeline remembers.
+/// How many ancestors a timeline remembers: the snapshot that was restored to start it, the one
+/// that started that snapshot's timeline, and so on.
 pub const MAX_ANCESTORS: usize = 8;
 
-/// Maximum length of the name of a [`MadeSnapshot`] in bytes.
+/// The maximum length of a snapshot's file name in bytes.
 const MAX_NAME_BYTES: usize = 128;
 
-/// Position of a cut in the history of a cluster.
+/// A snapshot's position in the history of its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// Id of the cluster, and so of its log; 0 if unknown.
+    /// The ID of the cluster, which also identifies its metadata log, or 0 if unknown.
     pub cluster_id: u64,
-    /// Log index during the last restore before the cut; 0 without one.
+    /// The timeline that the snapshot belongs to, identified by the log index of the last restore
+    /// before the snapshot. It is 0 if there had been no restore.
     pub timeline: u64,
-    /// Log index at the cut.
+    /// The index of the metadata log when the snapshot was taken.
     pub log_index: u64,
-    /// Epoch of the cut. It orders the cuts of one log index.
+    /// The snapshot's epoch, which breaks ties between snapshots with the same log index.
     pub cut_epoch: u64,
 }
 
 impl Position {
-    /// Whether this cut was made after another one of the same cluster.
+    /// Whether this snapshot was taken after `other`. Both must come from the same cluster.
     pub fn is_after(&self, other: &Position) -> bool {
         (self.log_index, self.cut_epoch) > (other.log_index, other.cut_epoch)
     }
 
-    /// Whether `other` is this cut, or an earlier one of its timeline.
+    /// Whether `other` is this same snapshot, or an earlier one on the same timeline.
     pub fn includes(&self, other: &Position) -> bool {
         (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline)
             && !other.is_after(self)
     }
 }
 
-/// A snapshot that a snapshot process has published.
+/// A completed snapshot, as recorded in the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MadeSnapshot {
-    /// Name of the file.
+    /// The name of the snapshot file.
     pub name: String,
-    /// Position of the cut.
+    /// The snapshot's position in the cluster's history.
     pub position: Position,
 }
 
-/// An automatic restore. It takes back all writes after its snapshot.
+/// The record of an automatic restore, which rolled back all writes made after its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
-    /// Time of the restore, in microseconds since 1970.
+    /// When the restore happened, in microseconds since the Unix epoch.
     pub time_us: i64,
-    /// Age of the snapshot at that time, in seconds.
+    /// How old the restored snapshot was at that time, in seconds.
     pub age_seconds: u64,
 }
 
-/// The facts about snapshots and restores that the metadata stores.
+/// What the metadata remembers about the cluster's snapshots and restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecords {
-    /// The newest snapshot. A recovery that cannot find it has not seen everything.
+    /// The newest snapshot. If a restore can't find this file, it knows that the snapshots it did
+    /// find aren't the latest.
     pub newest: Option<MadeSnapshot>,
-    /// The present timeline.
+    /// The current timeline: the log index of the last restore, or 0 if there has been none.
     pub timeline: u64,
-    /// The snapshot that began this timeline, then the one that began the timeline of that
-    /// snapshot, and so on.
+    /// The snapshot whose restore started the current timeline, then the one whose restore started
+    /// that snapshot's timeline, and so on.
     pub ancestors: Vec<Position>,
-    /// The last restore, if it was an automatic one.
+    /// Details of the last restore, if it was automatic.
     pub rollback: Option<Rollback>,
-    /// Whether an automatic restore has begun and not ended.
+    /// Whether an automatic restore has started and not yet finished.
     pub is_recovering: bool,
 }
 
-/// A change of the [`SnapshotRecords`]. Repeating one has no further effect.
+/// An update to the [`SnapshotRecords`], submitted through the metadata log. Applying an event is
+/// idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotEvent {
-    /// A snapshot was published.
+    /// A snapshot has been completed.
     Made(MadeSnapshot),
-    /// A restore has written all memory, and is about to open it.
+    /// A restore has written all memory, and is about to let clients back in.
     Restored {
-        /// The new timeline.
+        /// The ID of the timeline that this restore starts, which is the current log index.
         timeline: u64,
-        /// Its ancestors, at most [`MAX_ANCESTORS`].
+        /// The restored snapshot, followed by that snapshot's own ancestors. There are at most
+        /// [`MAX_ANCESTORS`].
         ancestors: Vec<Position>,
-        /// The facts of an automatic restore.
+        /// Details of the restore if it was automatic, or `None` if an operator started it.
         rollback: Option<Rollback>,
     },
-    /// An automatic restore begins, or has ended.
+    /// An automatic restore has started (`true`) or finished (`false`).
     Recovering(bool),
 }
 
 impl SnapshotEvent {
-    /// Whether the event is within the limits, and its name can be printed.
+    /// Whether the event is within the size limits, and any file name in it is printable ASCII.
     pub fn is_sound(&self) -> bool {
         match self {
             SnapshotEvent::Made(MadeSnapshot { name, .. }) => {
@@ -112,7 +118,8 @@ impl SnapshotEvent {
 }
 
 impl SnapshotRecords {
-    /// Applies an event. A late one is ignored.
+    /// Applies an event. A snapshot or restore that is older than the one already recorded is
+    /// ignored.
     pub fn apply(&mut self, event: SnapshotEvent) {
         match event {
             SnapshotEvent::Made(made) => {

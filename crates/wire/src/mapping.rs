@@ -1,8 +1,14 @@
-//! Messages about mapped memory: between the pager of a machine and the home server of blocks, and
-//! reports for people.
+//! The messages that keep mapped memory coherent between machines, and the reports that show
+//! mappings to an operator.
 //!
-//! Blocks and bytes are counted from the start of the server's memory. Crate `coherence` has the
-//! rules.
+//! A *pager* caches blocks for the programs on its machine. It connects to each block's *home* (the
+//! server that stores the block) and sends an [`Attach`]. After that, it sends batches of
+//! [`ToHome`] messages in PAGER_EXCHANGE frames, one at a time. The home sends [`ToPager`] messages
+//! in its replies, or in a PAGER_PUSH between two exchanges. The `coherence` crate implements the
+//! protocol and explains its rules.
+//!
+//! In these messages, block indices and byte offsets are relative to the start of the home's
+//! memory. Only the reports use cluster-wide addresses.
 
 use std::ops::Range;
 
@@ -12,35 +18,37 @@ use serde::{Deserialize, Serialize};
 use crate::meta::Fence;
 use crate::{BLOCK_SIZE, Malformed, limits};
 
-/// Right to a block.
+/// The access that a pager has to a block, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Mode {
     /// No access.
     None,
-    /// Loads. Other machines may have copies too.
+    /// Read-only access. Other machines can cache the block too.
     Read,
-    /// Loads and stores. No other machine has access.
+    /// Exclusive read and write access. No other machine can use the block.
     Write,
 }
 
-/// Userfault level of access that the system allows to a mapping.
+/// How much of userfaultfd(2) the operating system lets a program use, which determines what its
+/// mappings can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UserfaultLevel {
-    /// The memory can be used like any other.
+    /// All page faults can be handled, so the mapping behaves like ordinary memory.
     Full,
-    /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first
-    /// access, and again after each snapshot, write-back or recall. Loads and stores work. The
-    /// remedy is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
+    /// Only page faults in user code can be handled. Loads and stores work, but a system call such
+    /// as `read(2)` fails with `EFAULT` if it touches a page that would fault. That is the case on
+    /// first access, and again after each snapshot, write-back or recall of the page. To lift this
+    /// restriction, run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
     UserCode,
-    /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server
-    /// cannot stop its stores. So snapshots and long requests are not exact in these blocks, and
-    /// other machines cannot map them.
+    /// The system forbids userfaultfd(2), so the program uses a plain shared mapping of the
+    /// server's segment. The server can't pause its stores. As a result, snapshots and long
+    /// requests can see these blocks in an inconsistent state, and other machines can't map them.
     Plain,
 }
 
 impl UserfaultLevel {
-    /// The name in JSON and in tables.
+    /// Returns the name used in JSON and in command output.
     pub fn name(self) -> &'static str {
         match self {
             UserfaultLevel::Full => "full",
@@ -49,7 +57,8 @@ impl UserfaultLevel {
         }
     }
 
-    /// The difference to the full userfault level, as a sentence.
+    /// Describes for the user what doesn't work at this level, or returns `None` if everything
+    /// works.
     pub fn limit(self) -> Option<&'static str> {
         match self {
             UserfaultLevel::Full => None,
@@ -61,159 +70,187 @@ impl UserfaultLevel {
     }
 }
 
-/// Bytes that a program maps, and its right to them.
+/// The range of a server's memory that a program maps, and the conditions under which the mapping
+/// is valid.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MappingSpec {
-    /// Mapped bytes.
+    /// The mapped byte range, relative to the start of the server's memory.
     pub bytes: Range<u64>,
-    /// Fencing token, for leased memory.
+    /// The lease's fencing token, if the memory is leased.
     pub fence: Option<Fence>,
-    /// Whether the bytes are an allocation. The mapping then ends when they get another owner.
+    /// Whether the program mapped an allocation, as opposed to raw addresses. If so, the mapping is
+    /// revoked when the memory is reused for another allocation.
     pub is_allocation: bool,
-    /// Number of the program's choice, by which IS_MAPPED finds the mapping; 0 for none.
+    /// An ID chosen by the program, or 0 for none. Other processes can send it in an IS_MAPPED
+    /// request to find out whether the mapping still exists.
     pub tag: u64,
 }
 
 impl MappingSpec {
-    /// Whether the mapping contains any of these bytes.
+    /// Whether the mapping overlaps this byte range.
     pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
         self.bytes.start < bytes.end && bytes.start < self.bytes.end
     }
 
-    /// Blocks that contain the mapped bytes.
+    /// Returns the range of blocks that the mapping touches.
     pub fn blocks(&self) -> Range<u64> {
         self.bytes.start / BLOCK_SIZE..self.bytes.end.div_ceil(BLOCK_SIZE)
     }
 }
 
-/// A mapping as its program describes it.
+/// A mapping, together with details about the program that made it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MappingInfo {
-    /// Process id on the program's machine. If several programs of a pager have this claim, that of
-    /// one of them.
+    /// The program's process ID on its own machine. If several programs share this mapping through
+    /// one pager, it is the ID of any one of them.
     pub pid: u32,
-    /// Userfault level of access.
+    /// How much of userfaultfd the program is allowed to use.
     pub userfault_level: UserfaultLevel,
-    /// Mapped bytes.
+    /// What the program maps.
     pub spec: MappingSpec,
 }
 
-/// PAGER_ATTACH: makes this connection the link of a pager. The reply is [`Attached`].
+/// The body of PAGER_ATTACH, with which a pager registers at a server or reconnects to it. The
+/// connection replaces any earlier one from the same pager. The reply is [`Attached`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attach {
-    /// Random number other than 0, by which the server recognizes the pager on a new connection.
+    /// A random number by which the server recognizes the pager when it reconnects. It must not be
+    /// 0 or `u64::MAX`.
     pub token: u64,
-    /// Whether the pager was attached before. It is rejected then if the server has given it up.
+    /// Whether the pager is reconnecting, as opposed to attaching for the first time. The server
+    /// rejects a reconnect if it has expelled the pager in the meantime.
     pub resumes: bool,
-    /// Name of the pager's machine, for reports.
+    /// The name of the pager's machine, which is only used in reports.
     pub machine: String,
 }
 
-/// Reply to PAGER_ATTACH.
+/// The server's reply to PAGER_ATTACH, which tells the pager its timeouts and its current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attached {
-    /// Time without an exchange after which the pager is expired, in milliseconds.
+    /// The duration of the pager's lease in milliseconds. Each PAGER_EXCHANGE request renews it.
     pub lease_ms: u64,
-    /// Time without an exchange after which the server gives the pager up, in milliseconds.
+    /// How many milliseconds the pager can go without a PAGER_EXCHANGE before the server expels it
+    /// and stops waiting for its dirty blocks.
     pub expel_after_ms: u64,
-    /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Rejoin`].
+    /// The state of the pager's lease. Unless it is live, the pager can't fetch blocks until it has
+    /// returned its dirty ones and sent [`ToHome::Rejoin`].
     pub pager_state: PagerState,
 }
 
-/// State of a pager at a home that has not given it up.
+/// The state of a pager's lease at one server. A pager that the server has expelled has no state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PagerState {
-    /// It has a lease.
+    /// The pager's lease is valid.
     #[default]
     Live,
-    /// Its lease has ended, and it still holds all its blocks.
+    /// The lease has expired, but the server hasn't taken any block away from the pager.
     Expired,
-    /// It is expired, and the home has taken a block from it.
+    /// The lease has expired, and the server has since reassigned at least one of the pager's
+    /// blocks to a writer. The pager's cached copies may be stale.
     LeaseBroken,
 }
 
-/// Request for blocks.
+/// A pager's request for access to a range of blocks, usually caused by a page fault.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fetch {
-    /// The blocks. All but the needed one are read ahead.
+    /// The requested blocks. All except `needed` are read-ahead, which the server can decline.
     pub blocks: Range<u64>,
-    /// Right that the pager wants.
+    /// The access that the pager is asking for.
     pub mode: Mode,
-    /// Whether the pager has copies of all of them.
+    /// Whether the pager already caches all these blocks and only wants write access, so that the
+    /// server can omit their contents.
     pub has_copy: bool,
-    /// Accessed byte of the needed block, for reports.
+    /// The offset of the faulting byte within the `needed` block. It is only used in reports.
     pub offset: u16,
-    /// Block for which a program waits. Without one, the fetch neither waits nor recalls.
+    /// The block that a program is waiting for. `None` makes the fetch pure read-ahead, for which
+    /// the server neither waits nor recalls blocks from other pagers.
     pub needed: Option<u64>,
 }
 
-/// Change of a pager's right to blocks.
+/// A transfer of blocks between a server and a pager: either a grant to the pager, or a return to
+/// the server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Transfer {
-    /// The blocks.
+    /// The blocks being granted or returned.
     pub blocks: Range<u64>,
-    /// Right of the pager afterwards.
+    /// The access that the pager has to the blocks after the transfer.
     pub mode: Mode,
-    /// Whether the frame carries the contents of the blocks.
+    /// Whether the blocks' contents are included, at the end of the frame.
     pub has_bytes: bool,
 }
 
-/// Demand to return blocks.
+/// A server's request that a pager invalidate its cached blocks or downgrade them to read-only.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Recall {
-    /// The blocks.
+    /// The blocks being recalled.
     pub blocks: Range<u64>,
-    /// Right that the pager may keep.
+    /// The access that the pager is allowed to keep.
     pub keeps: Mode,
 }
 
-/// Message of a pager.
+/// A message from a pager to the home server of its blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ToHome {
-    /// Asks for blocks. The reply is a grant, [`ToPager::Lost`] or [`ToPager::Skipped`].
+    /// Requests blocks. The server answers with [`ToPager::Grant`], [`ToPager::Zeros`],
+    /// [`ToPager::Lost`] or [`ToPager::Skipped`].
     Fetch(Fetch),
-    /// Returns blocks, or only their bytes. The reply to the frame confirms that.
+    /// Gives up access to blocks, writes back their contents, or both. The pager resends this after
+    /// a reconnect until the server has replied to the frame that carried it.
     Return(Transfer),
-    /// Replies to the oldest recall. Changed blocks were given before this message.
+    /// Acknowledges the oldest outstanding recall. The pager must already have returned the
+    /// recalled blocks that were dirty.
     RecallAck,
-    /// Announces a claim under a number of the pager's choice, or changes its process id.
+    /// Registers a mapping under an ID that the pager chooses. The server answers with
+    /// [`ToPager::Mapped`] or [`ToPager::Revoke`]. If the ID is already registered, this updates
+    /// the mapping's process ID.
     Map(u32, MappingInfo),
-    /// The mappings with this number cannot store any more.
+    /// Unregisters the mapping with this ID, once no program can store through it any more.
     Unmap(u32),
-    /// Last message of a pager that has given all changed blocks.
+    /// The final message of a pager that is shutting down cleanly, after it has returned all dirty
+    /// blocks.
     Detach,
-    /// Says that this connection has announced all claims.
+    /// Tells the server that the pager has registered all its mappings on this connection, so the
+    /// server can forget any others from earlier connections.
     Announced,
-    /// Says that the pager has given all changed blocks, and holds none. It is live again.
+    /// Makes a pager live again after its lease expired. The pager must have returned all dirty
+    /// blocks and dropped all others.
     Rejoin,
-    /// Last message of a pager whose changed blocks must not be used. The home gives it up.
+    /// The final message of a pager whose dirty blocks must not be used, because its programs may
+    /// have computed them from stale data. The server expels the pager.
     Abandon,
-    /// Reports the age of the oldest store that the home lacks, in milliseconds.
+    /// Reports the age in milliseconds of the oldest store that the pager hasn't written back yet,
+    /// or `None` if there is none. The server uses this only for monitoring.
     OldestStore(Option<u64>),
 }
 
-/// Message of a home server.
+/// A message from a home server to a pager that caches its blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ToPager {
-    /// Grants blocks of a fetch, with the needed one.
+    /// Answers a fetch by granting some or all of its blocks, including the one that a program is
+    /// waiting for.
     Grant(Transfer),
-    /// This needed block of a fetch is lost or torn.
+    /// Fails a fetch, because the block that a program is waiting for is unreadable: its latest
+    /// contents were lost, or a crash left it half-written.
     Lost(u64),
-    /// Demands blocks back.
+    /// Asks the pager to invalidate or downgrade blocks. The pager returns them, and then sends
+    /// [`ToHome::RecallAck`].
     Recall(Recall),
-    /// Allows the claim with this number.
+    /// Accepts the mapping with this ID, so that the pager can fetch its blocks.
     Mapped(u32),
-    /// Rejects or ends the claim with this number, for this reason.
+    /// Rejects or revokes the mapping with this ID, for the given reason. The pager answers with
+    /// [`ToHome::Unmap`].
     Revoke(u32, String),
-    /// Grants nothing of the fetch that begins at this block, and has no needed one.
+    /// Declines a read-ahead fetch that no program is waiting for. The value is the first block of
+    /// that fetch.
     Skipped(u64),
-    /// Grants blocks that contain only zeros, in place of a [`ToPager::Grant`] with their bytes.
+    /// Like [`ToPager::Grant`], for blocks that contain only zeros. Their contents are not sent.
     Zeros(Range<u64>, Mode),
 }
 
-/// A message that may carry the contents of blocks.
+/// A message between a pager and a server, in either direction. Some of these messages come with
+/// block contents, which are appended to the frame.
 pub trait Message: Serialize + DeserializeOwned {
-    /// Number of blocks whose contents it carries.
+    /// Returns the number of blocks whose contents accompany this message.
     fn carried_blocks(&self) -> u64;
 }
 
@@ -247,8 +284,8 @@ impl Message for ToPager {
     }
 }
 
-/// Parses a body of PAGER_EXCHANGE or PAGER_PUSH: a list of messages, and then the contents of the
-/// blocks that they carry. Returns each message with its bytes.
+/// Parses the body of a PAGER_EXCHANGE or PAGER_PUSH frame, which is a list of messages followed by
+/// the contents of the blocks that they carry. Returns each message paired with its block contents.
 pub fn parse<M: Message>(body: &[u8]) -> Result<Vec<(M, &[u8])>, Malformed> {
     let (count, _) = postcard::take_from_bytes::<usize>(body).map_err(|_| Malformed::Short)?;
     if count > limits::MAX_PAGER_MESSAGES {
@@ -272,63 +309,67 @@ pub fn parse<M: Message>(body: &[u8]) -> Result<Vec<(M, &[u8])>, Malformed> {
     }
 }
 
-/// Reply to MAPPINGS: the use of one server's memory through pointers. Addresses are those of the
-/// cluster.
+/// A server's reply to MAPPINGS, which shows an operator who maps its memory. All addresses in the
+/// report are cluster-wide.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappingsReport {
-    /// The mappings; those with the most faults if there are more than
-    /// [`limits::MAX_REPORTED_MAPPINGS`].
+    /// The mappings of this server's memory. If there are more than
+    /// [`limits::MAX_REPORTED_MAPPINGS`], only those with the most page faults are listed.
     pub mappings: Vec<MappingReport>,
-    /// Blocks that moved between machines in the last seconds, the busiest first.
+    /// The blocks that have bounced between machines in the last few seconds, busiest first.
     pub busy_blocks: Vec<BusyBlock>,
-    /// Faults that the server has served since its start.
+    /// The number of page faults that the server has served since it started.
     pub faults: u64,
-    /// The pagers that the server has not given up.
+    /// The pagers attached to this server, including those whose lease has expired.
     pub pagers: Vec<PagerReport>,
 }
 
-/// A pager as one server sees it.
+/// What one server knows about a pager, for status reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PagerReport {
-    /// Name of its machine; `unknown` if it has not connected since the start of the server.
+    /// The name of the pager's machine, or `unknown` if the pager hasn't reconnected since the
+    /// server restarted.
     pub machine: String,
-    /// Whether its lease has ended.
+    /// Whether the pager's lease has expired.
     pub is_expired: bool,
-    /// Time since its last exchange, or since the start of the server, in milliseconds.
+    /// Milliseconds since the pager last contacted the server, or since the server started if it
+    /// hasn't yet.
     pub quiet_ms: u64,
-    /// Time until it is given up if it makes no exchange, in milliseconds.
+    /// Milliseconds until the server expels the pager, unless it hears from it first.
     pub expel_in_ms: u64,
-    /// Age of its oldest store that the server lacks, in milliseconds.
+    /// The age in milliseconds of the oldest store that the pager has yet to write back, if there
+    /// is one.
     pub oldest_store_ms: Option<u64>,
-    /// Blocks that an expired pager may have changed. They are lost if it is given up.
+    /// The number of blocks that are unreadable because this pager's lease expired while it could
+    /// write to them. Their latest contents are lost if the pager is expelled.
     pub poisoned_blocks: u64,
 }
 
-/// The part of a mapping that belongs to one server.
+/// One program's mapping in a status report, limited to the part that lies on the reporting server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappingReport {
-    /// Name of the program's machine.
+    /// The name of the machine that runs the program.
     pub machine: String,
-    /// Process id on that machine.
+    /// The program's process ID on its own machine.
     pub pid: u32,
-    /// Userfault level of access.
+    /// How much of userfaultfd the program is allowed to use.
     pub userfault: UserfaultLevel,
-    /// Whether the program maps the segment itself. Otherwise it maps the cache of a pager.
+    /// Whether the program maps the server's segment directly, as opposed to a pager's cache.
     pub is_in_place: bool,
-    /// First address.
+    /// The start address of the mapped range.
     pub addr: u64,
-    /// Length in bytes.
+    /// The length of the mapped range in bytes.
     pub len: u64,
-    /// Faults that the server has served for it.
+    /// The number of page faults that the server has served for this mapping.
     pub faults: u64,
 }
 
-/// A block that moves between machines.
+/// A contended block that keeps bouncing between machines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyBlock {
-    /// Mean rate of its moves.
+    /// How often the block changes hands, on average.
     pub moves_per_second: u64,
-    /// The last two machines that asked for it, each with the accessed address.
+    /// The last two machines that requested the block, each with the address that it accessed.
     pub accesses: [(String, u64); 2],
 }
 

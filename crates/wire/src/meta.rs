@@ -1,7 +1,14 @@
-//! Commands and queries about the metadata, and their results.
+//! The commands and queries with which clients use the cluster's metadata (allocations, sessions,
+//! leases, locks and the server list), and their results.
 //!
-//! They are encoded with postcard, in control bodies ([`crate::control::encode`]) and in the Raft
-//! log. Crate `meta` executes them. [`crate::limits`] has the maximum of each value.
+//! A client can send a [`CommandRequest`] or a [`Query`] to any server. Commands go through the
+//! Raft log and are executed by the state machine in the `meta` crate. Queries only read.
+//!
+//! These types are encoded with postcard ([`crate::control::encode`]), both on the wire and in the
+//! log on disk, so the order of their fields and variants must not change. [`crate::limits`]
+//! defines the limits on their values.
+//!
+//! Timestamps are in *cluster time*, a millisecond clock that only the Raft leader advances.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,35 +28,39 @@ use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
 #[cfg(test)]
 mod golden;
 
-/// A command of a session. If a session repeats a number with the same nonce, it gets the stored
-/// reply.
+/// The body of a COMMAND request: a metadata command, plus the fields that make it safe to retry.
+/// If a session resends a command with the same number and nonce, it gets the stored reply, and the
+/// command isn't executed again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
-    /// The session; nil for [`Command::OpenSession`].
+    /// The session that issues the command, or nil for [`Command::OpenSession`].
     pub session: Uuid,
-    /// Number of the command, counted by the session from 1. For [`Command::OpenSession`] any
-    /// number. Commands that may wait are counted separately, from [`FIRST_WAIT`] on.
+    /// The command's sequence number within its session, starting at 1. Commands that can block
+    /// have a separate sequence that starts at [`FIRST_WAIT`]. The number is ignored for
+    /// [`Command::OpenSession`].
     pub number: u64,
-    /// The client has the replies to all commands up to this number, so they need not be stored any
-    /// longer.
+    /// The client has received the replies to all commands up to this number, so the servers can
+    /// discard their stored copies.
     pub acked_up_to: u64,
-    /// The command.
+    /// The command to execute.
     pub command: Command,
-    /// Random bits that are new for each command, or 0. Two copies of a virtual machine have the
-    /// same session and the same numbers, and only this tells their commands apart.
+    /// A random value that is new for each command, or 0. If a client's virtual machine is cloned,
+    /// both copies use the same session and sequence numbers, and only the nonce distinguishes
+    /// their commands from retries.
     pub nonce: u64,
 }
 
 impl CommandRequest {
-    /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a
-    /// [`Command::Allocate`].
+    /// Decodes the body of a COMMAND request. The trailing fields are optional on the wire: a
+    /// sender can omit the nonce, and along with it the `parts` of a [`Command::Allocate`].
     pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
         let error = match codec::decode(body) {
             Ok(request) => return Ok(request),
             Err(error) => error,
         };
         let decode_padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat());
-        // A zero byte encodes both a nonce of 0 and an empty list of parts.
+        // Retry with the omitted fields filled in. A nonce of 0 and an empty list of parts are each
+        // encoded as a single zero byte.
         if let Ok(request) = decode_padded(&[0]) {
             return Ok(request);
         }
@@ -62,7 +73,7 @@ impl CommandRequest {
         Err(error)
     }
 
-    /// The request for a command that belongs to no session.
+    /// Builds the request for a command that doesn't need a session.
     pub fn without_session(command: Command) -> CommandRequest {
         CommandRequest {
             session: Uuid::nil(),
@@ -73,8 +84,8 @@ impl CommandRequest {
         }
     }
 
-    /// The request that closes the session of a process that has ended. It has the last number,
-    /// which that process has not used.
+    /// Builds a request that closes a session on behalf of a process that has exited. We don't know
+    /// which sequence numbers that process used, so we take the highest possible one.
     pub fn closing(session: Uuid) -> CommandRequest {
         let number = FIRST_WAIT - 1;
         CommandRequest {
@@ -87,337 +98,374 @@ impl CommandRequest {
     }
 }
 
-/// First number of a command that may wait for other clients ([`Command::may_wait`]). `acked_up_to`
-/// does not cover these.
+/// The first sequence number for commands that can block on other clients ([`Command::may_wait`]).
+/// They can complete in any order, so they are numbered separately and `acked_up_to` doesn't apply
+/// to them.
 pub const FIRST_WAIT: u64 = 1 << 63;
 
-/// A change of the metadata, and the content of a log entry.
+/// A change to the metadata, which is replicated as an entry in the Raft log. Most commands come
+/// from clients. Those that change the server list come from operators or from the servers
+/// themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Opens a session.
+    /// Opens a client session, which can own allocations and hold locks. The result is
+    /// [`CommandResult::Session`].
     OpenSession {
-        /// Random id of this request, because there is no session yet.
+        /// A random ID that matches the reply to this request, since there is no session yet to
+        /// identify it.
         token: Uuid,
-        /// Time without a heartbeat after which the session expires, in milliseconds.
+        /// How long the session survives without a heartbeat, in milliseconds.
         ttl_ms: u64,
     },
-    /// Heartbeat of the session. With the number 0, its reply is not stored.
+    /// A heartbeat that keeps the session from expiring. If it is sent with sequence number 0, its
+    /// reply isn't stored.
     KeepAlive,
-    /// Closes the session. Its allocations remain unless they are [`EPHEMERAL`]; its locks are
-    /// released.
+    /// Closes the session and releases its locks. Its allocations pass to the cluster, except that
+    /// those labeled [`EPHEMERAL`] are freed.
     CloseSession,
-    /// Allocates memory.
+    /// Allocates zeroed memory, and returns the new [`Allocation`].
     Allocate(AllocationSpec),
-    /// Frees an allocation. Any session may do it.
+    /// Frees an allocation. The sender doesn't have to be its owner.
     Free {
-        /// Its first address.
+        /// The allocation's start address.
         addr: u64,
-        /// The generation of the allocation. A newer allocation at the same address is then left
-        /// alone.
+        /// The generation (unique ID) that the allocation must have, if given. This protects a
+        /// newer allocation that has reused the address.
         generation: Option<u64>,
     },
-    /// Changes the size of an allocation without moving it.
+    /// Grows or shrinks an allocation in place, and returns the updated [`Allocation`].
     Resize {
-        /// Its first address.
+        /// The allocation's start address.
         addr: u64,
-        /// New size in bytes.
+        /// The new size in bytes.
         size: u64,
-        /// The generation of the allocation. A newer allocation at the same address is then left
-        /// alone.
+        /// The generation (unique ID) that the allocation must have, if given. This protects a
+        /// newer allocation that has reused the address.
         generation: Option<u64>,
     },
-    /// Replaces an allocation by another one, which gets its name, lease, owner and labels. The old
-    /// one is freed.
+    /// Transfers an allocation's name, lease, owner and labels to a new allocation, and frees the
+    /// old one. A client uses this after copying an allocation that it couldn't resize in place.
     Replace {
-        /// First address of the old allocation.
+        /// The start address of the old allocation.
         from: u64,
-        /// First address of the new allocation. It belongs to this session, and has no name and no
-        /// lease.
+        /// The start address of the new allocation, which must belong to this session and have
+        /// neither a name nor a lease.
         to: u64,
-        /// Generation of the new allocation. The old one has a lower generation, or it is another
-        /// one than was copied.
+        /// The new allocation's generation. Generations increase over time, so if the allocation at
+        /// `from` has a higher one, it isn't the allocation that the client copied, and the command
+        /// is rejected.
         generation: u64,
     },
-    /// Renews a lease for `lease_ms` from now.
+    /// Renews an allocation's lease, so that it expires `lease_ms` from now. Returns the updated
+    /// [`Lease`].
     Renew {
-        /// Its id.
+        /// The ID of the lease to renew.
         lease: Uuid,
-        /// Duration in milliseconds.
+        /// The lease's new duration in milliseconds.
         lease_ms: u64,
     },
-    /// Ends a lease and frees its memory.
+    /// Releases a lease, and frees the leased allocation.
     Release {
-        /// Its id.
+        /// The ID of the lease to release.
         lease: Uuid,
     },
-    /// Gives a lease to another session, with a new fencing token.
+    /// Transfers a lease to another session. The returned [`Lease`] has a new fencing token, which
+    /// invalidates the previous holder's token.
     Transfer {
-        /// Its id.
+        /// The ID of the lease to transfer.
         lease: Uuid,
-        /// The new holder.
+        /// The session that becomes the new holder.
         to: Uuid,
     },
-    /// Acquires a lock or a permit of a semaphore.
+    /// Acquires a lock, or one permit of a semaphore. The result is [`CommandResult::Locked`].
     Acquire {
-        /// Its name.
+        /// The name of the lock or semaphore.
         name: String,
-        /// Number of simultaneous holders; 1 for a lock.
+        /// How many holders are allowed at the same time, which is 1 for a lock.
         permits: u32,
-        /// Maximum time to wait in milliseconds; 0 does not wait.
+        /// How long to wait for the lock, in milliseconds. With 0, the command fails at once if the
+        /// lock is taken.
         wait_ms: u64,
     },
-    /// Releases a lock or a permit, or ends the wait of a command for it or at a barrier.
+    /// Releases a lock or semaphore permit, or cancels a command that is still waiting for one or
+    /// at a barrier.
     Unlock {
-        /// Its name.
+        /// The name of the lock, semaphore or barrier.
         name: String,
-        /// Number of the command that took it or waits. If that command arrives later, it has no
-        /// effect.
+        /// The sequence number of the `Acquire` or `Arrive` command to undo. If that command was
+        /// delayed and arrives after this one, it has no effect.
         taken_by: u64,
     },
-    /// Waits at a barrier for other commands.
+    /// Waits at a barrier until all parties have arrived. The result is [`CommandResult::Passed`].
     Arrive {
-        /// Name of the barrier.
+        /// The name of the barrier.
         name: String,
-        /// Number of commands that the barrier waits for, of any sessions.
+        /// How many `Arrive` commands it takes to open the barrier. They can come from the same
+        /// session or from different ones.
         parties: u32,
-        /// Maximum time to wait in milliseconds.
+        /// How long to wait for the other parties, in milliseconds.
         wait_ms: u64,
     },
-    /// Frees all orphans.
+    /// Frees all orphaned allocations (those whose session has expired), except for any that are
+    /// still leased.
     FreeOrphans,
-    /// Part of the allocation table of a snapshot. Until the last part has arrived, no memory can
-    /// be allocated. Then the table replaces the present one, and all sessions, leases and locks
-    /// end.
+    /// Uploads one part of a snapshot's allocation table during a restore. No memory can be
+    /// allocated until the last part arrives. The uploaded table then replaces the current one, and
+    /// all sessions, leases and locks are dropped.
     ReplaceAllocations {
-        /// Number of the part. Part 0 begins a new table.
+        /// The index of this part. Part 0 starts a new table.
         part: u32,
-        /// Whether this is the last part.
+        /// Whether this is the last part of the table.
         last: bool,
-        /// In the last part: all further fencing tokens and generations are above this number,
-        /// which is at most [`limits::MAX_SERIAL_GIVEN`](crate::limits). The snapshot may come from
-        /// a cluster whose log is lost, and no token of that cluster may be given out again.
+        /// All future fencing tokens and generations will be greater than this number. The snapshot
+        /// may come from a cluster whose log is lost, and we must not reissue any token that the
+        /// old cluster handed out. Only the value in the last part counts, and it must not exceed
+        /// [`limits::MAX_SERIAL_GIVEN`].
         above: u64,
-        /// Allocations of this part.
+        /// The allocations in this part of the table.
         allocations: Vec<Allocation>,
     },
-    /// A server joins the replicas with the given memory. Each server sends this for itself,
-    /// without a session.
+    /// Sent by a server with replicated blocks when it starts, to register its segment as one of
+    /// the replicas. It needs no session. The result is [`CommandResult::Joined`].
     Join {
-        /// Its id.
+        /// The ID of the joining server.
         server: u32,
-        /// Id of its segment. If the id has changed, the previous memory is lost.
+        /// The ID of the server's segment. If it differs from the recorded ID, the server has lost
+        /// its previous memory.
         memory: Uuid,
-        /// Id of its metadata log. If that is the disk of a move's target, this command decides the
-        /// move.
+        /// The ID of the sender's copy of the Raft log. If this shows that the sender is the target
+        /// of a server move, the command also commits that move.
         disk: u64,
-        /// Highest membership epoch in which this memory has replied.
+        /// The highest membership epoch (version of the replica set) in which this segment has
+        /// taken part in Paxos rounds, or 0 for a new segment.
         epoch: u64,
     },
-    /// Announces the move of a server to another address.
+    /// An operator's announcement that a server is going to move to another address. The old
+    /// process keeps serving until a later log entry commits the move.
     Move {
-        /// Its id.
+        /// The ID of the server to move.
         server: u32,
-        /// The new location. `None` or the present address cancels the move.
+        /// Where the server is moving to. `None`, or the server's current address, cancels the
+        /// move.
         location: Option<ServerLocation>,
     },
-    /// Adds a server at the end of the address space.
+    /// An operator's command to add a server, whose memory extends the end of the address space.
     AddServer {
-        /// Its id, which is the present number of servers.
+        /// The new server's ID, which must equal the current number of servers.
         server: u32,
-        /// Its addresses and zone.
+        /// The new server's network addresses and failure zone.
         location: ServerLocation,
-        /// Cluster versions that it can run, from its status.
+        /// The cluster versions that the new server can run, as reported in its status.
         versions: VersionRange,
-        /// Number of replicas of each block.
+        /// The number of replicas per block.
         replicas: u32,
-        /// Membership epoch in which all members had their memory.
+        /// The membership epoch in which the sender saw that every server had its complete memory.
+        /// The command is rejected if the epoch has changed, because a server may have lost its
+        /// memory since.
         epoch: u64,
     },
-    /// A server has received all replicas that move to it while a server is added. Each server
-    /// sends this for itself, without a session.
+    /// Sent by a server once it has received all the replicas that move to it in the current step
+    /// of adding a server. This starts the next step. It needs no session.
     CopiesReceived {
-        /// Its id.
+        /// The ID of the server that received the replicas.
         server: u32,
-        /// Id of its segment.
+        /// The ID of the segment that now holds the replicas.
         memory: Uuid,
-        /// Size of the cluster at that time.
+        /// The cluster size, including the number of the step that has been completed.
         shape: ClusterSize,
-        /// Number of replicas of each block.
+        /// The number of replicas per block.
         replicas: u32,
-        /// Membership epoch in which all members had their memory.
+        /// The membership epoch in which the sender saw that the servers had their complete memory.
+        /// The command is rejected if the epoch has changed, because a server may have lost its
+        /// memory since.
         epoch: u64,
     },
-    /// An [`Command::OpenSession`] with the origin of the client, which its server adds.
+    /// What a server submits to the log in place of a client's [`Command::OpenSession`]. It adds
+    /// where the client connected from, so that the number of sessions per origin can be limited.
     OpenSessionFrom {
-        /// As in [`Command::OpenSession`].
+        /// The random request ID from the client's [`Command::OpenSession`].
         token: Uuid,
-        /// As in [`Command::OpenSession`].
+        /// How long the session survives without a heartbeat, in milliseconds.
         ttl_ms: u64,
-        /// Origin of the client.
+        /// The IP address or local user that the client connected from.
         origin: SessionOrigin,
     },
-    /// An operator ends a session. The command needs no session of its own.
+    /// An operator's command to terminate another client's session, as if it had expired. The
+    /// sender needs no session of its own.
     EndSession {
-        /// Id of the session.
+        /// The ID of the session to terminate.
         session: Uuid,
     },
-    /// A server without replicas reports its memory. Only the server itself sends this, and it
-    /// needs no session.
+    /// Sent by a server without replicas to register its segment, and to learn whether it has lost
+    /// an earlier one. It needs no session. The result is [`CommandResult::MemoryReported`].
     ReportMemory {
-        /// Its id.
+        /// The ID of the reporting server.
         server: u32,
-        /// The id of its segment.
+        /// The ID of the server's current segment.
         memory: Uuid,
-        /// Whether this memory takes the place of lost memory: a restore has written it, or an
-        /// operator accepts the loss.
+        /// Whether this segment should replace the lost one on record, because a restore has filled
+        /// it or an operator has accepted the loss.
         replaces: bool,
     },
-    /// Gives names and labels to allocations without a name, to all at one instant or to none. They
-    /// then belong to the cluster and not to a session. So a program can write their contents
-    /// first, and others never see a part of them.
+    /// Atomically assigns names and labels to unnamed allocations: either all of them are
+    /// published, or none. Their ownership passes from the session to the cluster. This lets a
+    /// program fill its allocations first, so that others never see them half-written.
     ///
-    /// The reply has only the first allocation, so its size does not depend on the length of the
-    /// list.
+    /// The reply contains only the first allocation, so that its size doesn't depend on the length
+    /// of the list.
     Publish(Vec<Publication>),
-    /// Takes a reference to an allocation, because the program maps it. While it has references, it
-    /// neither moves nor shrinks, and its memory is not reused after a free.
+    /// Takes a reference to an allocation that a program is about to map. As long as references
+    /// exist, the allocation can't move or shrink, and its memory isn't reused even if it is freed.
     Retain {
-        /// Its first address.
+        /// The allocation's start address.
         addr: u64,
-        /// Its generation. The allocation may be freed already, as long as it has another
-        /// reference.
+        /// The allocation's generation (its unique ID). It is fine if the allocation has been freed
+        /// already, as long as another reference keeps its memory alive.
         generation: u64,
-        /// Bytes that it must have, because it may have shrunk since the client looked it up.
+        /// The minimum size in bytes that the allocation must have. It may have shrunk since the
+        /// client looked it up.
         size: u64,
     },
-    /// Ends a reference, as the end of its session does.
+    /// Drops a reference that was taken with [`Command::Retain`]. References are also dropped when
+    /// their session closes or expires.
     Unretain {
-        /// Number of the command that took it.
+        /// The sequence number of the `Retain` command that took the reference.
         taken_by: u64,
     },
-    /// Reports that a copy of the client uses this session too. The session then accepts no
-    /// commands, and expires. This command has no number.
+    /// Reports that a clone of the client, such as a copied virtual machine, is using the same
+    /// session. The session then rejects all further commands, and expires. This command is sent
+    /// with sequence number 0.
     ReportCopy,
-    /// Gives another name to an allocation, and frees the one that had this name. Any session may
-    /// do it.
+    /// Renames an allocation. If another allocation already has the new name, that one is freed in
+    /// the same step. The sender doesn't have to be the owner.
     Rename {
-        /// The present name.
+        /// The allocation's current name.
         from: String,
-        /// The new name.
+        /// The allocation's new name.
         to: String,
     },
-    /// Frees the allocation that has a name at this instant. Any session may do it.
+    /// Frees an allocation by name. The lookup is part of the command, so it can't race with a
+    /// rename. The sender doesn't have to be the owner.
     FreeNamed {
-        /// The name.
+        /// The name of the allocation to free.
         name: String,
     },
-    /// Frees the allocations of this session that have a label, and neither a name nor a lease. So
-    /// a client can clean up without the reply to its [`Command::Allocate`] or
-    /// [`Command::Publish`].
+    /// Frees this session's allocations that carry the given label and have neither a name nor a
+    /// lease. By labeling its unpublished allocations uniquely, a client can clean up even if it
+    /// never received the reply to its [`Command::Allocate`] or [`Command::Publish`].
     Discard {
-        /// Key and value of the label.
+        /// The key and value of the label to match.
         label: (String, String),
     },
-    /// Records a snapshot or a restore. The command needs no session.
+    /// Records in the metadata that a snapshot was taken or restored. It needs no session.
     Record(SnapshotEvent),
-    /// A server corrects its own record. Only the server itself sends this, and it needs no
-    /// session.
+    /// Sent by a server to update its own record in the server list. It needs no session.
     Describe {
-        /// Its id.
+        /// The sender's server ID.
         server: u32,
-        /// Id of its metadata log, which selects the record.
+        /// The ID of the sender's copy of the Raft log. It selects the record to update, since a
+        /// server that is moving has one record for each of its processes.
         disk: u64,
-        /// Its entry in its own mcomp.cfg.
+        /// The sender's addresses and zone, according to its own `mcomp.cfg`.
         location: ServerLocation,
-        /// Cluster versions that it can run.
+        /// The cluster versions that the sender can run.
         versions: VersionRange,
     },
-    /// The leader has found another disk at the address of a record. Only the leader proposes this,
-    /// without a session.
+    /// Proposed by the Raft leader when the process at a server's address has a different copy of
+    /// the log than the one on record, for example because it lost its disk. This records the new
+    /// copy, so that it can become a Raft member. It needs no session.
     AdmitDisk {
-        /// Id of the server.
+        /// The ID of the server whose record to update.
         server: u32,
-        /// The address, which selects the record.
+        /// The address of the process. It selects the record to update, since a server that is
+        /// moving has one record for each of its processes.
         address: String,
-        /// Id of the metadata log that is there.
+        /// The ID of the Raft log copy that the leader found at that address.
         disk: u64,
     },
-    /// Removes the last server. Without `discard`, this only begins the search for written blocks.
+    /// An operator's command to remove the highest-numbered server. Unless `discard` is set, this
+    /// only starts a [`RemovalCheck`], and the server is removed once that has found no data in its
+    /// memory.
     RemoveServer {
-        /// Its id.
+        /// The ID of the server to remove, which must be the highest.
         server: u32,
-        /// Number of replicas of each block.
+        /// The number of replicas per block.
         replicas: u32,
-        /// Whether written blocks may be lost.
+        /// Whether to remove the server at once, discarding any data that programs have written to
+        /// its memory outside of allocations.
         discard: bool,
-        /// Membership epoch in which all other servers had their memory.
+        /// The membership epoch in which the sender saw that all other servers had their complete
+        /// memory. The command is rejected if the epoch has changed since.
         epoch: u64,
     },
-    /// A server has closed and searched its replica of the last server's memory. Each one sends
-    /// this for itself, without a session.
+    /// Sent by each server that stores a replica of the memory of a server being removed. It has
+    /// blocked access to that replica and searched it for data, and reports the result. It needs no
+    /// session.
     RemovalChecked {
-        /// Its id.
+        /// The ID of the reporting server, not of the one being removed.
         server: u32,
-        /// See [`RemovalCheck::epoch`].
+        /// Identifies the check that this report belongs to; see [`RemovalCheck::epoch`].
         epoch: u64,
-        /// Address of a written block, if there is one.
+        /// The address of a block that contains data, if the search found one.
         written: Option<u64>,
     },
-    /// Decides an attempt to move a server, unless an earlier entry has. The command needs no
-    /// session.
+    /// Commits or cancels a server move that was announced with [`Command::Move`]. Only the first
+    /// decision on each attempt has an effect. It needs no session.
     DecideMove {
-        /// Id of the server.
+        /// The ID of the server being moved.
         server: u32,
-        /// Index of the entry that has announced the move.
+        /// Identifies the move attempt by the index of the log entry that announced it.
         attempt: u64,
-        /// Whether the target becomes the server. Otherwise the move is cancelled.
+        /// `true` commits the move, so that the new process becomes the server. `false` cancels it.
         switches: bool,
     },
-    /// Raises the cluster version, if all processes can run the next one.
+    /// An operator's command to raise the cluster version, which selects the wire and file formats.
+    /// It is rejected unless every server process has reported that it can run the new version.
     Upgrade {
-        /// The version after the active one.
+        /// The version to activate, which is one above the active version.
         version: u16,
     },
 }
 
-/// One allocation of a [`Command::Publish`].
+/// One of the allocations that a [`Command::Publish`] gives a name to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
-    /// First address of the allocation.
+    /// The allocation's start address.
     pub addr: u64,
-    /// Its generation.
+    /// The allocation's generation (its unique ID), which guards against reuse of the address.
     pub generation: u64,
-    /// Its name.
+    /// The name to publish the allocation under.
     pub name: String,
-    /// Keys and values for people. They take the place of its earlier labels.
+    /// Key-value labels, which replace any that the allocation had before.
     pub labels: Vec<(String, String)>,
-    /// Condition on the allocation that has the name already.
+    /// What to do if another allocation already has this name.
     pub replaces: Replaces,
 }
 
-/// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same
-/// instant.
+/// Whether a [`Command::Publish`] can take a name away from an existing allocation. If it does,
+/// that allocation is freed in the same step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replaces {
-    /// The name must be free.
+    /// The name must not be in use.
     Nothing,
-    /// The name may be free, or belong to any allocation.
+    /// The name can be unused, or belong to any allocation.
     Anything,
-    /// The name must belong to the allocation with this generation.
+    /// The name must currently belong to the allocation with this generation (unique ID). This
+    /// makes publishing a compare-and-swap.
     Generation(u64),
 }
 
-/// Origin of a session, as the server knows it to which the client was connected. Sessions are
-/// shared out among origins.
+/// Where a session's client connected from, as seen by the server that it contacted. Each origin is
+/// limited to a share of the available sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SessionOrigin {
-    /// Network address.
+    /// The client connected over the network, from this IP address.
     Address(IpAddr),
-    /// User of the machine of this server.
+    /// The client runs on the same machine as the server, and is identified by its Unix user.
     User {
-        /// Id of the server.
+        /// The ID of the server that the client connected to.
         server: u32,
-        /// Id of the user.
+        /// The client's Unix user ID.
         id: u32,
     },
 }
@@ -432,90 +480,96 @@ impl fmt::Display for SessionOrigin {
 }
 
 impl Command {
-    /// Whether the command may wait for a lock or a barrier.
+    /// Whether the command can block, waiting for a lock or at a barrier.
     pub fn may_wait(&self) -> bool {
         matches!(self, Command::Acquire { .. } | Command::Arrive { .. })
     }
 }
 
-/// Parameters of an allocation.
+/// The parameters of a [`Command::Allocate`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationSpec {
-    /// Size in bytes, at least 1.
+    /// The requested size in bytes, at least 1.
     pub size: u64,
-    /// Optional name, which no other allocation has.
+    /// An optional name, which must not be in use by another allocation.
     pub name: Option<String>,
-    /// Duration of its lease in milliseconds. Without a lease, it remains until it is freed.
+    /// The duration of the allocation's lease in milliseconds. When the lease expires, the memory
+    /// is freed. `None` requests an allocation without a lease.
     pub lease_ms: Option<u64>,
-    /// Whether leased memory can be written without its fencing token.
+    /// For a leased allocation, whether clients are allowed to write to it without the lease's
+    /// fencing token.
     pub shared: bool,
-    /// Keys and values for people.
+    /// Key-value labels to attach to the allocation.
     pub labels: Vec<(String, String)>,
-    /// Servers that must not contain it, because they do not reply.
+    /// Servers on which the allocation must not be placed, because the client can't reach them.
     pub avoid: Vec<u32>,
-    /// Home server and bytes of each part, in the order of the contents. The bytes add up to
-    /// `size`.
+    /// An explicit placement: the server ID and the size in bytes of each part, in the order of the
+    /// allocation's contents. The sizes must add up to `size`.
     ///
-    /// Without parts, the allocation may be anywhere. One part makes an ordinary allocation on that
-    /// server. Two to [`limits::MAX_EXTENTS`] parts make a split one, with an [`Extent`] for each.
-    /// Then each part except the last one is a positive multiple of [`BLOCK_SIZE`]. `avoid` has no
-    /// effect on parts.
+    /// - If the list is empty, the allocator chooses the servers.
+    /// - A single part creates an ordinary allocation on that server.
+    /// - Two to [`limits::MAX_EXTENTS`] parts create a *split* allocation, with one [`Extent`] per
+    ///   part. Every size except the last must be a positive multiple of [`BLOCK_SIZE`].
+    ///
+    /// `avoid` doesn't apply to these parts.
     pub parts: Vec<(u32, u64)>,
 }
 
-/// Key and value of the label of an ephemeral allocation, which is freed at the end of the session
-/// that owns it.
+/// The label (key and value) that makes an allocation ephemeral: it is freed when the session that
+/// owns it closes or expires.
 pub const EPHEMERAL: (&str, &str) = ("lifetime", "session");
 
-/// Whether the labels of an allocation contain [`EPHEMERAL`].
+/// Whether an allocation's labels include [`EPHEMERAL`].
 pub fn is_ephemeral(labels: &[(String, String)]) -> bool {
     labels
         .iter()
         .any(|(key, value)| (key.as_str(), value.as_str()) == EPHEMERAL)
 }
 
-/// One allocation.
+/// An allocated range of the cluster's memory, as the metadata reports it to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
-    /// Its first address, which identifies it in commands. Only the first extent of a split
-    /// allocation is there.
+    /// The start address, by which commands refer to the allocation. If the allocation is split
+    /// across servers, this is the address of its first extent.
     pub addr: u64,
-    /// Requested size in bytes, of all extents together.
+    /// The size in bytes that the client requested, summed over all extents.
     pub size: u64,
-    /// Reserved bytes, at least `size`.
+    /// The number of bytes that the allocator reserved, which is at least `size`.
     pub capacity: u64,
-    /// Number that no other allocation has ever had. It changes when the allocation moves or
-    /// shrinks.
+    /// A unique ID that is never reused, even if the address is. The allocation gets a new
+    /// generation when it moves or shrinks.
     pub generation: u64,
-    /// Its name, if any.
+    /// The allocation's name, if it has one.
     pub name: Option<String>,
-    /// Its owner.
+    /// Who owns the allocation.
     pub owner: Owner,
-    /// Its lease, if any.
+    /// The allocation's lease, if it has one.
     pub lease: Option<Lease>,
-    /// Keys and values for people.
+    /// Key-value labels that clients have attached to the allocation.
     pub labels: Vec<(String, String)>,
-    /// Time of its creation, in milliseconds of the cluster's time.
+    /// When the allocation was created, in milliseconds of cluster time (the Raft leader's clock).
     pub created_ms: u64,
-    /// Log entry that its servers must apply before the memory is used; 0 if they are known to have
-    /// applied it.
+    /// The index of the log entry that the allocation's servers must have applied before the memory
+    /// is used, or 0 if they are known to have applied it. Until then, the memory might not be
+    /// zeroed yet. Clients wait for this with an AWAIT request.
     pub ready_at: u64,
-    /// The memory of a split allocation, in the order of its contents. Empty for all others.
+    /// If the allocation is split across servers, its contiguous parts in the order of its
+    /// contents. Otherwise empty.
     pub extents: Vec<Extent>,
 }
 
-/// Contiguous part of a split allocation. It reserves whole blocks, and only the last extent may
-/// leave bytes of them unused.
+/// One contiguous part of an allocation that is split across servers. An extent reserves whole
+/// blocks, and only an allocation's last extent can end in a partly used block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// Its first address, a multiple of [`BLOCK_SIZE`].
+    /// The extent's start address, a multiple of [`BLOCK_SIZE`].
     pub addr: u64,
-    /// Bytes of the contents in it, at least 1.
+    /// How many bytes of the allocation's contents are in this extent, at least 1.
     pub size: u64,
 }
 
 impl Extent {
-    /// Reserved bytes.
+    /// Returns the number of bytes that the extent reserves: its size, rounded up to whole blocks.
     pub fn capacity(self) -> u64 {
         self.size
             .checked_next_multiple_of(BLOCK_SIZE)
@@ -523,8 +577,9 @@ impl Extent {
     }
 }
 
-/// Whether `extents` are valid for an allocation with this address, size and capacity. Overlaps are
-/// not checked.
+/// Whether `extents` is a valid list of extents for an allocation with this address, size and
+/// capacity. An empty list, meaning that the allocation isn't split, is always valid. This doesn't
+/// check whether extents overlap.
 pub fn are_extents(extents: &[Extent], addr: u64, size: u64, capacity: u64) -> bool {
     let Some((last, others)) = extents.split_last() else {
         return true;
@@ -545,8 +600,8 @@ pub fn are_extents(extents: &[Extent], addr: u64, size: u64, capacity: u64) -> b
         && before_last + u128::from(last.capacity()) == u128::from(capacity)
 }
 
-/// Address and length of each range that an allocation with this address, capacity and `extents`
-/// reserves.
+/// Returns the address and length of each range that an allocation reserves: one per extent, or
+/// just `(addr, capacity)` if it has no extents.
 pub fn reserved_ranges(
     addr: u64,
     capacity: u64,
@@ -561,14 +616,14 @@ pub fn reserved_ranges(
 }
 
 impl Allocation {
-    /// Whether it consists of extents. Then the bytes after its first extent are not at `addr` plus
-    /// their offset.
+    /// Whether the allocation is split into separate extents. If so, it isn't contiguous, and
+    /// `addr + offset` is only valid within the first extent.
     pub fn is_split(&self) -> bool {
         !self.extents.is_empty()
     }
 
-    /// Address and size of each contiguous part, in the order of the contents. The sizes add up to
-    /// `size`.
+    /// Returns the address and size of each contiguous part, in the order of the allocation's
+    /// contents. The sizes add up to `size`.
     pub fn ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
         let whole = self.extents.is_empty().then_some((self.addr, self.size));
         whole
@@ -576,15 +631,18 @@ impl Allocation {
             .chain(self.extents.iter().map(|extent| (extent.addr, extent.size)))
     }
 
-    /// Like [`Allocation::ranges`], with the unused bytes at the end. The lengths add up to
-    /// `capacity`.
+    /// Like [`Allocation::ranges`], but includes the unused padding at the end, so that the lengths
+    /// add up to `capacity`.
     pub fn reserved_ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
         reserved_ranges(self.addr, self.capacity, &self.extents)
     }
 
-    /// Home servers of its memory in ascending order, in a cluster with `k` bytes on each.
+    /// Returns the IDs of the servers whose address ranges the allocation touches, in ascending
+    /// order. `k` is the number of bytes per server.
     pub fn servers(&self, k: u64) -> Vec<u32> {
-        // The first of the servers that cannot exist stands for all of them.
+        // A bogus size from a peer could span billions of server IDs. Taking one more than the
+        // maximum bounds the work, and still leaves an invalid ID in the result for the caller to
+        // notice.
         let possible =
             |servers: RangeInclusive<u32>| servers.take(limits::MAX_SERVERS as usize + 1);
         let of_ranges = self
@@ -596,8 +654,9 @@ impl Allocation {
         servers
     }
 
-    /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased
-    /// and ephemeral allocations, become orphans. All others remain.
+    /// Returns who will own this allocation after it is restored from a snapshot. A restore drops
+    /// all sessions and leases, so leased and ephemeral allocations become orphans, and orphans
+    /// stay orphans. All other allocations pass to the cluster.
     pub fn owner_after_restore(&self) -> Owner {
         match self.owner {
             Owner::Session(_) if is_ephemeral(&self.labels) => Owner::Orphaned,
@@ -607,286 +666,317 @@ impl Allocation {
     }
 }
 
-/// Home servers of `len` bytes at `addr`, in a cluster with `k` bytes on each.
+/// Returns the IDs of the servers whose address ranges contain the `len` bytes at `addr`. `k` is
+/// the number of bytes per server.
 pub fn servers_of(addr: u64, len: u64, k: u64) -> RangeInclusive<u32> {
     let server = |addr: u64| u32::try_from(addr / k).unwrap_or(u32::MAX);
     server(addr)..=server(addr.saturating_add(len.saturating_sub(1)))
 }
 
-/// Owner of an allocation.
+/// The owner of an allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Owner {
-    /// A live session.
+    /// The allocation belongs to this open session.
     Session(Uuid),
-    /// No session: the owner has closed its session and left the allocation to the cluster.
+    /// The allocation belongs to the cluster as a whole, for example because its creator published
+    /// it or closed its session cleanly.
     Cluster,
-    /// No session: the owner has expired, or the lease has ended with a restore.
+    /// The allocation has lost its owner, because the session expired or a restore dropped the
+    /// lease. `mcomp gc` frees such allocations.
     Orphaned,
 }
 
-/// A lease.
+/// A lease on an allocation. Unless the lease is renewed, the allocation is freed at its deadline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Random id. A client that knows it can use the lease.
+    /// The lease's random ID. It acts as a capability: any client that knows it can renew, release
+    /// or transfer the lease.
     pub id: Uuid,
-    /// Fencing token: a number that grows with each holder of the memory. Writes carry it.
+    /// The number of the lease's fencing token, which increases with each new holder. Write
+    /// requests carry it, so that servers can reject an earlier holder.
     pub fence: u64,
-    /// Its end, in milliseconds of the cluster's time.
+    /// When the lease expires, in milliseconds of cluster time (the Raft leader's clock).
     pub deadline_ms: u64,
-    /// Remaining time when the reply was made, in milliseconds.
+    /// How many milliseconds were left on the lease when this reply was created.
     pub remaining_ms: u64,
-    /// Whether writes without the fencing token are accepted.
+    /// Whether servers accept writes to the leased memory that don't carry the fencing token.
     pub shared: bool,
 }
 
-/// Reply to a successful command.
+/// The reply to a COMMAND request that succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandReply {
-    /// Index of the log entry. Servers that have applied this entry know the result.
+    /// The index of the command's entry in the Raft log. The command is visible on every server
+    /// that has applied this entry.
     pub index: u64,
-    /// The result.
+    /// What the command returned.
     pub result: CommandResult,
-    /// Servers with memory of allocations that the command has ended, unless they are known to have
-    /// applied it. Until then, they accept requests for these allocations.
+    /// If the command freed or replaced allocations, the servers that store them and might not have
+    /// applied this entry yet. Until they have, they still accept requests for those allocations,
+    /// so the client sends each of them an AWAIT.
     pub ended_on: Vec<u32>,
 }
 
-/// Result of a command.
+/// The value that a successful [`Command`] returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandResult {
-    /// Success without a value.
+    /// The command succeeded, and has nothing to return.
     Done,
-    /// The new session.
+    /// A session was opened.
     Session {
-        /// Its id.
+        /// The new session's ID.
         id: Uuid,
-        /// Time without a heartbeat after which it expires, in milliseconds.
+        /// How long the session survives without a heartbeat, in milliseconds.
         ttl_ms: u64,
     },
-    /// The present state of the allocation.
+    /// The allocation that the command created or changed, in its new state.
     Allocation(Box<Allocation>),
-    /// The present state of the lease.
+    /// The lease that the command renewed or transferred, in its new state.
     Lease(Lease),
-    /// Memory was freed.
+    /// The command freed memory.
     Freed {
-        /// Number of freed allocations.
+        /// The number of allocations that were freed.
         allocations: u64,
-        /// Number of freed bytes.
+        /// The total size of the freed allocations in bytes.
         bytes: u64,
     },
-    /// The lock was acquired.
+    /// The lock or semaphore permit was acquired. The two fields form its fencing token
+    /// ([`Fence`]).
     Locked {
-        /// Id of the lock in fencing tokens.
+        /// The ID that represents this lock in a fencing token.
         id: Uuid,
-        /// Number of the fencing token.
+        /// The fencing token's number, which increases with each acquisition.
         fence: u64,
     },
-    /// All sessions have arrived at the barrier.
+    /// All parties have arrived, so the barrier has opened.
     Passed {
-        /// Number of times that the barrier has opened, including this one.
+        /// A number that increases each time the barrier opens.
         round: u64,
     },
-    /// The server has joined.
+    /// The server has been registered as one of the replicas.
     Joined(Member),
-    /// The memory of the server is recorded.
+    /// The answer to [`Command::ReportMemory`].
     MemoryReported {
-        /// Whether the server had other memory before, which is lost.
+        /// Whether the metadata has a different segment on record for this server, which means that
+        /// the server has lost its memory.
         is_lost: bool,
     },
 }
 
-/// A read of the metadata.
+/// The body of a QUERY request, which reads the metadata. It needs no session, and any server can
+/// answer it with a [`QueryResult`].
+///
+/// Except for `Consensus` and `LocalMembers`, queries are linearizable: the result reflects every
+/// command that completed before the query was sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Allocations at `from` and above, in the order of addresses.
+    /// Lists allocations in address order, one page at a time.
     Allocations {
-        /// Lowest address of the result.
+        /// The address at which to start listing.
         from: u64,
     },
-    /// The allocation that contains an address.
+    /// Looks up the allocation that contains an address.
     At {
-        /// The address.
+        /// Any address inside the allocation.
         addr: u64,
     },
-    /// The allocation with a name.
+    /// Looks up an allocation by name.
     Named {
-        /// The name.
+        /// The allocation's name.
         name: String,
     },
-    /// The allocation with a lease.
+    /// Looks up an allocation by its lease.
     Leased {
-        /// Id of the lease.
+        /// The ID of the lease.
         lease: Uuid,
     },
-    /// Use of the address space.
+    /// Returns statistics on how much of the address space is in use.
     Space,
-    /// Locks, semaphores and barriers from `from` on, in the order of names.
+    /// Lists locks, semaphores and barriers in name order, one page at a time.
     Locks {
-        /// Lowest name of the result.
+        /// The name at which to start listing.
         from: String,
     },
-    /// The leader, and the progress of this server. A server without a leader replies too.
+    /// Returns this server's view of Raft, including the leader and its own progress. It is
+    /// answered locally, so it works without a leader.
     Consensus,
-    /// The members: servers that have joined.
+    /// Returns the current list of servers.
     Members,
-    /// The members as this server knows them. A server without a leader replies too.
+    /// Returns this server's own copy of the server list, which may be stale. It is answered
+    /// locally, so it works without a leader.
     LocalMembers,
-    /// Sessions from an id on, in the order of ids.
+    /// Lists sessions in order of their IDs, one page at a time.
     Sessions {
-        /// First id.
+        /// The session ID at which to start listing.
         from: Uuid,
     },
-    /// Named allocations, in the order of names.
+    /// Lists named allocations in name order, one page at a time.
     Names {
-        /// Start of the names.
+        /// Only names that start with this prefix are listed.
         prefix: String,
-        /// Lowest name of the result.
+        /// The name at which to start listing.
         from: String,
     },
-    /// Recent changes of allocations, in the order of log entries and addresses.
+    /// Lists recent changes to allocations, ordered by log index and then by address. The snapshot
+    /// master undoes these changes to reconstruct the allocation table at the instant of its
+    /// snapshot.
     Changes {
-        /// Log entry and address of the first change.
+        /// The log index and address at which to start listing.
         from: (u64, u64),
-        /// After this entry, the result may skip all changes of an address except the first one.
+        /// Up to this log index, every change is listed. Beyond it, the server can omit all but the
+        /// first change to each address, because that one is enough to undo the rest.
         all_until: u64,
     },
-    /// The records of snapshots and restores.
+    /// Returns what the metadata has recorded about snapshots and restores.
     Snapshots,
 }
 
-/// Result of a query.
+/// The reply to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryResult {
-    /// Some allocations.
+    /// One page of the allocations, in reply to [`Query::Allocations`].
     Allocations {
-        /// Allocations in the order of addresses.
+        /// The allocations on this page, in address order.
         allocations: Vec<Allocation>,
-        /// Start of the next query; `None` if there are no more.
+        /// The `from` value that fetches the next page, or `None` if this is the last page.
         next: Option<u64>,
     },
-    /// The allocation, if there is one.
+    /// The allocation that was looked up by address, name or lease, or `None` if there is no match.
     Allocation(Option<Box<Allocation>>),
-    /// Use of the address space.
+    /// Usage statistics for the address space.
     Space(SpaceReport),
-    /// Some locks.
+    /// One page of the locks, semaphores and barriers, in reply to [`Query::Locks`].
     Locks {
-        /// Locks in the order of names.
+        /// The locks on this page, in name order.
         locks: Vec<LockReport>,
-        /// Start of the next query; `None` if there are no more.
+        /// The `from` value that fetches the next page, or `None` if this is the last page.
         next: Option<String>,
     },
-    /// State of Raft.
+    /// The replying server's view of Raft.
     Consensus(ConsensusReport),
-    /// The members.
+    /// The list of servers.
     Members(MembersReport),
-    /// Some sessions.
+    /// One page of the sessions, in reply to [`Query::Sessions`].
     Sessions {
-        /// In the order of ids.
+        /// The sessions on this page, in order of their IDs.
         sessions: Vec<SessionReport>,
-        /// First id of the next request; none after the last session.
+        /// The `from` value that fetches the next page, or `None` if this is the last page.
         next: Option<Uuid>,
     },
-    /// Some named allocations.
+    /// One page of the named allocations, in reply to [`Query::Names`].
     Names {
-        /// Allocations in the order of names.
+        /// The allocations on this page, in name order.
         allocations: Vec<Allocation>,
-        /// Start of the next query; `None` if there are no more.
+        /// The `from` value that fetches the next page, or `None` if this is the last page.
         next: Option<String>,
     },
-    /// Some changes of allocations.
+    /// One page of the recent changes to allocations.
     Changes(ChangesReport),
-    /// The records of snapshots and restores.
+    /// What the metadata has recorded about snapshots and restores.
     Snapshots(SnapshotRecords),
 }
 
-/// Recent changes of allocations.
+/// One page of the recent changes to allocations, in reply to [`Query::Changes`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesReport {
-    /// Index of the last applied entry.
+    /// The index of the last log entry that the replying server has applied.
     pub index: u64,
-    /// The server knows all changes by entries after this one.
+    /// The server's history of changes is complete only for log entries after this index. It has
+    /// discarded older changes.
     pub complete_after: u64,
-    /// Changes in the order of log entries and addresses.
+    /// The changes on this page, ordered by log index and then by address.
     pub changes: Vec<AllocationChange>,
-    /// Start of the next query. Its entry is above `index` if there are no more changes yet.
+    /// The `from` value (log index and address) that fetches the next page. If its log index is
+    /// greater than `index`, there are no further changes yet.
     pub next: (u64, u64),
 }
 
-/// A log entry has made, changed or freed the allocation at an address.
+/// An undo record for a log entry that created, changed or freed the allocation at one address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationChange {
-    /// Index of the entry.
+    /// The index of the log entry that made the change.
     pub index: u64,
-    /// First address of the allocation.
+    /// The allocation's start address.
     pub addr: u64,
-    /// The allocation before the entry, if there was one. A leased one appears as an orphan without
-    /// a lease.
+    /// The allocation as it was before the change, or `None` if it didn't exist. A leased
+    /// allocation is reported as it would be after a restore: orphaned, and without its lease.
     pub before: Option<Allocation>,
 }
 
-/// A session.
+/// The description of one client session, as listed by [`Query::Sessions`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionReport {
-    /// Its id.
+    /// The session's ID.
     pub id: Uuid,
-    /// Origin of its client.
+    /// The IP address or local user that the client connected from, if known.
     pub origin: Option<SessionOrigin>,
-    /// Time without heartbeats after which it expires, in milliseconds.
+    /// How long the session survives without a heartbeat, in milliseconds.
     pub ttl_ms: u64,
-    /// Time until then at the last entry of the log, in milliseconds.
+    /// Milliseconds until the session expires, as of the last log entry.
     pub remaining_ms: u64,
-    /// Number of its allocations.
+    /// The number of allocations that the session owns.
     pub allocations: u64,
-    /// Number of locks that it holds or waits for, and of barriers at which it waits.
+    /// The number of locks that the session holds or is waiting for, plus the barriers at which it
+    /// is waiting.
     pub locks: u64,
 }
 
-/// A server that has joined, with its present memory.
+/// The registration of a server's segment as one of the replicas, created by [`Command::Join`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Id of its segment.
+    /// The ID of the server's current segment.
     pub memory: Uuid,
-    /// Number of this memory in ballots. It is never reused.
+    /// A short number that identifies this segment in Paxos ballots. It is never reused, so two
+    /// proposers can't produce the same ballot.
     pub incarnation: u16,
-    /// Whether the server had another memory before, which is lost.
+    /// Whether this segment started out without the blocks that it should hold, because the server
+    /// lost its previous segment or was added to a running cluster. It must then be rebuilt from
+    /// the other replicas.
     pub lost_memory: bool,
-    /// Id of the memory before this one. Its late messages are rejected.
+    /// The ID of the server's previous segment. We remember it in order to reject a delayed `Join`
+    /// from that stale segment.
     pub previous_memory: Option<Uuid>,
 }
 
-/// The members: servers that have joined.
+/// The cluster's server list: where each server is, which segments hold the replicas, and which
+/// membership changes are in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersReport {
-    /// Membership epoch: it grows with each change, and messages between replicas carry it.
+    /// The membership epoch, which increases whenever the set of replicas changes. Messages between
+    /// replicas carry it, and are dropped if it doesn't match the receiver's.
     pub epoch: u64,
-    /// Members by server id.
+    /// The segment that each server has registered as a replica, by server ID. This is empty if the
+    /// memory is not replicated.
     pub members: BTreeMap<u32, Member>,
-    /// Size of the cluster.
+    /// The number of servers, and the progress of adding another one.
     pub shape: ClusterSize,
-    /// Servers with this id or a higher one were added to the running cluster.
+    /// How many of the cluster's original servers remain. Servers with this ID or higher were added
+    /// later.
     pub first_servers: u32,
-    /// Age of this list.
+    /// The version of this list, for comparing it with a copy from another server.
     pub position: ListPosition,
-    /// The active cluster version.
+    /// The active cluster version, which selects the wire and file formats.
     pub version: u16,
-    /// Record of each server by id, also of one that is being added or removed. Empty if the sender
-    /// has no log.
+    /// The record of each server, indexed by server ID, including a server that is being added or
+    /// removed. This is empty if the sender has no metadata log.
     pub servers: Vec<ServerRecord>,
-    /// The move in progress.
+    /// The move of a server to another address that is in progress, if any.
     pub moving: Option<ServerMove>,
-    /// Processes of moved and removed servers that are still members of Raft, each with its server
-    /// id.
+    /// The old processes of moved or removed servers that are still Raft members, each with its
+    /// server ID.
     pub leaving: Vec<(u32, ServerRecord)>,
-    /// The check of a removal that is in progress, or of the last one if it was rejected.
+    /// The check for leftover data on a server that is being removed. If a check finds data and
+    /// rejects the removal, it stays here so that the operator can see why.
     pub removal: Option<RemovalCheck>,
-    /// Number of removals so far.
+    /// How many servers have been removed from the cluster so far.
     pub removals: u16,
-    /// The last [`limits::MAX_SERVERS`] removed servers, the oldest first.
+    /// Tombstones for the last [`limits::MAX_SERVERS`] removed servers, oldest first.
     pub removed: Vec<RemovedServer>,
 }
 
 impl MembersReport {
-    /// Returns the [`address_checksum`] of this list.
+    /// Returns the [`address_checksum`] of the servers' addresses, leaving out a server that is
+    /// still being added.
     pub fn address_checksum(&self) -> u32 {
         let in_space = self.servers.iter().take(self.shape.n as usize);
         address_checksum(
@@ -896,8 +986,8 @@ impl MembersReport {
         )
     }
 
-    /// All records, each with its server id: the servers, the target of a move, and the processes
-    /// that leave.
+    /// Iterates over every process in the list, with its server ID and state: first the current
+    /// servers, then the target of a move, and finally the old processes that are leaving.
     pub fn processes(&self) -> impl Iterator<Item = (u32, MemberState, &ServerRecord)> {
         let present = (0..)
             .zip(&self.servers)
@@ -913,7 +1003,7 @@ impl MembersReport {
         present.chain(target).chain(leaving)
     }
 
-    /// The record of the process with this disk.
+    /// Finds the process of `server` whose copy of the Raft log has the ID `disk`.
     pub fn process(&self, server: u32, disk: u64) -> Option<(MemberState, &ServerRecord)> {
         let found = self
             .processes()
@@ -921,26 +1011,28 @@ impl MembersReport {
         found.map(|(_, member_state, record)| (member_state, record))
     }
 
-    /// The check of a removal that is in progress.
+    /// Returns the check for a server removal that is still in progress, ignoring one that has
+    /// already rejected its removal.
     pub fn open_removal(&self) -> Option<&RemovalCheck> {
         self.removal
             .as_ref()
             .filter(|check| check.written.is_none())
     }
 
-    /// Whether a removed server had this disk, or this memory.
+    /// Whether the Raft log copy `disk` or the segment `memory` belonged to a server that has been
+    /// removed.
     pub fn has_removed(&self, disk: u64, memory: Uuid) -> bool {
         self.removed
             .iter()
             .any(|removed| removed.disk == Some(disk) || removed.memory == Some(memory))
     }
 
-    /// The present address of a server.
+    /// Returns a server's current address.
     pub fn address(&self, server: u32) -> Option<&str> {
         Some(&self.servers.get(server as usize)?.location.address)
     }
 
-    /// The address to which a server is being moved.
+    /// Returns the address that a server is being moved to, or `None` if it isn't being moved.
     pub fn target_address(&self, server: u32) -> Option<&str> {
         let moving = self
             .moving
@@ -950,83 +1042,89 @@ impl MembersReport {
     }
 }
 
-/// Use of the address space.
+/// Usage statistics for the cluster's address space, in reply to [`Query::Space`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceReport {
-    /// Size in bytes.
+    /// The total size of the address space in bytes.
     pub size: u64,
-    /// Bytes requested by allocations.
+    /// The total number of bytes that clients requested for the existing allocations.
     pub requested: u64,
-    /// Bytes reserved for them, rounded to whole units.
+    /// The total number of bytes reserved for those allocations, including the allocator's
+    /// rounding.
     pub allocated: u64,
-    /// Freed bytes that are still mapped.
+    /// The number of bytes that have been freed, but can't be reused yet because programs still map
+    /// them.
     pub retained: u64,
-    /// Size of the largest free range.
+    /// The size of the largest free range in bytes.
     pub largest_free: u64,
-    /// Number of allocations.
+    /// The number of allocations.
     pub allocations: u64,
-    /// Number of leases.
+    /// The number of leased allocations.
     pub leases: u64,
-    /// Number of live sessions.
+    /// The number of open sessions.
     pub sessions: u64,
-    /// For each server: its free bytes, and the size of its largest free range.
+    /// The free bytes and the size of the largest free range on each server, indexed by server ID.
     pub servers: Vec<(u64, u64)>,
 }
 
-/// A lock, a semaphore or a barrier.
+/// The state of one lock, semaphore or barrier, as listed by [`Query::Locks`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockReport {
-    /// Its name.
+    /// The name of the lock, semaphore or barrier.
     pub name: String,
-    /// Number of possible holders, or of sessions that a barrier waits for.
+    /// For a lock or semaphore, how many holders it allows at the same time. For a barrier, how
+    /// many parties it waits for.
     pub permits: u32,
-    /// Whether it is a barrier.
+    /// Whether this is a barrier, as opposed to a lock or semaphore.
     pub barrier: bool,
-    /// Sessions that hold it or have arrived, with the numbers of their fencing tokens.
+    /// The sessions that hold the lock, each with its fencing token number. For a barrier, these
+    /// are the sessions that have arrived, each with the number 0.
     pub holders: Vec<(Uuid, u64)>,
-    /// Number of waiting commands.
+    /// The number of commands that are waiting for the lock.
     pub waiting: u64,
 }
 
-/// State of Raft on a server.
+/// One server's view of Raft, in reply to [`Query::Consensus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsensusReport {
-    /// The leader, if the server knows one.
+    /// The ID of the Raft leader, if the server knows of one.
     pub leader: Option<u32>,
-    /// The Raft term.
+    /// The server's current Raft term.
     pub term: u64,
-    /// Index of the last entry that is known to be committed.
+    /// The index of the last log entry that the server knows to be committed.
     pub committed: u64,
-    /// Index of the last entry that was applied to the metadata.
+    /// The index of the last log entry that the server has applied to its metadata.
     pub applied: u64,
-    /// The cluster's time as of the last command, in milliseconds.
+    /// The cluster time (the Raft leader's clock) as of the last applied command, in milliseconds.
     pub now_ms: u64,
-    /// The servers that vote, in order. A server appears twice while both processes of its move
-    /// vote.
+    /// The IDs of the servers that are Raft voters, in ascending order. A server that is being
+    /// moved appears twice while both its old and its new process vote.
     pub voters: Vec<u32>,
-    /// The servers that receive the log without a vote, in order.
+    /// The IDs of the servers that are Raft learners, in ascending order.
     pub learners: Vec<u32>,
-    /// Whether every server has stored a complete set of voters without a lost or leaving disk. A
-    /// minority of the voters may then lose their disks. False on a server without a leader.
+    /// Whether the Raft configuration has settled: every server has stored a full set of voters,
+    /// none of which has lost its log or is leaving. In that state, the cluster can survive a
+    /// minority of the voters losing their disks. Always false on a server that knows no leader.
     pub is_ready: bool,
 }
 
-/// Fencing token of a request. It precedes the body of a request with the flag
-/// [`crate::flags::FENCED`].
+/// A fencing token, which proves that the sender of a request still holds a lease or lock. It
+/// precedes the body of a data request that has the [`crate::flags::FENCED`] flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fence {
-    /// Id of a lease, or [`lock_id`] of a lock.
+    /// The ID of the lease, or the lock's ID as returned in [`CommandResult::Locked`].
     pub id: Uuid,
-    /// Number of the token. Numbers grow across all leases and locks, so a server knows whether it
-    /// has applied the token.
+    /// The token's number. All leases and locks draw their numbers from one increasing counter, so
+    /// a server can tell whether a token is stale or just newer than the log entries it has
+    /// applied.
     pub number: u64,
 }
 
 impl Fence {
-    /// Length on the wire in bytes.
+    /// The encoded length of a fencing token in bytes.
     pub const LEN: usize = 24;
 
-    /// Encodes the id and the number.
+    /// Encodes the token as its 16-byte ID followed by its little-endian number.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..16].copy_from_slice(self.id.as_bytes());
@@ -1034,7 +1132,7 @@ impl Fence {
         bytes
     }
 
-    /// Splits a body into the fencing token and the rest.
+    /// Parses the fencing token at the start of `body`, and returns it with the remaining bytes.
     pub fn parse(body: &[u8]) -> Result<(Fence, &[u8]), Malformed> {
         let (id, rest) = body.split_first_chunk::<16>().ok_or(Malformed::Short)?;
         let (number, rest) = rest.split_first_chunk::<8>().ok_or(Malformed::Short)?;
@@ -1048,30 +1146,31 @@ impl Fence {
     }
 }
 
-/// Part of a message of one server to another about the metadata. The parts of a message follow
-/// each other on one connection.
+/// The body of a PEER frame: one fragment of a metadata message, such as a Raft message, from one
+/// server to another. The fragments of a message are sent consecutively on one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerFragment<'a> {
-    /// Id of the sender.
+    /// The ID of the sending server.
     pub from: u32,
-    /// Whether the message has another part after this one.
+    /// Whether the message continues in another fragment.
     pub more: bool,
-    /// Bytes of this part.
+    /// This fragment's share of the message.
     pub bytes: &'a [u8],
 }
 
 impl<'a> PeerFragment<'a> {
-    /// Length of the fields before `bytes`.
+    /// The number of bytes that precede `bytes` in an encoded fragment.
     pub const OVERHEAD: usize = 8;
 
-    /// Appends the encoded part: `from` in four bytes, `more` in four bytes, then `bytes`.
+    /// Appends the encoded fragment to `out`: four bytes each for `from` and `more`, followed by
+    /// `bytes`.
     pub fn emit(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.from.to_le_bytes());
         out.extend_from_slice(&u32::from(self.more).to_le_bytes());
         out.extend_from_slice(self.bytes);
     }
 
-    /// Decodes a part.
+    /// Decodes the body of a PEER frame.
     pub fn parse(body: &'a [u8]) -> Result<PeerFragment<'a>, Malformed> {
         let (from, rest) = body.split_first_chunk::<4>().ok_or(Malformed::Short)?;
         let (more, bytes) = rest.split_first_chunk::<4>().ok_or(Malformed::Short)?;
@@ -1088,8 +1187,8 @@ impl<'a> PeerFragment<'a> {
     }
 }
 
-/// Id of a lock in fencing tokens: FNV-1a of its name with 128 bits. Collisions do no harm, because
-/// the numbers of the tokens are unique.
+/// Returns the ID that represents a lock in fencing tokens, which is the 128-bit FNV-1a hash of its
+/// name. Hash collisions are harmless, because token numbers are unique across all locks.
 pub fn lock_id(name: &str) -> Uuid {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -1099,14 +1198,14 @@ pub fn lock_id(name: &str) -> Uuid {
     Uuid::from_u128(hash)
 }
 
-/// Whether `name` is a valid name of an allocation, a lock or a barrier: 1 to [`limits::MAX_NAME`]
-/// bytes of UTF-8 without control characters.
+/// Whether `name` is valid for an allocation, lock or barrier: it has 1 to [`limits::MAX_NAME`]
+/// bytes and no control characters.
 pub fn is_name(name: &str) -> bool {
     (1..=limits::MAX_NAME).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
-/// Whether `name` is a name that needs no quotes on a command line: a letter or `_`, then letters,
-/// digits and `_ - . /`. So it does not look like an address.
+/// Whether `name` can be written on a command line without quotes. Such a name starts with a letter
+/// or `_`, so it can't be mistaken for an address, and contains only letters, digits and `_ - . /`.
 pub fn is_plain_name(name: &str) -> bool {
     let begins = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     let goes_on = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.' | b'/');

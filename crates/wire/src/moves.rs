@@ -1,8 +1,11 @@
-//! Messages with which the target of a move copies the memory of a server without replicas, and the
-//! status of a move.
+//! The messages that copy an unreplicated server's memory when the server moves to another address,
+//! and the progress report for such a move.
 //!
-//! The target sends [`CopyRequest`]s over one connection. The source scans its blocks in *passes*,
-//! and replies with those that have changed since it last sent them over this connection.
+//! The new process (the *target*) pulls the memory from the old one (the *source*) by sending
+//! [`CopyRequest`]s over a single connection. As in the pre-copy migration of a virtual machine,
+//! the source keeps serving while it makes repeated *passes* over its blocks. Each pass sends the
+//! blocks that changed since they were last sent on this connection. The source stops serving only
+//! for the final pass. The `moves` crate has the rules for the switchover.
 
 use std::fmt;
 use std::ops::Range;
@@ -12,72 +15,81 @@ use uuid::Uuid;
 
 use crate::{BLOCK_SIZE, Malformed, limits};
 
-/// Maximum number of blocks in a [`CopyPart`], and of its runs with holders.
+/// The maximum number of blocks in one [`CopyPart`], and also of entries in its `held` list.
 pub const MAX_PART_BLOCKS: usize = limits::MAX_PAYLOAD / BLOCK_SIZE as usize;
 
-/// The body of MOVE_COPY.
+/// The body of MOVE_COPY, which the new process of a moving server (the target) sends to the old
+/// one (the source) to pull its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyRequest {
-    /// Begins a copy. The reply is the number of written blocks, a `u64`.
+    /// Starts the copy. The reply is a `u64`: the number of blocks that have ever been written.
     Begin {
-        /// Number of the attempt.
+        /// The ID of this move attempt, which is the index of the log entry that announced it.
         attempt: u64,
-        /// Random number of the sender. The process at the address of the target must confirm it.
+        /// A random token that authenticates the sender. The source connects to the announced
+        /// address of the move's target, and asks the process there to confirm the token.
         token: Uuid,
     },
-    /// Continues the pass, or begins the next one. The reply is a [`CopyPart`].
+    /// Requests the next changed blocks of the current pass over the memory, or starts a new pass
+    /// if that one is complete. The reply is a [`CopyPart`].
     Next,
-    /// Closes the memory, and begins the last pass. The reply is empty.
+    /// Tells the source to stop serving its memory, and starts the final pass over the blocks. The
+    /// reply is empty.
     Close,
-    /// Ends the copy after the last pass. The reply has the inherited words of the segment, a list
-    /// of `u64`.
+    /// Completes the copy after the final pass. The reply is a list of `u64` with the segment state
+    /// that the target inherits, such as the segment's ID and epochs.
     Finish,
 }
 
-/// The changes in some consecutive blocks. The bytes of the blocks follow it.
+/// The reply to [`CopyRequest::Next`], which lists the blocks that have changed within one range of
+/// the segment. Their contents follow it in the frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyPart {
-    /// The blocks that the source has looked at. A pass ends with the last block of the segment.
+    /// The range of blocks that the source examined for this reply. A pass is complete when this
+    /// range reaches the end of the segment.
     pub scanned: Range<u64>,
-    /// Those that have changed.
+    /// The scanned blocks that have changed since the source last sent them.
     pub blocks: Vec<CopiedBlock>,
-    /// Those that pagers hold. Only the last pass has them.
+    /// The scanned blocks that are cached by pagers. These are only reported in the final pass.
     pub held: Vec<HeldRange>,
 }
 
-/// A block in a [`CopyPart`].
+/// The state of one changed block in a [`CopyPart`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiedBlock {
-    /// Its number in the segment.
+    /// The block's index in the segment.
     pub block: u64,
-    /// Snapshot epoch of its last change.
+    /// The snapshot epoch in which the block was last changed. Incremental snapshots rely on it.
     pub change_epoch: u64,
-    /// Whether it is torn or lost.
+    /// Whether the block is unreadable, either because a crash left it half-written or because its
+    /// latest contents were lost.
     pub is_torn: bool,
-    /// Whether it was lost with a pager.
+    /// Whether the block's latest contents were lost along with a pager that was caching it. This
+    /// implies `is_torn`.
     pub is_lost: bool,
-    /// Whether it belongs to an allocation.
+    /// Whether any part of the block belongs to an allocation.
     pub is_allocated: bool,
-    /// Whether it has only the bytes of a freed allocation.
+    /// Whether the block contains only leftover data from a freed allocation.
     pub is_freed: bool,
-    /// Whether its bytes follow. Otherwise they are zeros.
+    /// Whether the block's contents are included in the frame. If not, the block is all zeros.
     pub has_bytes: bool,
 }
 
-/// Consecutive blocks with the same holders.
+/// A range of blocks that are all cached by the same set of pagers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRange {
-    /// The blocks.
+    /// The indices of the blocks in the segment.
     pub blocks: Range<u64>,
-    /// One bit for each pager that holds them.
+    /// A bitmap of the pagers that cache these blocks.
     pub pagers: u128,
-    /// Whether the only holder may store to them.
+    /// Whether the blocks are held for writing, in which case `pagers` contains exactly one pager.
     pub is_exclusive: bool,
 }
 
 impl CopyPart {
-    /// Parses the reply to [`CopyRequest::Next`], which must continue at `remaining.start`. Returns
-    /// it with the bytes.
+    /// Parses and validates the reply to [`CopyRequest::Next`]. `remaining` is the range of blocks
+    /// that the current pass has yet to scan, and the reply must continue at its start. Returns the
+    /// part and the contents of its blocks.
     pub fn parse(body: &[u8], remaining: Range<u64>) -> Result<(CopyPart, &[u8]), Malformed> {
         let (part, bytes) =
             postcard::take_from_bytes::<CopyPart>(body).map_err(|_| Malformed::Short)?;
@@ -122,29 +134,31 @@ fn is_inside(inner: &Range<u64>, outer: &Range<u64>) -> bool {
     !inner.is_empty() && outer.start <= inner.start && inner.end <= outer.end
 }
 
-/// Progress of a move without replicas, in the status of its source and of its target.
+/// The progress of moving an unreplicated server to another address. Both the old process (the
+/// source) and the new one (the target) report it in their status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveProgress {
-    /// Number of the attempt.
+    /// The ID of this move attempt, which is the index of the log entry that announced it.
     pub attempt: u64,
-    /// Its phase, as far as this process knows.
+    /// The phase of the move, as far as the reporting process knows.
     pub phase: MovePhase,
-    /// Bytes of all blocks that were copied. A block counts again after each change.
+    /// The number of bytes copied so far. A block counts again each time it changes and is
+    /// recopied, so this can exceed `total_bytes`.
     pub copied_bytes: u64,
-    /// Bytes of the blocks that were written when the copy began.
+    /// The total size in bytes of the blocks that had been written when the copy started.
     pub total_bytes: u64,
-    /// Reason why the move does not continue; empty if there is none.
+    /// Why the move is stalled, or an empty string if it isn't.
     pub blocker: String,
-    /// At the source: processes that map the memory in place, and so prevent its close. 0 stands
-    /// for an unknown one.
+    /// The IDs of the local processes that map the source's segment directly, which keeps the move
+    /// from completing. 0 stands for a process whose ID is unknown. Only the source reports this.
     pub in_place: Vec<u32>,
-    /// At a target that has opened: the time for which neither process served the memory, in
-    /// microseconds.
+    /// The downtime of the move in microseconds, during which neither process served the memory.
+    /// Only the target reports this, once it has started serving.
     pub pause_us: Option<u64>,
 }
 
 impl MoveProgress {
-    /// The copied share, from 0 to 1.
+    /// Returns the fraction of the memory that has been copied, from 0 to 1.
     pub fn fraction(&self) -> f64 {
         match self.phase {
             MovePhase::Waiting => 0.0,
@@ -156,22 +170,23 @@ impl MoveProgress {
     }
 }
 
-/// Phase of a move.
+/// The phases of moving a server from its old process (the source) to a new one (the target).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MovePhase {
-    /// The move is announced, and the copy has not begun.
+    /// The move has been announced, but copying hasn't started yet.
     #[default]
     Waiting,
-    /// The target copies while the source serves.
+    /// The target is copying the memory while the source continues to serve it.
     Copying,
-    /// The memory is closed until the log decides.
+    /// The source has stopped serving. The memory stays unavailable until an entry in the metadata
+    /// log commits or cancels the move.
     Closed,
-    /// The target is the server.
+    /// The move is complete, and the target is now the server.
     Done,
 }
 
 impl MovePhase {
-    /// The word in JSON and in metrics.
+    /// Returns the name used in JSON and metrics.
     pub fn word(self) -> &'static str {
         match self {
             MovePhase::Waiting => "waiting",

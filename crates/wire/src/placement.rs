@@ -1,39 +1,42 @@
-//! Placement of replicas on servers, also while a server is added.
+//! Determines which servers store the replicas of a block, including while a server is being added.
 //!
-//! The replicas of a block are on its home server and on the servers after it in the ring of all
-//! servers. An added server takes its place at the end of the ring, so replicas beyond the end move
-//! by one server.
+//! The servers form a ring. A block's replicas are on its home server and on the servers that
+//! follow it. A new server is inserted at the end of the ring, so every replica that had wrapped
+//! around the end must shift by one server.
 //!
-//! The move has several steps. In each step one server receives replicas, and at most one replica
-//! of a block moves. So no server needs memory for additional replicas. The last step adds the new
-//! server's part of the address space.
+//! This happens in several steps. In each step a single server receives replicas, and at most one
+//! replica of any block moves, so no server needs room for extra replicas. After the last step, the
+//! new server's own range is added to the address space.
 
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
-/// Size of a cluster, also while a server is added. Sizes have no order in time, because servers
-/// are removed too.
+/// The number of servers in a cluster, and the progress of adding another one. This type is
+/// deliberately not `Ord`: servers can also be removed, so a larger size isn't necessarily newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterSize {
-    /// Number of servers that form the address space.
+    /// The number of servers that make up the address space. A server that is still being added
+    /// doesn't count.
     pub n: u32,
-    /// Step of the addition of another server; 0 if none is being added.
+    /// The current step of moving replicas for a new server, starting at 1. It is 0 if no server is
+    /// being added.
     pub step: u32,
 }
 
 impl ClusterSize {
-    /// Whether the size is possible. Values from peers and files must be checked.
+    /// Whether this size is within the protocol's limits. Call this on any value that comes from a
+    /// peer or a file.
     pub fn is_sound(self) -> bool {
         self.n > 0 && self.servers() <= limits::MAX_SERVERS && self.step < limits::MAX_REPLICAS
     }
 
-    /// Number of servers, including one that is being added.
+    /// Returns the number of servers, including one that is still being added.
     pub fn servers(self) -> u32 {
         self.n.saturating_add(u32::from(self.step > 0))
     }
 
-    /// Size after the next step of an addition.
+    /// Returns the size after the next step of adding a server. The final step increments `n`.
     pub fn next(self, replicas: u32) -> ClusterSize {
         if self.step + 1 < replicas {
             ClusterSize {
@@ -49,10 +52,9 @@ impl ClusterSize {
     }
 }
 
-/// Placement of the replicas.
+/// Maps the replicas of each block to servers, for a given cluster size and replication factor.
 ///
-/// Invariants: the size is valid; `replicas` is at least 1 and at most `shape.n`;
-/// `shape.step < replicas`.
+/// Invariants: `shape` is valid, `1 <= replicas <= shape.n`, and `shape.step < replicas`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaPlacement {
     shape: ClusterSize,
@@ -60,25 +62,26 @@ pub struct ReplicaPlacement {
 }
 
 impl ReplicaPlacement {
-    /// Returns `None` if there is no such placement.
+    /// Returns the placement, or `None` if the size is invalid or doesn't fit the number of
+    /// replicas.
     pub fn new(shape: ClusterSize, replicas: u32) -> Option<ReplicaPlacement> {
         let is_sound =
             shape.is_sound() && replicas >= 1 && replicas <= shape.n && shape.step < replicas;
         is_sound.then_some(ReplicaPlacement { shape, replicas })
     }
 
-    /// Size of the cluster.
+    /// Returns the cluster size that this placement is for.
     pub fn shape(self) -> ClusterSize {
         self.shape
     }
 
-    /// Number of replicas of each block.
+    /// Returns the number of replicas per block.
     pub fn replicas(self) -> u32 {
         self.replicas
     }
 
-    /// Server with replica number `replica` of the blocks of `home`. `home` is below `n`, and
-    /// `replica` below `replicas`.
+    /// Returns the server that stores the given replica of the blocks whose home server is `home`.
+    /// Replica 0 is on the home server itself. Requires `home < n` and `replica < replicas`.
     #[inline]
     pub fn server(self, home: u32, replica: u32) -> u32 {
         let ClusterSize { n, step } = self.shape;
@@ -86,13 +89,15 @@ impl ReplicaPlacement {
         match at.checked_sub(n) {
             None => at,
             Some(beyond) if beyond >= step => beyond,
-            // This replica has moved to the next server of the longer ring.
+            // This replica has already moved to its place in the enlarged ring, where the new
+            // server `n` comes before server 0.
             Some(0) => n,
             Some(beyond) => beyond - 1,
         }
     }
 
-    /// Number of the replica that `server` has of the blocks of `home`, if any.
+    /// Returns the index of the replica that `server` stores of the blocks whose home server is
+    /// `home`, or `None` if it stores no replica of them.
     #[inline]
     pub fn replica_of(self, server: u32, home: u32) -> Option<u32> {
         if home >= self.shape.n {
@@ -101,10 +106,11 @@ impl ReplicaPlacement {
         (0..self.replicas).find(|replica| self.server(home, *replica) == server)
     }
 
-    /// Home server of the blocks of which `server` has replica number `replica`. There may be none
-    /// while a server is added.
+    /// Returns the home server of the blocks that `server` stores under the given replica index.
+    /// While a server is being added, an index can be unused, and the result is `None`.
     pub fn home(self, server: u32, replica: u32) -> Option<u32> {
-        // Candidates for the ring with its present length, and with the next one.
+        // Count backwards from `server` in both the current ring and the enlarged one, and see
+        // which candidate really places this replica on `server`.
         let behind = |ring: u32| (server + ring).checked_sub(replica).map(|home| home % ring);
         let homes = [behind(self.shape.n), behind(self.shape.servers())];
         homes
@@ -113,7 +119,8 @@ impl ReplicaPlacement {
             .find(|home| *home < self.shape.n && self.server(*home, replica) == server)
     }
 
-    /// The server that receives replicas in this step, if one is being added.
+    /// Returns the server that receives replicas in the current step of adding a server, or `None`
+    /// if no server is being added.
     pub fn receiver(self) -> Option<u32> {
         match self.shape.step {
             0 => None,

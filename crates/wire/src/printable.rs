@@ -1,39 +1,44 @@
-//! Text of clients and peers in a form that is safe to show.
+//! Escapes text from clients and peers so that it is safe to display.
 //!
-//! Labels, names and error messages may contain characters that drive a terminal, begin a forged
-//! line, or reverse the direction of a line. Values keep these characters. Each output escapes them
-//! with the functions of this module.
+//! Labels, names and error messages can contain characters that control a terminal, forge an extra
+//! line of output, or reverse the direction of the text. We store such values unchanged, and escape
+//! them with these functions wherever they are printed.
 //!
-//! Leaves out letters that look alike, and scripts that are written from right to left.
+//! This doesn't protect against look-alike letters, or against confusion caused by scripts that are
+//! naturally written from right to left.
 
 use std::fmt::Write;
 
-/// Whether a character acts on the text around it: a control character, a separator of lines or
-/// paragraphs, or a control of the direction. gateway/page/text.js has the same list.
+/// Whether a character affects how the surrounding text is displayed: a control character, a line
+/// or paragraph separator, or a bidirectional formatting character. Keep this list in sync with
+/// `gateway/page/text.js`.
 pub fn is_unsafe(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}')
         || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{206f}')
 }
 
-/// The text as one line. Unsafe characters become escapes such as `\n` and `\u{202e}`.
+/// Escapes `text` for printing on a single line. Unsafe characters become escape sequences such as
+/// `\n` and `\u{202e}`.
 pub fn line(text: &str) -> String {
     escape(text, |escaped, letter| {
         escaped.extend(letter.escape_default())
     })
 }
 
-/// Like [`line()`], but keeps newlines. The caller passes each foreign part of the text through
-/// [`line()`] first.
+/// Like [`line()`], but preserves newlines. The caller must first pass every untrusted part of the
+/// text through [`line()`], or that part could forge extra lines.
 pub fn lines(text: &str) -> String {
     let lines: Vec<String> = text.split('\n').map(line).collect();
     lines.join("\n")
 }
 
-/// JSON with the same values, in which unsafe characters are `\uXXXX`.
+/// Replaces the unsafe characters in a JSON document with `\uXXXX` escapes. The result still
+/// decodes to the same values.
 pub fn json(text: &str) -> String {
     escape(text, |escaped, letter| match letter {
-        // Valid JSON has these only as white space.
+        // In valid JSON, ASCII control characters can only be whitespace between tokens, where an
+        // escape would be a syntax error.
         '\0'..' ' => escaped.push(letter),
         _ => write!(escaped, "\\u{:04x}", u32::from(letter)).expect("a string takes any text"),
     })

@@ -1,4 +1,5 @@
-//! Problems that a server reports. Readiness, metrics and exit codes follow from them.
+//! The health problems that a server reports in its status. Readiness checks, metrics and the exit
+//! codes of commands are all derived from them.
 
 use std::fmt;
 
@@ -6,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::Remedy;
 
-/// A problem of a server, or of the cluster as that server sees it.
+/// A health problem that a server has detected, in itself or elsewhere in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// Stable word for scripts and metrics.
+    /// The kind of problem, which gives scripts and metrics a stable name for it.
     pub kind: ProblemKind,
-    /// Description, with the values.
+    /// A description for the operator, including the relevant values.
     pub text: String,
-    /// Text of a [`Remedy`].
+    /// What the operator should do next: a formatted [`Remedy`].
     pub remedy: String,
 }
 
 impl Problem {
-    /// A problem with the text of its remedy.
+    /// Creates a problem, formatting `remedy` as text.
     pub fn new(kind: ProblemKind, text: impl Into<String>, remedy: Remedy) -> Problem {
         Problem {
             kind,
@@ -28,18 +29,18 @@ impl Problem {
     }
 }
 
-/// Reason why a server with new memory rejects a request. Only the message is on the wire, so this
-/// type writes and reads it.
+/// Why a replica that started with empty memory rejects a request. The status code doesn't convey
+/// the reason, so the server sends a fixed error message and the client parses it with this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewMemory {
-    /// The server has not joined the replicas.
+    /// The server hasn't been admitted to the set of replicas yet.
     NotJoined,
-    /// Most replicas of its blocks are lost.
+    /// The server's blocks can't be rebuilt, because a majority of their replicas is lost.
     NotRebuilt,
 }
 
 impl NewMemory {
-    /// Message of the rejection.
+    /// Returns the error message that the server sends.
     pub fn message(self) -> &'static str {
         match self {
             NewMemory::NotJoined => {
@@ -49,7 +50,7 @@ impl NewMemory {
         }
     }
 
-    /// The reason with this message, if there is one.
+    /// Returns the reason that has exactly this error message, if any.
     pub fn parse(message: &str) -> Option<NewMemory> {
         [NewMemory::NotJoined, NewMemory::NotRebuilt]
             .into_iter()
@@ -57,67 +58,70 @@ impl NewMemory {
     }
 }
 
-/// Whether a server with these problems is ready: it and all others have their memory and metadata,
-/// so the next server may be stopped.
+/// Whether a server with these problems is *ready*, meaning that it and all its peers have their
+/// complete memory and metadata. A rolling restart waits for this before it stops the next server.
 pub fn is_ready(problems: &[Problem]) -> bool {
     !problems.iter().any(|problem| problem.kind.prevents_ready())
 }
 
-/// Kinds of problems, the most severe first.
+/// The kinds of health problem, ordered from most to least severe. Both the wire encoding and
+/// [`ProblemKind::prevents_ready`] depend on this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
-    /// The server is stopping.
+    /// The server is shutting down.
     Stopping,
-    /// A restore has closed the memory.
+    /// The memory is unavailable because a restore is running or was interrupted.
     Restoring,
-    /// Memory is lost, and no other server can rebuild it.
+    /// Memory has been lost, and can't be rebuilt from other servers.
     MemoryLost,
-    /// The metadata log cannot be written or read.
+    /// The server can't read or write its metadata log.
     LogFailed,
-    /// The server has not joined the replicas.
+    /// The server hasn't been admitted to the set of replicas yet.
     Joining,
-    /// The server is copying its blocks from other replicas.
+    /// The server is copying its blocks from the other replicas.
     Rebuilding,
-    /// The server does not have all entries of the metadata log.
+    /// The server's copy of the metadata log hasn't caught up yet.
     LogBehind,
-    /// The metadata has no leader that the server can reach.
+    /// The server can't reach a Raft leader for the metadata.
     NoLeader,
-    /// Another server sends no messages.
+    /// Another server has stopped responding.
     PeerGone,
-    /// Another server does not have all of its memory and metadata.
+    /// Another server is missing part of its memory or metadata.
     PeerIncomplete,
-    /// Peers reject the certificate of the server.
+    /// The server's TLS certificate has expired or is not valid yet, so peers reject it.
     Certificate,
-    /// Blocks are half-written, and cannot be read.
+    /// Some blocks are unreadable, because a crash left them half-written or their latest contents
+    /// were lost.
     TornBlocks,
-    /// The certificate will expire soon.
+    /// The server's TLS certificate will expire soon.
     CertificateExpires,
-    /// Snapshots fail, or the next one is overdue.
+    /// The last snapshot failed.
     Snapshots,
-    /// A program that maps memory does not reply, and others wait for it.
+    /// A program that maps the server's memory is not responding, and others are waiting for it.
     UnresponsiveProgram,
-    /// A pager whose lease has ended holds blocks that it may have changed.
+    /// A pager's lease has expired while it was caching blocks that may be dirty.
     ExpiredPager,
-    /// A live pager has kept a store for much longer than write-back should take.
+    /// A pager is still in contact with the server, but has kept a dirty block for much longer than
+    /// write-back should take.
     SlowWriteBack,
-    /// The server runs with other settings than those in its files, because it has rejected a
-    /// reload.
+    /// The server has rejected a configuration reload, so it is running with settings that differ
+    /// from its configuration files.
     ReloadRejected,
-    /// The file of the segment was removed or replaced. A planned restart keeps the memory, and a
-    /// kill loses it.
+    /// The server's segment file was deleted or replaced. A clean restart preserves the memory, but
+    /// killing the server would lose it.
     SegmentUnlinked,
-    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart could fail, or would end
-    /// mappings.
+    /// Like [`ProblemKind::SegmentUnlinked`], but even a clean restart could fail, or would revoke
+    /// programs' mappings.
     SegmentStranded,
-    /// Allocations take most of the memory.
+    /// Almost all of the cluster's memory is allocated.
     NearlyFull,
-    /// One zone has a majority of the replicas of some blocks, or of the voters.
+    /// A single failure zone contains a majority of the Raft voters, or of some blocks' replicas.
     Zones,
 }
 
 impl ProblemKind {
-    /// All kinds.
+    /// Every kind of problem, from most to least severe.
     pub const ALL: [ProblemKind; 22] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
@@ -143,7 +147,7 @@ impl ProblemKind {
         ProblemKind::Zones,
     ];
 
-    /// The word in JSON and in metrics.
+    /// Returns the name used in JSON and metrics.
     pub fn word(self) -> &'static str {
         match self {
             ProblemKind::Stopping => "stopping",
@@ -171,13 +175,14 @@ impl ProblemKind {
         }
     }
 
-    /// Whether the server itself lacks memory or metadata. Then it does not count as a copy of its
-    /// blocks.
+    /// Whether this problem means that the reporting server itself can't fully serve its memory or
+    /// metadata. Such a server tells its peers that it is incomplete.
     pub fn is_own(self) -> bool {
         self <= ProblemKind::LogBehind
     }
 
-    /// Whether the server is not ready. The other kinds are warnings.
+    /// Whether this problem makes the server fail its readiness check. All other kinds are only
+    /// warnings.
     pub fn prevents_ready(self) -> bool {
         self <= ProblemKind::Certificate
     }

@@ -1,7 +1,9 @@
-//! Messages of `mcomp member recover`, which begins a new metadata log from the best one that is
-//! left.
+//! The messages of `mcomp member recover`, which starts a new metadata log from the best surviving
+//! copy after Raft has lost its quorum.
 //!
-//! The command sends each [`RecoverStep`] in a RECOVER request, and the reply is a [`LogReport`].
+//! The command sends each [`RecoverStep`] in a RECOVER request, and the server answers with a
+//! [`LogReport`]. The steps go out in the order `Look`, `Leave`, `Follow`, `Found`. This module
+//! also has the functions with which the command and the servers interpret those reports.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -10,108 +12,123 @@ use crate::ClusterSize;
 use crate::members::{ServerLocation, VersionRange};
 use crate::meta::MembersReport;
 
-/// A step of a recovery.
+/// One step of recovering the metadata log, which `mcomp member recover` sends to a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoverStep {
-    /// Changes nothing.
+    /// Only requests the server's [`LogReport`], and changes nothing.
     Look,
-    /// The server leaves its log for good, and takes a new disk id. It keeps the entries until it
-    /// has stored the next log.
+    /// Tells the server to abandon its Raft log permanently, and to become a new Raft member with a
+    /// new disk ID. It keeps the old entries on disk until it has stored the new log, so that an
+    /// interrupted recovery can be repeated.
     Leave {
-        /// Number of the next log.
+        /// The number of the new log, which must be higher than that of the server's current log.
         log_number: u64,
-        /// Whether the command has found no log. A server that has one by now rejects the step.
+        /// Whether the recovery found no log on any server. A server that has acquired a log since
+        /// then rejects the step, so that the log isn't replaced by an empty one.
         is_empty: bool,
     },
-    /// The server with the best log founds the next one. These are the replies of all servers to
-    /// [`RecoverStep::Leave`].
+    /// Tells the server with the best surviving log to bootstrap the new log from it. The list
+    /// contains every server's reply to [`RecoverStep::Leave`].
     Found(Vec<LogReport>),
-    /// The server takes the founder as its first seed, because its list may lack that process. This
-    /// precedes `Found`.
+    /// Tells a server which process is going to bootstrap the new log, so that it asks there first
+    /// for the server list. Its own list might not contain that process. This step is sent before
+    /// `Found`.
     Follow {
-        /// Server id of the founder.
+        /// The ID of the server that will bootstrap the new log.
         server: u32,
-        /// Its address.
+        /// The address of the server that will bootstrap the new log.
         address: String,
     },
 }
 
-/// The log and the memory of one process.
+/// A server process's reply to each [`RecoverStep`], describing the state of its Raft log and its
+/// memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogReport {
-    /// Id of the server.
+    /// The server ID of the reporting process.
     pub server: u32,
-    /// Its entry in its own mcomp.cfg.
+    /// The process's addresses and zone, according to its own `mcomp.cfg`.
     pub location: ServerLocation,
-    /// Its disk id.
+    /// The process's current disk ID, the random number that identifies its copy of the Raft log.
     pub disk: u64,
-    /// Its disk id before [`RecoverStep::Leave`]. The process itself reports `disk` here, and the
-    /// command keeps the first value.
+    /// The disk ID that the process had before [`RecoverStep::Leave`] gave it a new one. The
+    /// process always sends its current ID here, and `mcomp member recover` substitutes the value
+    /// from the process's first report.
     pub former_disk: u64,
-    /// Whether it knows a leader.
+    /// Whether the process knows of a Raft leader.
     pub has_leader: bool,
-    /// The end of the log that it follows or has left.
+    /// The last entry of the process's log, even if it has since abandoned that log.
     pub end: LogEnd,
-    /// The latest term that it has seen.
+    /// The highest Raft term that the process has seen.
     pub term: u64,
-    /// Lowest number of a log that it would follow. It waits for a recovery while this is above
-    /// that of `end`.
+    /// The process ignores any log whose number is lower than this. If it exceeds `end.log_number`,
+    /// the process has abandoned its log and is waiting for the recovery to provide a new one.
     pub min_log_number: u64,
-    /// Cluster versions that it can run.
+    /// The cluster versions that the process can run.
     pub versions: Option<VersionRange>,
-    /// Its segment.
+    /// The state of the process's memory segment.
     pub memory: MemoryReport,
 }
 
-/// The last entry of a log. A better log compares as greater. All numbers are 0 without a log.
+/// The position of a Raft log's last entry. A more up-to-date log compares as greater. All fields
+/// are 0 if there is no log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogEnd {
-    /// Number of the log.
+    /// Which of the cluster's successive logs this is. Each recovery starts a log with a higher
+    /// number.
     pub log_number: u64,
-    /// Term of the entry.
+    /// The Raft term of the last entry.
     pub term: u64,
-    /// Index of the entry.
+    /// The index of the last entry.
     pub index: u64,
 }
 
-/// The state of a segment, from which a new log must continue.
+/// The state of a server's memory segment. A recovered log has to be consistent with it, because
+/// the segment may reflect entries that no surviving log contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryReport {
-    /// Id of the segment.
+    /// The segment's ID.
     pub id: Uuid,
-    /// Id of its cluster, or 0 if it has followed no log.
+    /// The ID of the cluster whose metadata log the segment has been following, or 0 if it has
+    /// never followed one.
     pub log_id: u64,
-    /// Size of its cluster.
+    /// The cluster size that is recorded in the segment.
     pub size: ClusterSize,
-    /// With replicas: the number of removals that the layout of its blocks has followed.
+    /// The number of server removals that the segment's replica layout reflects, or `None` if the
+    /// memory is not replicated.
     pub removals: Option<u16>,
-    /// Its contents.
+    /// Whether the segment holds the server's memory, and how it is affected by a move.
     pub contents: Contents,
-    /// Last entry that was applied to it.
+    /// The index of the last log entry that was applied to the segment.
     pub applied: u64,
-    /// Its restore epoch.
+    /// The segment's restore epoch, which rises each time a snapshot is restored.
     pub restore_epoch: u64,
-    /// Highest membership epoch in which it has voted.
+    /// The highest membership epoch (version of the replica set) in which the segment's blocks have
+    /// taken part in Paxos rounds.
     pub membership_epoch: u64,
 }
 
-/// The contents of a segment. Each number is the attempt of its last move, or 0.
+/// What a segment contains. The number in each variant identifies the last attempt to move the
+/// server to another address, and is 0 if there has been none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contents {
-    /// It is new, or has an incomplete copy.
+    /// The segment is new, or contains only an incomplete copy.
     #[default]
     Empty,
-    /// The memory of its server, which it serves.
+    /// The segment contains the server's memory, and is being served.
     Open(u64),
-    /// That memory, closed until the move is decided.
+    /// The segment is the source of a move. It contains the server's memory, but isn't served until
+    /// the move is committed or cancelled.
     Closed(u64),
-    /// A complete copy, closed until the move is decided.
+    /// The segment is the target of a move. It contains a complete copy, but isn't served until the
+    /// move is committed.
     Copy(u64),
-    /// Memory that has moved away.
+    /// The memory has moved to another process, so this segment is stale.
     Gone(u64),
 }
 
-/// The segment that has followed the last change of the cluster's size.
+/// Returns the segment that reflects the most recent addition or removal of a server. A recovery
+/// takes the cluster size from it if the surviving log is out of date.
 pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
     reports
         .iter()
@@ -119,12 +136,15 @@ pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
         .max_by_key(|memory| (memory.layout(), memory.applied, memory.size.n))
 }
 
-/// The process that is `server`. Several ones may have its id, and `list` may lack its last move.
+/// Chooses the process that will act as `server` after a recovery. Several processes can claim the
+/// same server ID, such as both ends of a move, and the surviving server list might predate that
+/// move. In order of preference, we choose:
 ///
-/// 1. A process with the newest memory, unless `list` knows of newer memory.
-/// 2. The process at the recorded address, or else with the recorded disk, unless its memory has
-///    moved away since.
-/// 3. Without a record: the closed source of a move, or else a process without memory.
+/// 1. The process with the server's newest memory, unless `list` knows of even newer memory.
+/// 2. The process at the address in `list`, or else the one with the disk ID in `list`, unless its
+///    memory has since moved away.
+/// 3. If `list` has no record of the server: the source of an undecided move, or else a process
+///    with an empty segment.
 pub fn process_of<'a>(
     server: u32,
     list: &MembersReport,
@@ -158,8 +178,9 @@ pub fn process_of<'a>(
         .or_else(|| remaining().find(|report| record.disk == Some(report.former_disk)))
 }
 
-/// Ranks the memory in `report` by its move attempt and then its membership epoch, so that newer
-/// memory compares as greater. Returns `None` if the process holds no current memory of its server.
+/// Ranks the memory in `report` by its move attempt and then by its membership epoch, so that newer
+/// memory compares as greater. Returns `None` if the process doesn't hold a current copy of its
+/// server's memory.
 fn memory_rank(
     report: &LogReport,
     list: &MembersReport,
@@ -197,14 +218,16 @@ fn memory_rank(
 }
 
 impl MemoryReport {
-    /// With replicas: the removals and the size. Later layouts compare as greater.
+    /// Returns a sort key under which later replica layouts compare as greater, or `None` if the
+    /// memory is not replicated. The number of removals comes first, because the cluster only grows
+    /// between two removals.
     fn layout(&self) -> Option<(u16, u32, u32)> {
         self.removals
             .map(|removals| (removals, self.size.n, self.size.step))
     }
 
-    /// Whether it has followed a change of the size that `list` lacks. `index` is the last entry of
-    /// the log of `list`.
+    /// Whether this segment has seen a server addition or removal that `list` doesn't know about.
+    /// `index` is the last index of the log from which `list` was taken.
     pub fn has_later_size(&self, list: &MembersReport, index: u64) -> bool {
         if list.servers.is_empty() {
             return true;

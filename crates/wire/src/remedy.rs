@@ -1,89 +1,97 @@
-//! The remedies of all problems: the next step of an operator, as data.
+//! The remedies that mcomp suggests for problems. Each one tells the operator what to do next, and
+//! keeping them all in one enum lets us test them.
 //!
-//! Promises
-//! - Each command stands in backquotes and has no placeholder. The program that prints a remedy
-//!   adds the flags and the `sudo` of its installation (`mcomp_monitor::Installation`).
-//!   `tests/e2e/remedies.rs` executes all commands.
-//! - A command that discards data appears only if data are known to be lost, and the text says what
-//!   it discards.
+//! - Every command in a remedy is enclosed in backticks, and contains no placeholders. The program
+//!   that prints the remedy adds whatever flags or `sudo` the local installation needs
+//!   (`mcomp_monitor::Installation`). `tests/e2e/remedies.rs` executes all of these commands.
+//! - We suggest a command that discards data only when data is already known to be lost, and the
+//!   text says what will be discarded.
 
 use std::fmt;
 
-/// The next step after a problem: a command, or an event to wait for.
+/// What an operator should do about a problem: run a command, or wait for something. `Display`
+/// prints the advice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// A step without a command.
+    /// Advice in plain text, without a command to run.
     Plain(&'static str),
-    /// Starts a process that does not run.
+    /// Start a process that isn't running.
     Start(ClusterProcess, Supervision),
-    /// Starts a process on a machine that runs no process of the cluster, and has no supervisor for
-    /// it.
+    /// Start a process by hand, or start the whole cluster with `mcomp up`. We suggest this only if
+    /// nothing supervises the process, and none of the cluster's processes is running on this
+    /// machine.
     StartOneOrAll(ClusterProcess),
-    /// Continues a process that a signal has stopped.
+    /// Resume a process that was stopped by a signal. The number is its process ID.
     Continue(ClusterProcess, Supervision, u32),
-    /// Reloads the server with this process id, which gives its segment a name again.
+    /// Reload the server with this process ID, so that it recreates its deleted segment file
+    /// without losing the memory.
     NameSegment(Supervision, u32),
-    /// Reloads the server with this process id after its certificate was replaced.
+    /// Install a new TLS certificate, and reload the server with this process ID.
     RenewCertificate(Supervision, u32),
-    /// Searches for the cause on the machine of a process.
+    /// Run `mcomp doctor` on the affected process's machine to find the cause.
     Doctor,
-    /// Searches for the cause in the secret and the certificates of the program that asks.
+    /// Check the secret and certificates on this machine, because the remote process may well be
+    /// healthy.
     CheckCredentials,
-    /// Shows the cause of a problem that is only an effect.
+    /// Wait, or run `mcomp health` to find the underlying cause of this symptom.
     Health,
-    /// Replaces the lost memory of this server, which has no replicas.
+    /// Restore a snapshot or accept the data loss, after the unreplicated server with this ID has
+    /// lost its memory.
     RestoreOrAcceptLoss(u32),
-    /// Replaces memory that has lost most of its replicas.
+    /// Restore a snapshot, after some blocks have lost a majority of their replicas.
     Restore,
-    /// Ends the wait of an automatic restore for a place that may have newer snapshots. The text is
-    /// the better step.
+    /// Restore without waiting for an unreachable snapshot location, even though it might hold
+    /// newer snapshots. The string is a safer alternative, which is suggested first.
     SkipUnavailable(&'static str),
-    /// Restores the memory of an earlier cluster with this name.
+    /// Restore a snapshot that was taken by an earlier cluster with the same name.
     RestorePredecessor,
-    /// Completes an interrupted restore.
+    /// Run an interrupted restore again.
     RepeatRestore,
-    /// Continues with the best metadata log that is left.
+    /// Put the metadata files back, or else continue from the best surviving metadata log.
     RecoverMetadata,
-    /// Makes torn and lost blocks readable.
+    /// Make unreadable blocks usable again, by overwriting them or by accepting their older
+    /// contents.
     AcceptLostBlocks,
-    /// Gives up the expired pagers.
+    /// Wait for the pagers whose lease has expired, or expel them and lose their unsaved stores.
     ExpelPagers,
-    /// Lists the pagers, and the programs that map memory.
+    /// List the programs that map memory, in order to resume or terminate them.
     ListMappings,
-    /// Makes a snapshot after a failed or missing one.
+    /// Take a snapshot, because the last one failed or is overdue.
     CreateSnapshot,
-    /// Makes a snapshot after one with marks.
+    /// Take a new snapshot, because the last one contains poisoned (unreadable) blocks.
     ReplacePoisonedSnapshot,
-    /// Waits for the copies to the backup.
+    /// Wait while the snapshot process retries copying snapshots to the backup location.
     AwaitCopies,
-    /// Finds allocations that can be freed.
+    /// Free some allocations, or add a server.
     FreeMemory,
-    /// Keeps the copies in different zones. The text is the [remedy](crate::zones::ZoneRemedy).
+    /// Spread the replicas and Raft voters over more failure zones. The string is a formatted
+    /// [`ZoneRemedy`](crate::zones::ZoneRemedy).
     SpreadZones(String),
 }
 
-/// A server or a snapshot process, with its id.
+/// A server or a snapshot process, identified by its server ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterProcess {
-    /// `mcomp server`.
+    /// A memory server, which is run by `mcomp server`.
     Server(u32),
-    /// `mcomp snapshotter`.
+    /// A snapshot process, which is run by `mcomp snapshotter`.
     Snapshotter(u32),
 }
 
-/// The program that starts a process.
+/// The supervisor that manages a process. It determines which commands a remedy suggests for
+/// starting, resuming or reloading the process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Supervision {
-    /// None is known.
+    /// The process has no supervisor that we know of.
     None,
-    /// `mcomp up`.
+    /// The process is managed by `mcomp up`.
     Up,
-    /// systemd, with the name of the unit.
+    /// The process is managed by systemd, as the unit with this name.
     Systemd(String),
 }
 
 impl ClusterProcess {
-    /// The subcommand that runs the process.
+    /// Returns the `mcomp` subcommand that runs this process.
     pub fn subcommand(self) -> &'static str {
         match self {
             ClusterProcess::Server(_) => "server",
@@ -91,14 +99,15 @@ impl ClusterProcess {
         }
     }
 
-    /// Position in mcomp.cfg.
+    /// Returns the server ID, which is the server's position in `mcomp.cfg`.
     pub fn id(self) -> u32 {
         match self {
             ClusterProcess::Server(id) | ClusterProcess::Snapshotter(id) => id,
         }
     }
 
-    /// Arguments that name the process for `mcomp start` and `mcomp thaw`.
+    /// Returns the command-line arguments that select this process in `mcomp start` and
+    /// `mcomp thaw`.
     fn arguments(self) -> String {
         match self {
             ClusterProcess::Server(id) => id.to_string(),
@@ -108,7 +117,7 @@ impl ClusterProcess {
 }
 
 impl Supervision {
-    /// The command that starts a process.
+    /// Returns the shell command that starts `process` under this supervisor.
     pub fn start_command(&self, process: ClusterProcess) -> String {
         match self {
             Supervision::None => format!("mcomp {} --id {}", process.subcommand(), process.id()),
@@ -117,7 +126,7 @@ impl Supervision {
         }
     }
 
-    /// The command that continues a stopped process.
+    /// Returns the shell command that resumes `process` after a signal has stopped it.
     pub fn continue_command(&self, process: ClusterProcess, pid: u32) -> String {
         match self {
             Supervision::None => format!("kill -CONT {pid}"),
@@ -236,7 +245,7 @@ impl fmt::Display for Remedy {
     }
 }
 
-/// A text as one word of a shell.
+/// Quotes `text`, if necessary, so that a POSIX shell treats it as a single word.
 pub fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {

@@ -1,37 +1,52 @@
-//! Messages between replicas about blocks. One frame has messages about many blocks.
+//! The Paxos messages that servers exchange about replicated blocks.
 //!
-//! A body is an [`Envelope`] followed by [`BlockMessages`]. Crate `quorum` defines their meaning.
+//! Each block is a separate CASPaxos register. The server that receives a client's request acts as
+//! the *coordinator* (proposer), and sends requests to the block's other replicas. The `quorum`
+//! crate implements the algorithm.
+//!
+//! Requests and replies both travel in REPLICAS frames, which can be lost or duplicated. The body
+//! of such a frame is an [`Envelope`] followed by any number of [`BlockMessages`], usually about
+//! many different blocks. A frame without messages is a heartbeat.
+//!
+//! A block's value includes the results of its last few operations, so that a retried operation
+//! isn't executed twice. To find older results, each server keeps a *history* with one
+//! [`BlockStep`] for every value that it has seen proposed.
 
 use crate::{BLOCK_SIZE, Malformed};
 
-/// Size of a block in bytes.
+/// The size of a block in bytes, as a `usize`.
 pub const BLOCK_LEN: usize = BLOCK_SIZE as usize;
 
-/// Maximum number of stored results of a block.
+/// How many results of recent operations a block's value keeps, in order to recognize retries.
 pub const MAX_RESULTS: usize = 12;
 
-/// Sender of a frame, and its epochs.
+/// The header of a REPLICAS frame, which identifies the sending server and its current epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// Id of the sender.
+    /// The ID of the sending server.
     pub from: u32,
-    /// Membership epoch of the sender.
+    /// The sender's membership epoch (the version of the replica set). The receiver drops frames
+    /// from any other epoch.
     pub epoch: u64,
-    /// Restore epoch of its memory.
+    /// The restore epoch of the sender's memory. A replica that has lost its memory learns the
+    /// epoch from this field.
     pub restore_epoch: u64,
-    /// Snapshot epoch of the sender.
+    /// The epoch of the snapshot for which the sender is currently paused, or otherwise of its last
+    /// snapshot.
     pub cut_epoch: u64,
-    /// Whether the sender is quiesced by a cut: it then starts no operations.
+    /// Whether the sender is paused for a snapshot, and therefore starts no new operations.
     pub is_held: bool,
-    /// Whether the sender can read the receiver's segment.
+    /// Whether the sender runs on the receiver's machine and can read the receiver's segment
+    /// directly. If so, the receiver can send it [`ReplicaMessage::AcceptFromSegment`] instead of
+    /// block contents.
     pub reads_yours: bool,
 }
 
 impl Envelope {
-    /// Length on the wire in bytes.
+    /// The encoded length of an envelope in bytes.
     pub const LEN: usize = 32;
 
-    /// Appends the encoded value.
+    /// Appends the encoded envelope to `out`.
     pub fn emit(&self, out: &mut Vec<u8>) {
         let flags = u64::from(self.is_held) | (u64::from(self.reads_yours) << 1);
         put(out, u64::from(self.from) | (flags << 32));
@@ -40,7 +55,8 @@ impl Envelope {
         put(out, self.cut_epoch);
     }
 
-    /// Splits a body into the envelope and the messages.
+    /// Parses the envelope of a REPLICAS frame, and returns it with an iterator over the frame's
+    /// messages.
     pub fn parse(body: &[u8]) -> Result<(Envelope, BlockMessages<'_>), Malformed> {
         let mut rest = BodyReader(body);
         let head = rest.u64()?;
@@ -68,59 +84,74 @@ impl Envelope {
     }
 }
 
-/// Message about one block.
+/// A request or reply between two replicas of one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMessage<'a> {
-    /// Number of the block in the address space.
+    /// The block's index in the cluster-wide address space.
     pub block: u64,
-    /// Number that the sender of a request chooses. The reply has the same.
+    /// A number chosen by the sender of a request. The reply echoes it, so that the two can be
+    /// matched.
     pub attempt: u64,
-    /// The request or reply.
+    /// The request or reply itself.
     pub word: ReplicaMessage<'a>,
 }
 
-/// Request or reply about a block.
+/// The requests that a block's coordinator (its Paxos proposer) sends to the other replicas, and
+/// their replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaMessage<'a> {
-    /// Requests the ballot of the accepted value.
+    /// Asks a replica for the ballot of its accepted value, to check whether a read needs a full
+    /// Paxos round. The reply is [`ReplicaMessage::Ballot`].
     GetBallot,
-    /// Paxos prepare with this ballot.
+    /// Paxos phase 1: asks a replica to promise this ballot. The reply is
+    /// [`ReplicaMessage::Promise`] or [`ReplicaMessage::Nack`].
     Prepare(u64),
-    /// Paxos accept with this ballot.
+    /// Paxos phase 2: asks a replica to accept this value under this ballot. The reply is
+    /// [`ReplicaMessage::Accepted`] or [`ReplicaMessage::Nack`].
     Accept(u64, BlockValue<'a>),
-    /// Like [`ReplicaMessage::Accept`], but the reply may wait for further ones, because a majority
-    /// was asked already.
+    /// Like [`ReplicaMessage::Accept`], but the receiver can delay its reply briefly to batch it
+    /// with others. The coordinator sends this to the replicas that it doesn't need for a majority.
     AcceptLazy(u64, BlockValue<'a>),
-    /// Like [`ReplicaMessage::Accept`], for a receiver that can read the sender's segment: it takes
-    /// the value from there. The message has the step, because the segment may have a later value
-    /// by then.
+    /// Like [`ReplicaMessage::Accept`], for a receiver on the same machine, which copies the value
+    /// directly from the sender's segment. The segment might hold a later value by then, so the
+    /// message still includes what the receiver has to record in its history.
     AcceptFromSegment(u64, BlockStep<'a>),
-    /// Like [`ReplicaMessage::AcceptFromSegment`], with a reply that may wait.
+    /// Like [`ReplicaMessage::AcceptFromSegment`], but the receiver can delay its reply briefly to
+    /// batch it with others.
     AcceptFromSegmentLazy(u64, BlockStep<'a>),
-    /// Requests the complete state of the block.
+    /// Asks a replica for its complete Paxos state of the block, in order to rebuild a replica that
+    /// has lost its memory. The reply is [`ReplicaMessage::State`].
     GetState,
-    /// Reply: the ballot of the accepted value.
+    /// The reply to `GetBallot`: the ballot of the replica's accepted value.
     Ballot(u64),
-    /// Reply to a prepare: the ballot of the accepted value, and the value.
+    /// The positive reply to `Prepare`: the ballot of the replica's accepted value, and that value.
     Promise(u64, BlockValue<'a>),
-    /// Reply to an accept.
+    /// The positive reply to any form of `Accept`.
     Accepted,
-    /// Reply: the promised ballot, the accepted ballot, and the value.
+    /// The reply to `GetState`: the promised ballot, the accepted ballot, and the accepted value.
     State(u64, u64, BlockValue<'a>),
-    /// Reply: a higher ballot, which this replica has promised.
+    /// Rejects a `Prepare` or `Accept`, because the replica has already promised this higher
+    /// ballot.
     Nack(u64),
-    /// Requests a digest of the accepted ballots of [`DIGEST_BLOCKS`] blocks from this one on.
+    /// Asks a replica for a hash of the accepted ballots of [`DIGEST_BLOCKS`] blocks, starting at
+    /// this one. For a snapshot, a server compares these hashes to find the blocks on which the
+    /// replicas disagree.
     GetDigest,
-    /// Reply: the digest. Blocks that may not vote are left out.
+    /// The reply to `GetDigest`. A replica doesn't reply at all if it has yet to rebuild one of the
+    /// blocks.
     DigestValue(u64),
-    /// Requests a search for an operation in the history, from the value with this ballot back.
+    /// Asks a replica whether an operation has already been executed, when the sender's own history
+    /// of the block has a gap. The replica searches its history backwards from the value with this
+    /// ballot, and replies with [`ReplicaMessage::Shortcut`].
     GetShortcut(u64, RetryId),
-    /// Reply: the same ballot and operation, and what the search has found.
+    /// The reply to `GetShortcut`. It echoes the request's ballot and operation ID, and adds what
+    /// the search of the history found.
     Shortcut(u64, RetryId, BlockShortcut<'a>),
 }
 
 impl ReplicaMessage<'_> {
-    /// The highest ballot in the message.
+    /// Returns the highest ballot in the message that a replica could end up storing. The receiver
+    /// ignores a message in which this ballot is implausibly high.
     pub fn highest_ballot(&self) -> Option<u64> {
         match self {
             ReplicaMessage::Prepare(ballot)
@@ -137,14 +168,14 @@ impl ReplicaMessage<'_> {
             | ReplicaMessage::Accepted
             | ReplicaMessage::GetDigest
             | ReplicaMessage::DigestValue(_)
-            // No replica stores these ballots.
+            // These ballots are only search keys, and no replica ever stores them.
             | ReplicaMessage::GetShortcut(..)
             | ReplicaMessage::Shortcut(..) => None,
         }
     }
 
-    /// Whether the message may change the replica that receives it. During a cut, such messages are
-    /// deferred.
+    /// Whether this message can change the state of the receiving replica. A server that is paused
+    /// for a snapshot defers such messages if their sender hasn't paused yet.
     pub fn changes_replica(&self) -> bool {
         matches!(
             self,
@@ -157,92 +188,109 @@ impl ReplicaMessage<'_> {
     }
 }
 
-/// Number of blocks in a digest.
+/// The number of consecutive blocks that one [`ReplicaMessage::GetDigest`] covers.
 pub const DIGEST_BLOCKS: u64 = 256;
 
-/// Value of a block.
+/// The value of a block that the replicas agree on through Paxos: its contents, plus the state
+/// needed to deduplicate retries and to reject stale writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockValue<'a> {
-    /// Highest number of an executed operation.
+    /// The highest operation number ([`RetryId::number`]) that has been executed on this block. It
+    /// acts as a Lamport clock.
     pub clock: u64,
-    /// Highest number of an operation whose result was dropped.
+    /// Operations numbered up to this value can't be deduplicated from `results` alone, because
+    /// their results may have been evicted. Zeroing the block for a new owner also raises it.
     pub expired_up_to: u64,
-    /// Log entry of the metadata that has last zeroed the block.
+    /// Identifies the metadata log entry that last gave the block to a new owner. It ensures that
+    /// the block is zeroed only once for that owner, and that requests from earlier owners are
+    /// rejected.
     pub generation: u64,
-    /// Whether the last write was to allocated memory.
+    /// Whether the block was part of an allocation when it was last written. Only data written
+    /// outside of allocations can stop a server from being removed.
     pub was_allocated: bool,
-    /// The newest fencing tokens of writes to the block, newest first.
+    /// The most recent fencing tokens that were used to access the block, newest first. An
+    /// operation with an older token for the same lock is rejected.
     pub fences: [BlockFence; MAX_FENCES],
-    /// Ballot of the value from which this one was made; 0 for none.
+    /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64
-    /// bytes.
+    /// A bitmap of the 64-byte parts of the block that were given to a new owner since the parent
+    /// value.
     pub expired_parts: u64,
-    /// Number of results that the value of `parent` does not have. They are the last ones.
+    /// How many entries at the end of `results` are new since the parent value.
     pub added: u8,
-    /// Results of the last operations, encoded with [`OpResult::emit`], at most [`MAX_RESULTS`].
+    /// The results of the block's most recent operations, oldest first. There are at most
+    /// [`MAX_RESULTS`], each encoded with [`OpResult::emit`].
     pub results: &'a [u8],
-    /// The contents; `None` for zeros.
+    /// The block's contents, or `None` if they are all zeros.
     pub page: Option<&'a [u8; BLOCK_LEN]>,
 }
 
-/// The part of a [`BlockValue`] that the history of a replica records.
+/// One entry in a server's history of a block. It records which operations a proposed
+/// [`BlockValue`] added to its parent value, so that their results can still be found after the
+/// block itself has evicted them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockStep<'a> {
-    /// Ballot of the value from which this one was made; 0 for none.
+    /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64
-    /// bytes.
+    /// A bitmap of the 64-byte parts of the block that were given to a new owner since the parent
+    /// value.
     pub expired_parts: u64,
-    /// Highest number of an executed operation that is not in `results`.
+    /// The highest number of any operation that was executed before this step. A search for a
+    /// higher-numbered operation needn't go further back in the history.
     pub floor: u64,
-    /// The results that the value of `parent` does not have, as in [`BlockValue::results`].
+    /// The results of the operations that are new since the parent value, encoded like
+    /// [`BlockValue::results`].
     pub results: &'a [u8],
 }
 
-/// Summary of consecutive steps of a history, for one operation.
+/// What a replica found when it searched backwards through its history of a block for one
+/// operation. It lets the requester skip over a gap in its own history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockShortcut<'a> {
-    /// Ballot of the value before the steps; 0 if no earlier value can have the operation.
+    /// The ballot of the value at which the search has to continue, or 0 if no earlier value can
+    /// contain the operation.
     pub parent: u64,
-    /// Parts of the block that have got a new owner in the steps: a bit for each 64 bytes.
+    /// A bitmap of the 64-byte parts of the block that were given to a new owner within the
+    /// searched stretch of the history.
     pub expired_parts: u64,
-    /// The result of the operation if a step has it, as in [`BlockValue::results`].
+    /// The operation's result, encoded like [`BlockValue::results`]. This is empty if the search
+    /// didn't find the operation.
     pub results: &'a [u8],
 }
 
-/// Number of stored fencing tokens of a block.
+/// How many fencing tokens a replicated block remembers.
 pub const MAX_FENCES: usize = 2;
 
-/// Fencing token as a block stores it.
+/// The compact form in which a replicated block stores a fencing token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct BlockFence {
-    /// Last eight bytes of the id of the lease or lock.
+    /// The last eight bytes of the lease's or lock's ID.
     pub id: u64,
-    /// Number of the token; 0 for none.
+    /// The token's number, or 0 if this slot is unused.
     pub number: u64,
 }
 
-/// Result of an operation.
+/// The stored result of an operation on a replicated block, which is returned again if the client
+/// retries the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpResult {
-    /// Random id of the client.
+    /// The random ID of the client that sent the operation.
     pub session: u64,
-    /// Number of the operation, counted by the client.
+    /// The number that the client gave the operation; see [`RetryId::number`].
     pub number: u64,
-    /// Previous value, for an atomic operation.
+    /// For an atomic operation, the value that the word had before.
     pub previous: u128,
-    /// Whether the operation has changed the block.
+    /// Whether the operation changed the block.
     pub applied: bool,
-    /// Whether the operation was rejected because of a stale fencing token.
+    /// Whether the operation was rejected because its fencing token was stale.
     pub is_fenced: bool,
 }
 
 impl OpResult {
-    /// Length on the wire and in a segment, in bytes.
+    /// The encoded length of a result in bytes, both on the wire and in a segment.
     pub const LEN: usize = 33;
 
-    /// Encodes the value.
+    /// Encodes the result.
     pub fn emit(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..RetryId::LEN].copy_from_slice(
@@ -257,7 +305,7 @@ impl OpResult {
         bytes
     }
 
-    /// Decodes a result.
+    /// Decodes a result that was encoded with [`OpResult::emit`].
     #[inline]
     pub fn parse(bytes: &[u8; Self::LEN]) -> OpResult {
         let word =
@@ -291,12 +339,12 @@ const GET_SHORTCUT: u8 = 15;
 const SHORTCUT: u8 = 16;
 
 impl BlockMessage<'_> {
-    /// Minimum length in bytes.
+    /// The minimum encoded length of a message in bytes.
     pub const MIN: usize = 3 * 8;
-    /// Maximum length in bytes.
+    /// The maximum encoded length of a message in bytes.
     pub const MAX: usize = 14 * 8 + MAX_RESULTS * OpResult::LEN + BLOCK_LEN;
 
-    /// Length in bytes.
+    /// Returns the encoded length of this message in bytes.
     pub fn size(&self) -> usize {
         let value_len = |value: &BlockValue<'_>| {
             9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len())
@@ -322,14 +370,15 @@ impl BlockMessage<'_> {
             }
     }
 
-    /// Appends the encoded value.
+    /// Appends the encoded message to `out`.
     pub fn emit(&self, out: &mut Vec<u8>) {
         let page = self.emit_head(out);
         out.extend_from_slice(page.map_or(&[], |page| page));
     }
 
-    /// Appends the encoded message without the contents of the block, which are its end, and
-    /// returns these.
+    /// Appends the encoded message to `out`, except for the block contents, which come last.
+    /// Returns those contents, if any, so that the caller can send them without copying them into
+    /// `out`.
     pub fn emit_head(&self, out: &mut Vec<u8>) -> Option<&[u8; BLOCK_LEN]> {
         let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.word {
             ReplicaMessage::GetBallot => (GET_BALLOT, &[], None),
@@ -414,7 +463,8 @@ impl BlockMessage<'_> {
     }
 }
 
-/// First numbers of a message, collected so that they are appended at once.
+/// A stack buffer for the fixed-size fields at the start of a message, which lets us append them to
+/// the output in one call.
 #[derive(Default)]
 struct BlockMessageHead {
     words: [[u8; 8]; BlockMessageHead::MAX],
@@ -422,7 +472,8 @@ struct BlockMessageHead {
 }
 
 impl BlockMessageHead {
-    /// Three numbers of each message, two ballots, and a value without its results.
+    /// The most 8-byte words that the buffer can need: three that start every message, two ballots,
+    /// and a block value's five numbers and its fencing tokens.
     const MAX: usize = 3 + 2 + 5 + 2 * MAX_FENCES;
 
     #[inline]
@@ -436,7 +487,8 @@ impl BlockMessageHead {
     }
 }
 
-/// Messages of a frame.
+/// An iterator that parses the messages in a REPLICAS frame. It stops after the first malformed
+/// message.
 #[derive(Clone, Debug)]
 pub struct BlockMessages<'a>(BodyReader<'a>);
 
@@ -471,8 +523,8 @@ impl<'a> BodyReader<'a> {
         ))
     }
 
-    /// Reads a ballot. Ballots above 2^63 are rejected, because no ballot could follow the highest
-    /// one.
+    /// Reads a ballot. We reject values of 2^63 and above, because a peer could otherwise send the
+    /// maximum ballot, which no proposer could ever exceed.
     fn ballot(&mut self) -> Result<u64, Malformed> {
         let ballot = self.u64()?;
         if ballot >> 63 == 0 {
@@ -607,21 +659,23 @@ fn put(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// Identifies an operation on replicated blocks, whichever server receives it. It precedes the body
-/// of a request with the flag [`crate::flags::RETRY_ID`].
+/// Identifies an operation on replicated blocks, so that it is executed only once even if the
+/// client retries it at a different replica. It precedes the body of a data request that has the
+/// [`crate::flags::RETRY_ID`] flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RetryId {
-    /// Random id of the client.
+    /// A random ID that identifies the client.
     pub session: u64,
-    /// Number of the operation, counted by the client.
+    /// The operation's number. It must exceed all earlier numbers from this client, and any block
+    /// clock that the client has received with [`crate::Status::RetryExpired`].
     pub number: u64,
 }
 
 impl RetryId {
-    /// Length on the wire in bytes.
+    /// The encoded length of a retry ID in bytes.
     pub const LEN: usize = 16;
 
-    /// Encodes the value.
+    /// Encodes the retry ID.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..8].copy_from_slice(&self.session.to_le_bytes());
@@ -629,7 +683,7 @@ impl RetryId {
         bytes
     }
 
-    /// Splits a body into the retry id and the rest.
+    /// Parses the retry ID at the start of `body`, and returns it with the remaining bytes.
     pub fn parse(body: &[u8]) -> Result<(RetryId, &[u8]), Malformed> {
         let mut fields = BodyReader(body);
         Ok((fields.retry_id()?, fields.0))

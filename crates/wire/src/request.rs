@@ -1,7 +1,9 @@
-//! Data requests and their replies.
+//! The data requests with which clients read and write a server's memory, and their replies.
 //!
-//! [`Request::parse`] checks the form and the limits. Each server checks whether the addresses are
-//! in its memory.
+//! A request's addresses are cluster-wide, but must all lie on the server that receives it.
+//! [`Request::parse`] checks only the format and the protocol's limits; the server checks the
+//! addresses. The part of a request that falls within one block is atomic, but the request as a
+//! whole is not.
 
 mod access;
 mod accumulation;
@@ -20,156 +22,167 @@ pub use batch::{
 pub use generation::Generation;
 pub use ranges::Ranges;
 
-/// Reason why a body is malformed.
+/// Why the body of a frame could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Malformed {
-    /// The body ends within a field.
+    /// The body ends in the middle of a field, or postcard can't decode it.
     #[error("the body is shorter than its fields")]
     Short,
-    /// The body has bytes after its last field.
+    /// The body has this many extra bytes after its last field.
     #[error("{0} bytes follow the last field")]
     Trailing(usize),
-    /// A reserved byte is not zero.
+    /// A reserved byte is not zero, or a field has a value that isn't allowed.
     #[error("a reserved byte is not zero")]
     Reserved,
-    /// A generation is 0.
+    /// The body contains an allocation generation of 0, which is never valid.
     #[error("no allocation has generation 0")]
     NoGeneration,
-    /// The kind is unknown, or not allowed here.
+    /// This kind of request or message is unknown, or not allowed in this context.
     #[error("kind {0:#04x} is not a data request")]
     Kind(u8),
-    /// The atomic operation does not exist.
+    /// An ATOMIC request has an unknown operation code.
     #[error("atomic operation {0} does not exist")]
     AtomicOp(u8),
-    /// The operation or the element type of an ACCUMULATE does not exist.
+    /// An ACCUMULATE request has an unknown operation or element type.
     #[error("operation {0} or element type {1} does not exist")]
     Accumulation(u8, u8),
-    /// There are too many entries.
+    /// A list in the body has more entries than the protocol allows.
     #[error("{count} entries; at most {max} are allowed")]
     TooMany {
-        /// Number in the body.
+        /// The number of entries in the body.
         count: usize,
-        /// The limit.
+        /// The maximum number of entries.
         max: usize,
     },
-    /// There are too many bytes.
+    /// A length in the body exceeds the protocol's limit.
     #[error("{length} bytes; at most {max} are allowed in one request")]
     TooLarge {
-        /// Number in the body.
+        /// The length that the body specifies, in bytes.
         length: u64,
-        /// The limit.
+        /// The maximum length in bytes.
         max: u64,
     },
-    /// The data of a vectored write does not have the length of its ranges.
+    /// In a vectored write or an ACCUMULATE, the amount of data doesn't match the total length of
+    /// the ranges.
     #[error("the ranges add up to {ranges} bytes, but {data} bytes of data follow")]
     LengthMismatch {
-        /// Length of the ranges.
+        /// The total length of the ranges in bytes.
         ranges: usize,
-        /// Length of the data.
+        /// The length of the data in bytes.
         data: usize,
     },
 }
 
-/// A data request. Its payload remains in the frame.
+/// A client's request to read or write a server's memory. It borrows its payload from the frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// Reads `len` bytes from `addr` on. The reply has the bytes.
+    /// Reads `len` bytes starting at `addr`. The reply contains the bytes.
     Read {
-        /// First address.
+        /// The address of the first byte to read.
         addr: u64,
-        /// Length in bytes, at most [`limits::MAX_PAYLOAD`].
+        /// The number of bytes to read, at most [`limits::MAX_PAYLOAD`].
         len: u64,
     },
     /// Writes `data` at `addr`. The reply is empty.
     Write {
-        /// First address.
+        /// The address of the first byte to write.
         addr: u64,
         /// The bytes to write.
         data: &'a [u8],
     },
-    /// Sets `len` bytes from `addr` on to `byte`. The reply is empty.
+    /// Sets `len` bytes starting at `addr` to `byte`, like `memset`. The reply is empty.
     Fill {
-        /// First address.
+        /// The address of the first byte to fill.
         addr: u64,
-        /// Length in bytes, at most [`limits::MAX_SPAN`].
+        /// The number of bytes to fill, at most [`limits::MAX_SPAN`].
         len: u64,
-        /// The new value.
+        /// The value to store in every byte.
         byte: u8,
     },
-    /// Copies `len` bytes as `memmove` does. The reply is empty.
+    /// Copies `len` bytes within one server. As with `memmove`, the ranges can overlap. The reply
+    /// is empty.
     Copy {
-        /// First address of the source.
+        /// The start address of the source.
         from: u64,
-        /// First address of the target.
+        /// The start address of the destination.
         to: u64,
-        /// Length in bytes, at most [`limits::MAX_SPAN`].
+        /// The number of bytes to copy, at most [`limits::MAX_SPAN`].
         len: u64,
-        /// Generation of the source, if it is checked. That of the frame belongs to the target. Not
-        /// allowed in a batch.
+        /// The generation (unique ID) of the source allocation, if the server should check that it
+        /// still exists. The generation in the frame's prefix covers only the destination. This
+        /// must be `None` in a batch.
         source: Option<Generation>,
     },
-    /// Compares the memory at `addr` with `data`. The reply is a u64: the index of the first
-    /// difference, or `u64::MAX`.
+    /// Compares the memory at `addr` with `data`. The reply is a `u64`: the offset of the first
+    /// byte that differs, or `u64::MAX` if all are equal.
     Compare {
-        /// First address.
+        /// The address of the first byte to compare.
         addr: u64,
-        /// The expected bytes.
+        /// The bytes that the memory is expected to contain.
         data: &'a [u8],
     },
-    /// Computes the CRC-32 of `len` bytes from `addr` on. The reply is a u32.
+    /// Computes the CRC-32 of `len` bytes starting at `addr`. The reply is a `u32`.
     Checksum {
-        /// First address.
+        /// The address of the first byte to checksum.
         addr: u64,
-        /// Length in bytes, at most [`limits::MAX_SPAN`].
+        /// The number of bytes to checksum, at most [`limits::MAX_SPAN`].
         len: u64,
     },
-    /// Atomic operation on the 8 little-endian bytes at `addr`. The reply is an [`AtomicReply`].
+    /// Atomically updates the 8-byte little-endian word at `addr`. The reply is an [`AtomicReply`].
     Atomic {
-        /// Address, a multiple of 8.
+        /// The word's address, which must be a multiple of 8.
         addr: u64,
-        /// The operation.
+        /// The operation to apply.
         op: AtomicOp,
-        /// Its operand.
+        /// The operand, which for a compare-and-swap is the new value.
         operand: u64,
-        /// Expected value of a compare-and-swap, otherwise 0.
+        /// For a compare-and-swap, the value that the word must have. Must be 0 for all other
+        /// operations.
         expected: u64,
     },
-    /// Compare-and-swap of the 16 little-endian bytes at `addr`. The reply is a [`Cas16Reply`].
+    /// Performs a compare-and-swap on the 16-byte little-endian word at `addr`. The reply is a
+    /// [`Cas16Reply`].
     Cas16 {
-        /// Address, a multiple of 16.
+        /// The word's address, which must be a multiple of 16.
         addr: u64,
-        /// Expected value.
+        /// The value that the word must have for the swap to happen.
         expected: u128,
-        /// New value.
+        /// The value to store.
         new: u128,
     },
-    /// Reads several ranges. The reply has their bytes in sequence.
+    /// Reads several ranges. The reply contains their bytes, concatenated in order.
     ReadV(Ranges<'a>),
-    /// Writes several ranges, with their bytes in sequence. The reply is empty.
+    /// Writes several ranges. The slice contains their new bytes, concatenated in order. The reply
+    /// is empty.
     WriteV(Ranges<'a>, &'a [u8]),
-    /// Combines the elements of several ranges with operands, which follow in sequence. The reply
-    /// is empty. Not allowed in a batch.
+    /// Updates the numbers in several ranges elementwise, for example by adding to them. The slice
+    /// contains one operand per element, in the order of the ranges. The reply is empty. This
+    /// request can't be part of a batch.
     Accumulate(Accumulation, Ranges<'a>, &'a [u8]),
-    /// Executes several requests. The reply has their replies.
+    /// Executes several requests in order. The reply contains one item for each of them.
     Batch(BatchItems<'a>),
-    /// Reads a range of one replica. The reply is a [`ReadReplicaReply`].
+    /// Reads a range from just the receiving replica, without a Paxos round. The client can use the
+    /// bytes only if a majority of the replicas report the same ballots and membership epoch. The
+    /// reply is a [`ReadReplicaReply`].
     ReadReplica {
-        /// First address.
+        /// The address of the first byte to read.
         addr: u64,
-        /// Length in bytes, at most [`limits::MAX_REPLICA_READ`].
+        /// The number of bytes to read, at most [`limits::MAX_REPLICA_READ`].
         len: u64,
-        /// Whether to return the bytes in addition to the ballots.
+        /// Whether to return the bytes as well as the ballots. The client needs the bytes from only
+        /// one replica.
         bytes: bool,
     },
-    /// Writes bytes of the connection's staging buffer at `addr`. The client must not change them
-    /// before the reply, which is empty.
+    /// Writes bytes that the client has placed in the connection's staging buffer, a region of
+    /// memory that it shares with a local server. The client must not modify them until it has
+    /// received the reply, which is empty.
     WriteStaged {
-        /// First address.
+        /// The address of the first byte to write.
         addr: u64,
-        /// Length in bytes, at most [`limits::MAX_PAYLOAD`].
+        /// The number of bytes to write, at most [`limits::MAX_PAYLOAD`].
         len: u64,
-        /// Offset of the bytes in the buffer.
+        /// The offset of the bytes in the staging buffer.
         at: u64,
     },
 }
@@ -183,7 +196,7 @@ const WRITE_STAGED: u8 = Kind::WriteStaged as u8;
 const ACCUMULATE: u8 = Kind::Accumulate as u8;
 
 impl<'a> Request<'a> {
-    /// Parses the body of a request of this kind.
+    /// Parses and validates the body of a data request. `kind` is the code from the frame's header.
     #[inline(always)]
     pub fn parse(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
         match kind {
@@ -196,7 +209,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Parses the body of a request that may be in a batch.
+    /// Parses a request of one of the kinds that are allowed inside a batch.
     #[inline]
     pub(crate) fn parse_single(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
         match Request::parse_plain(kind, body) {
@@ -205,7 +218,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Fast path for a valid read or write. Batches have thousands of them.
+    /// The fast path for valid reads and writes, of which a batch can contain thousands. Returns
+    /// `None` for anything else, including errors, which the general parser then handles.
     #[inline]
     fn parse_plain(kind: u8, body: &'a [u8]) -> Option<Request<'a>> {
         let (addr, rest) = body.split_first_chunk()?;
@@ -270,8 +284,8 @@ impl<'a> Request<'a> {
         Ok(request)
     }
 
-    /// Appends the body in the form that [`Request::parse`] reads. The items of a batch are built
-    /// with [`crate::emit_item`], and copied here.
+    /// Appends the request's body to `out`, in the format that [`Request::parse`] reads. A batch is
+    /// copied as it is, because its items were already encoded with [`crate::emit_item`].
     pub fn emit(&self, out: &mut Vec<u8>) {
         let mut put = |number: u64| out.extend_from_slice(&number.to_le_bytes());
         match *self {
@@ -346,7 +360,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Kind of the request's frame.
+    /// Returns the frame kind for this request.
     #[inline]
     pub fn kind(&self) -> Kind {
         match self {
@@ -367,7 +381,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Whether the request may change memory. Such a request must not be executed twice.
+    /// Whether the request can change memory. If so, a retry must be deduplicated rather than
+    /// executed again.
     #[inline]
     pub fn modifies(&self) -> bool {
         match self {
@@ -376,7 +391,9 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Highest generation in the body: that of a copy's source, or those of a batch's items.
+    /// Returns the highest allocation generation inside the request's body, where it can appear on
+    /// the source of a copy or on the items of a batch. A generation in the frame's prefix is not
+    /// included.
     #[inline]
     pub fn newest_generation(&self) -> Option<Generation> {
         match self {
@@ -386,8 +403,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Number of bytes that the request processes and that are neither in its body nor in its
-    /// reply.
+    /// Returns the number of bytes that the server processes for this request without their being
+    /// sent in either direction, as in a fill or a copy.
     #[inline]
     pub fn touched_len(&self) -> u64 {
         match self {
@@ -400,7 +417,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Length of the body in bytes.
+    /// Returns the length of the encoded request body in bytes.
     #[inline]
     pub fn body_len(&self) -> usize {
         match self {
@@ -422,8 +439,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Length of the reply's body after success: at most [`limits::MAX_PAYLOAD`], and for a batch
-    /// also the item headers.
+    /// Returns the length in bytes of the reply's body if the request succeeds. The payload in it
+    /// is at most [`limits::MAX_PAYLOAD`], to which a batch adds its item headers.
     #[inline]
     pub fn reply_len(&self) -> u64 {
         match self {
@@ -443,20 +460,20 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Reply to [`Request::Atomic`].
+/// The reply to [`Request::Atomic`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AtomicReply {
-    /// The previous value.
+    /// The word's value before the operation.
     pub previous: u64,
-    /// Whether the value was written. False if a compare-and-swap found another value.
+    /// Whether the word was written. This is false only for a compare-and-swap that failed.
     pub applied: bool,
 }
 
 impl AtomicReply {
-    /// Length on the wire in bytes.
+    /// The encoded length of the reply in bytes.
     pub const LEN: usize = 16;
 
-    /// Encodes the previous value, then `applied` in eight bytes.
+    /// Encodes the reply as the previous value, followed by `applied` padded to eight bytes.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..8].copy_from_slice(&self.previous.to_le_bytes());
@@ -464,7 +481,7 @@ impl AtomicReply {
         bytes
     }
 
-    /// Decodes a reply.
+    /// Decodes the body of a reply to an ATOMIC request.
     pub fn parse(body: &[u8]) -> Result<AtomicReply, Malformed> {
         let mut fields = FieldReader(body);
         let reply = AtomicReply {
@@ -476,20 +493,20 @@ impl AtomicReply {
     }
 }
 
-/// Reply to [`Request::Cas16`].
+/// The reply to [`Request::Cas16`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cas16Reply {
-    /// The previous value.
+    /// The word's value before the operation.
     pub previous: u128,
-    /// Whether the value was written. False if another value was found.
+    /// Whether the swap happened, which means that the word had the expected value.
     pub applied: bool,
 }
 
 impl Cas16Reply {
-    /// Length on the wire in bytes.
+    /// The encoded length of the reply in bytes.
     pub const LEN: usize = 24;
 
-    /// Encodes the previous value, then `applied` in eight bytes.
+    /// Encodes the reply as the previous value, followed by `applied` padded to eight bytes.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..16].copy_from_slice(&self.previous.to_le_bytes());
@@ -497,7 +514,7 @@ impl Cas16Reply {
         bytes
     }
 
-    /// Decodes a reply.
+    /// Decodes the body of a reply to a CAS16 request.
     pub fn parse(body: &[u8]) -> Result<Cas16Reply, Malformed> {
         let mut fields = FieldReader(body);
         let reply = Cas16Reply {
@@ -509,7 +526,7 @@ impl Cas16Reply {
     }
 }
 
-/// Number of blocks that a range of a request touches.
+/// Returns the number of blocks that the `len` bytes at `addr` touch.
 fn blocks_of(addr: u64, len: u64) -> usize {
     if len == 0 {
         0
@@ -518,18 +535,21 @@ fn blocks_of(addr: u64, len: u64) -> usize {
     }
 }
 
-/// Reply to [`Request::ReadReplica`].
+/// The reply to [`Request::ReadReplica`]: one replica's accepted Paxos ballot for each block of the
+/// range, and optionally the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReplicaReply<'a> {
-    /// Membership epoch of the replica.
+    /// The replica's membership epoch (the version of the replica set). Ballots can only be
+    /// compared between replies from the same epoch.
     pub epoch: u64,
     ballots: &'a [[u8; 8]],
-    /// The bytes of the range; empty if they were not requested.
+    /// The contents of the range, or an empty slice if only the ballots were requested.
     pub bytes: &'a [u8],
 }
 
 impl<'a> ReadReplicaReply<'a> {
-    /// Appends the epoch and the ballots of the range's blocks. The bytes of the range follow.
+    /// Appends the membership epoch and the ballot of each block to `out`. If the range's bytes
+    /// were requested, the caller appends them afterwards.
     pub fn emit(epoch: u64, ballots: impl Iterator<Item = u64>, out: &mut Vec<u8>) {
         out.extend_from_slice(&epoch.to_le_bytes());
         for ballot in ballots {
@@ -537,7 +557,7 @@ impl<'a> ReadReplicaReply<'a> {
         }
     }
 
-    /// Decodes the reply for `len` bytes from `addr` on.
+    /// Decodes the reply to a request for the `len` bytes at `addr`.
     pub fn parse(body: &'a [u8], addr: u64, len: u64) -> Result<ReadReplicaReply<'a>, Malformed> {
         let mut fields = FieldReader(body);
         let epoch = fields.u64()?;
@@ -555,18 +575,18 @@ impl<'a> ReadReplicaReply<'a> {
         })
     }
 
-    /// Number of blocks that the range touches.
+    /// Returns the number of blocks that the range touches.
     pub fn blocks(&self) -> usize {
         self.ballots.len()
     }
 
-    /// Ballot of a block of the range, counted from the first one.
+    /// Returns the accepted ballot of a block, where 0 is the first block of the range.
     pub fn ballot(&self, block: usize) -> u64 {
         u64::from_le_bytes(self.ballots[block])
     }
 }
 
-/// Reads the fields of a body in sequence.
+/// A cursor that reads the fields of a frame body one after another.
 struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
@@ -584,12 +604,12 @@ impl<'a> FieldReader<'a> {
         self.bytes().map(u128::from_le_bytes)
     }
 
-    /// Reads a byte from a field of eight bytes.
+    /// Reads a `u8` that is zero-padded to eight bytes.
     fn padded_u8(&mut self) -> Result<u8, Malformed> {
         u8::try_from(self.u64()?).map_err(|_| Malformed::Reserved)
     }
 
-    /// Reads a bool from a field of eight bytes.
+    /// Reads a `bool` that is zero-padded to eight bytes.
     fn padded_bool(&mut self) -> Result<bool, Malformed> {
         match self.u64()? {
             0 => Ok(false),
@@ -618,7 +638,8 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Reads the bytes of all `ranges`.
+    /// Takes the rest of the body as the data for `ranges`, and checks that it matches their total
+    /// length.
     fn payload_of(&mut self, ranges: Ranges<'_>) -> Result<&'a [u8], Malformed> {
         let data = self.payload()?;
         if data.len() != ranges.total() {
@@ -667,7 +688,7 @@ impl<'a> FieldReader<'a> {
         })
     }
 
-    /// Reads the source, the target and the length of a copy.
+    /// Reads the source address, destination address and length of a COPY request.
     fn copied_ranges(&mut self) -> Result<(u64, u64, u64), Malformed> {
         Ok((self.u64()?, self.u64()?, self.length(limits::MAX_SPAN)?))
     }

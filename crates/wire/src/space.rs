@@ -1,18 +1,19 @@
-//! The address space, and how a range is split by server.
+//! The cluster's address space, and how a range of it is split across servers.
 //!
-//! [`Space::check`] and [`AddressRange::part`] are the only ways to make an [`AddressRange`] from
-//! an address and a length.
+//! An [`AddressRange`] is always in bounds, because [`Space::check`] and [`AddressRange::part`] are
+//! the only ways to build one from an arbitrary address and length.
 
-/// Address space of `n` servers with `k` bytes each.
+/// The address space formed by `n` servers with `k` bytes each. Server `i` is the home of the
+/// addresses from `i * k` up to `(i + 1) * k`.
 ///
-/// Invariants: `k > 0`, `n > 0`, and `k * n` fits into a `u64`.
+/// Invariants: `k > 0`, `n > 0`, and `k * n` fits in a `u64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     k: u64,
     n: u32,
 }
 
-/// Range within an address space.
+/// A range of addresses that is known to lie within its address space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressRange {
     space: Space,
@@ -20,51 +21,52 @@ pub struct AddressRange {
     len: u64,
 }
 
-/// Part of a range that is on one server.
+/// The part of an address range that lies on a single server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerRange {
-    /// Id of the server.
+    /// The ID of the server that stores this part.
     pub server: u32,
-    /// First address.
+    /// The part's start address in the cluster-wide address space.
     pub addr: u64,
-    /// Length in bytes, never 0.
+    /// The part's length in bytes, which is never 0.
     pub len: u64,
 }
 
-/// A range is not within the address space.
+/// The error for a range that extends beyond the address space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})")]
 pub struct OutOfRange {
-    /// First address of the range.
+    /// The start address of the offending range.
     pub addr: u64,
-    /// Length of the range in bytes.
+    /// The length of the offending range in bytes.
     pub len: u64,
-    /// Size of the address space in bytes.
+    /// The size of the address space in bytes.
     pub size: u64,
 }
 
 impl Space {
-    /// Returns `None` if `k` or `n` is 0, or if the size overflows.
+    /// Creates the address space of `n` servers with `k` bytes each. Returns `None` if either is 0,
+    /// or if the total size overflows.
     pub fn new(k: u64, n: u32) -> Option<Space> {
         (k > 0 && n > 0 && k.checked_mul(u64::from(n)).is_some()).then_some(Space { k, n })
     }
 
-    /// Bytes of each server.
+    /// Returns the number of bytes per server.
     pub fn k(self) -> u64 {
         self.k
     }
 
-    /// Number of servers.
+    /// Returns the number of servers.
     pub fn n(self) -> u32 {
         self.n
     }
 
-    /// Size in bytes.
+    /// Returns the total size of the address space in bytes.
     pub fn size(self) -> u64 {
         self.k * u64::from(self.n)
     }
 
-    /// All addresses.
+    /// Returns the range that covers the entire address space.
     pub fn whole(self) -> AddressRange {
         AddressRange {
             space: self,
@@ -73,7 +75,8 @@ impl Space {
         }
     }
 
-    /// Checks a range. An empty range is valid at any address up to `size`.
+    /// Checks that the `len` bytes at `addr` lie within the address space. An empty range is valid
+    /// at any address up to and including `size()`.
     #[inline]
     pub fn check(self, addr: u64, len: u64) -> Result<AddressRange, OutOfRange> {
         match addr.checked_add(len) {
@@ -92,28 +95,28 @@ impl Space {
 }
 
 impl AddressRange {
-    /// First address.
+    /// Returns the range's start address.
     pub fn addr(self) -> u64 {
         self.addr
     }
 
-    /// Length in bytes.
+    /// Returns the range's length in bytes.
     pub fn len(self) -> u64 {
         self.len
     }
 
-    /// Whether the length is 0.
+    /// Whether the range is empty.
     pub fn is_empty(self) -> bool {
         self.len == 0
     }
 
-    /// Address after the last byte.
+    /// Returns the address just past the range's last byte.
     pub fn end(self) -> u64 {
         self.addr + self.len
     }
 
-    /// Checks a range whose address is counted from the start of this one. The error has these
-    /// offsets too.
+    /// Returns the subrange of `len` bytes that starts `offset` bytes into this range. If it is out
+    /// of bounds, the values in the error are relative to this range too.
     #[inline]
     pub fn part(self, offset: u64, len: u64) -> Result<AddressRange, OutOfRange> {
         match offset.checked_add(len) {
@@ -130,9 +133,9 @@ impl AddressRange {
         }
     }
 
-    /// Splits the range by server, into parts of at most `max` bytes in the order of addresses. If
-    /// `max` is a power of two, the parts begin at multiples of it, so they consist of whole
-    /// blocks.
+    /// Splits the range into pieces, in address order, that each lie on one server and are at most
+    /// `max` bytes long. The splits fall at multiples of `max` within each server's memory, so no
+    /// block is split if `max` is a multiple of the block size.
     #[inline]
     pub fn pieces(self, max: u64) -> ServerRanges {
         assert!(max > 0, "a piece holds at least one byte");
@@ -140,7 +143,7 @@ impl AddressRange {
     }
 }
 
-/// Iterator over the parts of a range.
+/// An iterator over the per-server pieces of a range, created by [`AddressRange::pieces`].
 #[derive(Clone, Debug)]
 pub struct ServerRanges {
     range: AddressRange,

@@ -1,26 +1,29 @@
-//! Status of a reply.
+//! The status codes of replies.
 
 macro_rules! statuses {
     ($($(#[$meta:meta])* $variant:ident = $number:literal $text:literal,)*) => {
-        /// Status of a reply. After any other status than `Ok`, the body is an error message, and
-        /// the request had no effect. [`Status::ResultLost`], [`Status::Unknown`] and
-        /// [`Status::RetryExpired`] are exceptions.
+        /// The status code of a reply. With any status other than `Ok`, the body is an error
+        /// message.
+        ///
+        /// An error normally means that the request had no effect. The exceptions are
+        /// [`Status::ResultLost`], [`Status::Unknown`] and [`Status::RetryExpired`], and also
+        /// [`Status::Unavailable`] in reply to a metadata command.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u16)]
         #[non_exhaustive]
         pub enum Status { $($(#[$meta])* $variant = $number,)* }
 
         impl Status {
-            /// All statuses in the order of their numbers.
+            /// All statuses, in ascending order of their wire codes.
             pub const ALL: &'static [Status] = &[$(Status::$variant,)*];
 
-            /// Returns the status with this number. An unknown number comes from a newer server and
-            /// becomes `Internal`.
+            /// Returns the status with this wire code. An unknown code, as a newer server might
+            /// send, is treated as `Internal`.
             pub fn from_wire(number: u16) -> Status {
                 match number { $($number => Status::$variant,)* _ => Status::Internal }
             }
 
-            /// Its name in logs, metrics and JSON.
+            /// Returns the name used in logs, metrics and JSON.
             pub fn word(self) -> &'static str {
                 match self { $(Status::$variant => $text,)* }
             }
@@ -29,77 +32,94 @@ macro_rules! statuses {
 }
 
 statuses! {
-    /// Success.
+    /// The request succeeded.
     Ok = 0 "ok",
-    /// The body is malformed. Correct the client.
+    /// The request's body can't be parsed, which indicates a bug in the client.
     Malformed = 1 "malformed",
-    /// The range is outside the memory of the server. Correct the request.
+    /// The requested range lies outside this server's memory.
     OutOfRange = 2 "out_of_range",
-    /// The address of an atomic operation is not a multiple of its size. Correct the request.
+    /// The address of an atomic operation, or of an element to accumulate, is not a multiple of its
+    /// size.
     Unaligned = 3 "unaligned",
-    /// The request exceeds a limit of the protocol. Split it.
+    /// The request exceeds one of the protocol's limits, so the client must split it.
     TooLarge = 4 "too_large",
-    /// The request kind is unknown, or not supported here.
+    /// The kind of request is unknown, or this process doesn't handle it.
     UnknownKind = 5 "unknown_kind",
-    /// A limit is reached, such as that of connections or buffers. Try again.
+    /// The server can't handle the request right now, for example because it has run out of
+    /// connections or buffers. The client should retry shortly.
     Busy = 6 "busy",
-    /// The memory was restored since the client connected. Connect again.
+    /// A snapshot has been restored since the client connected. The client must discard what it has
+    /// read from the old memory, and reconnect.
     StaleEpoch = 7 "stale_epoch",
-    /// A restore is running or was interrupted. The memory is closed until a restore is complete.
+    /// A restore is running or was interrupted. The memory is unavailable until a restore
+    /// completes.
     Restoring = 8 "restoring",
-    /// A block was half written when its server was killed. Write it completely, or restore a
-    /// snapshot.
+    /// A block is unreadable, because a crash left it half-written or its latest contents were lost
+    /// with a pager. Overwriting the whole block or restoring a snapshot repairs it.
     Torn = 9 "torn",
-    /// The server belongs to another cluster, or has another mcomp.cfg.
+    /// The server belongs to a different cluster, or its `mcomp.cfg` disagrees with the client's.
     WrongCluster = 10 "wrong_cluster",
-    /// The server does not support this protocol version, or a server cannot run a cluster version.
+    /// The two sides speak different protocol versions, or a server can't run the required cluster
+    /// version.
     Version = 11 "version",
-    /// The role does not permit this request.
+    /// Authentication failed, or the client's role doesn't permit this request.
     Denied = 12 "denied",
-    /// There is not enough memory.
+    /// There is not enough memory for the request, or a limit on the metadata's size has been
+    /// reached.
     Full = 13 "full",
-    /// The cut has ended, or its hold has taken too long.
+    /// The server has abandoned the snapshot that the request refers to, for example because the
+    /// snapshot paused its replies to clients for too long.
     CutAborted = 14 "cut_aborted",
-    /// A required server or snapshot process does not reply.
+    /// A server or snapshot process that the request depends on isn't responding. A metadata
+    /// command might still be executed later.
     Unavailable = 15 "unavailable",
-    /// A checksum is wrong.
+    /// A frame's checksum doesn't match. The connection is closed after this reply.
     Checksum = 16 "checksum",
-    /// The request was executed before, and its reply is no longer stored.
+    /// The request is a retry of one that was already executed, but the original reply is no longer
+    /// cached.
     ResultLost = 17 "result_lost",
-    /// A file cannot be read or written.
+    /// The replying process couldn't read or write a file.
     LocalIo = 18 "local_io",
-    /// The contents of a file are invalid.
+    /// A file's contents are invalid.
     BadData = 19 "bad_data",
-    /// A bug in the server.
+    /// The request hit a bug in the server.
     Internal = 20 "internal",
-    /// Last message of a stopping server: it has not executed the requests without a reply.
+    /// The last frame from a server that is shutting down. It guarantees that the server hasn't
+    /// executed any request on this connection that is still unanswered.
     Stopping = 21 "stopping",
-    /// The allocation, name or lock does not exist.
+    /// The allocation or name doesn't exist, or the session doesn't hold the lock.
     NotFound = 22 "not_found",
-    /// The lease does not exist, or has expired.
+    /// The lease doesn't exist, for example because it has expired or was released.
     NoLease = 23 "no_lease",
-    /// The name is in use.
+    /// The name is already in use.
     Exists = 24 "exists",
-    /// The session has ended. Open a new one.
+    /// The metadata session has expired or was closed, and its locks are lost. The client must open
+    /// a new one.
     NoSession = 25 "no_session",
-    /// Another session holds the lock, or sessions are missing at the barrier.
+    /// The wait for a lock or barrier timed out, or the command conflicts with something in
+    /// progress, such as a mapping or a server move.
     Locked = 26 "locked",
-    /// A value is invalid. Correct the request.
+    /// An argument of the request is invalid.
     Invalid = 27 "usage",
-    /// The memory is leased and the fencing token is missing, or the token is stale.
+    /// The request's fencing token is stale, or it tried to write leased memory without the lease's
+    /// token. For a metadata command, the allocation is leased or isn't the expected one.
     Fenced = 28 "fenced",
-    /// Replicated memory: the request may have been executed, or may still be. Repeat it with the
-    /// same retry id to find out.
+    /// The outcome of a request to replicated memory is unknown: it may have been executed, or may
+    /// still be. To find out, the client resends it with the same retry ID.
     Unknown = 29 "unknown",
-    /// Replicated memory: the request was not executed now. It may have been executed before. The
-    /// clock of the block precedes the error message. A client that has sent the request only once
-    /// can repeat it with a higher number.
+    /// The retry ID of a request to replicated memory is too old for the server to tell whether it
+    /// is a duplicate. The request was not executed this time, but an earlier attempt may have
+    /// been.
+    ///
+    /// The body starts with the block's 8-byte logical clock, followed by the error message. A
+    /// client that has sent the request only once can resend it with an operation number above that
+    /// clock.
     RetryExpired = 30 "retry_expired",
-    /// The memory of this server was lost, and nothing has replaced it: restore a snapshot, or
-    /// accept the loss.
+    /// This server has lost its memory, and refuses to serve zeros in its place. An operator must
+    /// restore a snapshot or accept the loss.
     MemoryLost = 31 "memory_lost",
-    /// The server runs at another address now, or was removed. Ask for the list of servers, and
-    /// send the request there.
+    /// The server has moved to another address or was removed. The client should fetch the current
+    /// server list, and resend the request accordingly.
     Moved = 32 "moved",
 }
 

@@ -1,10 +1,13 @@
-//! Zones: groups of servers that may fail together, such as those of one machine or rack.
+//! Checks whether a cluster would survive the loss of a *zone*: a group of servers that can fail
+//! together, such as those on one machine or in one rack.
 //!
-//! The replicas of a block are on consecutive servers. So six servers in the zones a, a, b, b, c, c
-//! have two of three replicas in one zone, and the order a, b, c, a, b, c survives the loss of any
-//! zone. [`ZoneWarning::find`] is the only rule for that, and [`spread`] gives the order.
+//! A block's replicas are on servers with consecutive IDs, so the order of the servers matters.
+//! With three replicas, six servers in the zones a, a, b, b, c, c put two replicas of every block
+//! in the same zone, whereas the order a, b, c, a, b, c survives the loss of any zone.
+//! [`ZoneWarning::find`] is the one place that makes this check, and [`spread`] computes a good
+//! order.
 //!
-//! Leaves out the choice of voters, which the leader makes.
+//! This module doesn't choose the Raft voters. The leader does that.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -12,51 +15,59 @@ use std::fmt;
 use crate::members::voters_for;
 use crate::{ClusterSize, Problem, ProblemKind, Remedy, ReplicaPlacement};
 
-/// Number of zones from which a cluster can survive the loss of any one. Of two zones, one has half
-/// of the copies or more.
+/// The fewest zones with which a cluster can survive the loss of any one of them. With only two
+/// zones, one always contains at least half of the replicas.
 const MIN_ZONES: usize = 3;
-/// Maximum number of zones and ids in a list of a message.
+/// The maximum number of zones or server IDs that one list in a warning shows.
 const MAX_LISTED: usize = 24;
 
-/// Zones whose loss would stop a part of the cluster. `Display` describes them.
+/// A warning that the loss of a single zone would make part of the cluster unavailable. `Display`
+/// describes it for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneWarning {
-    /// The zones, in the order of their first servers. There is at least one.
+    /// The zones that the cluster can't afford to lose, ordered by their lowest server ID. This is
+    /// never empty.
     pub majorities: Vec<ZoneMajority>,
-    /// The change that ends the warning.
+    /// What the operator can change to resolve the warning.
     pub remedy: ZoneRemedy,
 }
 
-/// A zone with a majority of the replicas of some blocks, or of the voters.
+/// A zone that is a single point of failure, because it contains a majority of the Raft voters or
+/// of some blocks' replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneMajority {
-    /// Name of the zone.
+    /// The zone's name.
     pub zone: String,
-    /// Its first server.
+    /// The lowest ID of a server in the zone.
     pub server: u32,
-    /// Home servers of these blocks.
+    /// The IDs of the home servers whose blocks have a majority of their replicas in this zone.
     pub homes: Vec<u32>,
-    /// Whether it has a majority of the voters.
+    /// Whether the zone contains a majority of the Raft voters.
     pub has_voters: bool,
 }
 
-/// The change that keeps the copies apart. `Display` prints it as advice.
+/// A change that would let the cluster survive the loss of any one zone. `Display` prints it as
+/// advice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ZoneRemedy {
-    /// The same servers in another order. It has the zone of each id.
+    /// Reorder the existing servers. The list gives the zone that each server ID should be in.
     Order(Vec<String>),
-    /// Only the voters are wrong, and the leader can choose better ones.
+    /// The replicas are spread well, but the Raft voters are not. The leader can fix that by
+    /// choosing other voters.
     OtherVoters,
-    /// The zones need more similar numbers of servers.
+    /// No order of the existing servers helps, so the zones need more equal numbers of servers.
     EqualZones,
-    /// The cluster has two zones, so no order or number of servers helps.
+    /// The cluster has only two zones, so nothing short of a third zone helps.
     ThirdZone,
 }
 
 impl ZoneWarning {
-    /// The warning for servers in these `zones`, by id, if a zone has a majority. A single zone
-    /// gets none, and neither does memory without replicas. `voters` has ids of servers; `None`
-    /// stands for the best choice.
+    /// Returns a warning if some zone contains a majority of the Raft voters or of a block's
+    /// replicas. `zones` gives the zone of each server, indexed by server ID. `voters` lists the
+    /// voters' server IDs, and `None` assumes the best possible choice.
+    ///
+    /// A cluster with a single zone never gets a warning. If the memory isn't replicated, only the
+    /// voters are checked.
     pub fn find(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Option<ZoneWarning> {
         let groups = groups(zones);
         if groups.len() < 2 {
@@ -83,8 +94,8 @@ impl ZoneWarning {
         Some(ZoneWarning { majorities, remedy })
     }
 
-    /// The problem for the health of the cluster. There is none if only another zone would help,
-    /// because two machines are a valid cluster.
+    /// Converts the warning into a problem for the cluster's health report. Returns `None` if only
+    /// a third zone would help, because running on two machines is a legitimate setup.
     pub fn problem(&self) -> Option<Problem> {
         if self.remedy == ZoneRemedy::ThirdZone {
             return None;
@@ -94,11 +105,13 @@ impl ZoneWarning {
     }
 }
 
-/// The order of servers that keeps their zones apart, as indices of `zones`.
+/// Returns an order of the servers that spreads each zone around the ring, as indices into `zones`.
 ///
-/// Any R consecutive servers of the ring are then in different zones, if no zone has more than n /
-/// R servers. No other placement allows larger zones. The servers are written down the columns of a
-/// table, the largest zone first, and read row by row. The largest zone fills one column.
+/// With `n` servers, any `R` consecutive ones in this order are in different zones, provided that
+/// no zone has more than `n / R` servers. No placement can tolerate larger zones.
+///
+/// We write the servers into a table column by column, largest zone first, and then read it row by
+/// row. The table has as many rows as the largest zone has servers.
 pub fn spread(zones: &[&str]) -> Vec<usize> {
     let mut groups = groups(zones);
     groups.sort_by_key(|group| Reverse(group.len()));
@@ -109,7 +122,7 @@ pub fn spread(zones: &[&str]) -> Vec<usize> {
         .collect()
 }
 
-/// Indices of the servers of each zone, in the order of the first ones.
+/// Groups the server IDs by zone. The groups are ordered by their lowest server ID.
 fn groups(zones: &[&str]) -> Vec<Vec<usize>> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
     for (server, zone) in zones.iter().enumerate() {
@@ -153,7 +166,7 @@ fn majorities(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Vec<Zone
         .collect()
 }
 
-/// Voters that are taken from the zones in turn.
+/// Returns the best choice of Raft voters, which picks servers from the zones in round-robin order.
 fn best_voters(groups: &[Vec<usize>], n: u32) -> Vec<u32> {
     let in_turn =
         (0..n as usize).flat_map(|round| groups.iter().filter_map(move |group| group.get(round)));

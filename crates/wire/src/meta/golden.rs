@@ -1,5 +1,6 @@
-//! The bytes of each word of the metadata, once: what docs/protocol.md says, and what logs on disk
-//! hold.
+//! Golden tests that pin the encoding of the metadata's commands, queries and results. These bytes
+//! are specified in `docs/protocol.md` and stored in existing logs on disk, so they must not
+//! change.
 
 use std::fmt::Debug;
 
@@ -20,11 +21,12 @@ use crate::members::{
     VersionRange,
 };
 
-/// An id that is 16 times the same byte, and how it is written.
+/// The UUID used throughout these tests. `ID_BYTES` is its encoding.
 const ID: Uuid = Uuid::from_bytes([7; 16]);
 const ID_BYTES: &[u8] = &[16, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7];
 
-/// The value has these bytes, given in parts, and these bytes are that value.
+/// Asserts that `value` encodes to the concatenation of `parts`, and that those bytes decode back
+/// to `value`.
 fn same<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, parts: &[&[u8]]) {
     let bytes = parts.concat();
     assert_eq!(encode(value), bytes, "{value:?}");
@@ -359,7 +361,7 @@ fn golden_commands() {
     );
 }
 
-/// The example in docs/protocol.md.
+/// Checks the example of an allocation request and its reply in `docs/protocol.md`.
 #[test]
 fn golden_example() {
     let command = Command::Allocate(AllocationSpec {

@@ -1,32 +1,36 @@
-//! Memory that a data request reads and writes.
+//! Describes which memory a data request reads and writes, so that the server can treat all kinds
+//! of request alike.
 
 use crate::{BatchItems, Ranges, Request};
 
-/// Memory that a request reads and writes. An atomic or an accumulation counts as a write only.
+/// The memory that a request reads and writes. A read-modify-write, such as an atomic operation or
+/// an ACCUMULATE, is listed only as a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Access<'a> {
-    /// Ranges that the request reads and does not write.
+    /// The ranges that the request only reads.
     pub reads: AccessRanges<'a>,
-    /// Ranges that the request may write.
+    /// The ranges that the request can modify.
     pub writes: AccessRanges<'a>,
 }
 
-/// Ranges of addresses, in the order of the request. Neither making nor iterating them allocates.
+/// The address ranges that a request accesses, in request order. Creating and iterating over them
+/// doesn't allocate.
 #[derive(Clone, Copy, Debug)]
 pub enum AccessRanges<'a> {
-    /// No memory.
+    /// No ranges at all.
     None,
-    /// One range: its first address and its length.
+    /// A single range, given by its start address and length.
     One(u64, u64),
-    /// The ranges of a vectored request.
+    /// The list of ranges in a vectored request.
     Vector(Ranges<'a>),
-    /// The ranges of all items of a batch. The function returns those of one item.
+    /// The combined ranges of all items in a batch. The function selects either the read or the
+    /// write ranges of one item.
     Batch(BatchItems<'a>, fn(&Request<'a>) -> AccessRanges<'a>),
 }
 
 impl<'a> Request<'a> {
-    /// Returns the memory that the request reads and writes. Servers use only this to check fencing
-    /// tokens, to count bytes, and to find the blocks of a request.
+    /// Returns the memory that the request reads and writes. The server relies on this alone to
+    /// check fencing tokens, count bytes and find the blocks that a request touches.
     #[inline]
     pub fn access(&self) -> Access<'a> {
         use AccessRanges::{Batch, None, One, Vector};
@@ -56,7 +60,7 @@ impl<'a> Request<'a> {
 }
 
 impl<'a> AccessRanges<'a> {
-    /// Iterates over the ranges as `(address, length)`.
+    /// Iterates over the ranges as `(address, length)` pairs.
     pub fn iter(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let items = match self {
             AccessRanges::Batch(batch, of_item) => {
@@ -67,7 +71,8 @@ impl<'a> AccessRanges<'a> {
         self.own().chain(items.into_iter().flatten())
     }
 
-    /// The ranges except those of batch items. No item is a batch itself.
+    /// Iterates over the ranges of a request that isn't a batch, and yields nothing for a batch.
+    /// Batches can't be nested, so `iter` can call this on each item instead of recursing.
     fn own(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let (one, vector) = match self {
             AccessRanges::One(addr, len) => (Some((addr, len)), None),
@@ -78,7 +83,7 @@ impl<'a> AccessRanges<'a> {
             .chain(vector.into_iter().flat_map(|ranges| ranges.iter()))
     }
 
-    /// Returns the number of bytes in all ranges.
+    /// Returns the total length of the ranges in bytes.
     #[inline]
     pub fn total(self) -> u64 {
         match self {

@@ -1,18 +1,20 @@
-//! The arithmetic of ACCUMULATE, which segments and replicated blocks share.
+//! The arithmetic of the ACCUMULATE request, which updates numbers in memory elementwise. Servers
+//! use the same code for replicated and unreplicated memory.
 
 use crate::{AccumulateOp, ElementType, Ranges};
 
-/// An operation on elements of one type.
+/// What an ACCUMULATE request computes: an operation, and the numeric type to apply it to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Accumulation {
-    /// The operation.
+    /// How each element is combined with its operand.
     pub op: AccumulateOp,
-    /// Type of the elements and of the operands.
+    /// The type of both the elements in memory and the operands.
     pub element: ElementType,
 }
 
-/// Applies `$op` to elements of `$type`. The minimum and the maximum keep an element that is not
-/// ordered with itself: NaN.
+/// Applies `$op` to slices of `$type`, using `$add` for addition. `Min` and `Max` propagate NaN.
+/// Integer types have no `is_nan`, so we recognize a NaN as a value that isn't comparable with
+/// itself.
 macro_rules! apply_to {
     ($type:ty, $add:expr, $op:expr, $elements:expr, $operands:expr) => {{
         let (read, write) = (<$type>::from_le_bytes, <$type>::to_le_bytes);
@@ -38,8 +40,8 @@ macro_rules! apply_to {
 }
 
 impl Accumulation {
-    /// Replaces each element by its result with the operand at the same position. Both slices have
-    /// the same whole number of elements.
+    /// Combines each element in `elements` with the operand at the same position, in place. Both
+    /// slices must have the same length, which must be a multiple of the element size.
     pub fn apply(self, elements: &mut [u8], operands: &[u8]) {
         debug_assert!(
             elements.len() == operands.len() && self.is_aligned(0, elements.len() as u64)
@@ -58,13 +60,15 @@ impl Accumulation {
         }
     }
 
-    /// Appends the start of a request for these ranges. The caller appends the operands.
+    /// Appends the start of an ACCUMULATE body for these ranges to `out`. The caller must append
+    /// the operands.
     pub fn emit(self, ranges: &[(u64, u64)], out: &mut Vec<u8>) {
         out.extend_from_slice(&[self.op as u8, self.element as u8, 0, 0, 0, 0, 0, 0]);
         Ranges::emit(ranges, out);
     }
 
-    /// Whether a range consists of whole, aligned elements. No such element lies in two blocks.
+    /// Whether a range consists of whole, naturally aligned elements. Alignment guarantees that no
+    /// element straddles two blocks.
     #[inline]
     pub fn is_aligned(self, addr: u64, len: u64) -> bool {
         (addr | len) & (self.element.size() - 1) == 0

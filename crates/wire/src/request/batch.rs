@@ -1,61 +1,66 @@
-//! Batches: several data requests in one frame, with their replies in one frame.
+//! Batches, which pack several data requests into one frame and their replies into another.
 //!
-//! Each item has a header of 8 bytes (kind, flags, status, length), and the body that the request
-//! has in a frame of its own. If an item fails, its reply has the status, and the next items are
-//! executed nevertheless. A batch cannot contain a batch.
+//! Each item has an 8-byte header (kind, flags, status and length), followed by the same body that
+//! it would have in a frame of its own. Batches can't be nested. By default, the items are
+//! independent: one that fails gets an error status in the reply, and the rest are still executed.
 //!
-//! An item with the flag `OWNED` has a generation between its header and its body. So one batch can
-//! use several allocations.
+//! An item with the `OWNED` flag carries an allocation's generation between its header and its
+//! body. This lets one batch access several allocations, and have each of them checked.
 //!
-//! The flag `STOPS` on an item makes the whole batch end at its first failure. The reply then ends
-//! with the failed item.
+//! If any item has the `STOPS` flag, the whole batch stops at its first failure, and the failed
+//! item is the last one in the reply.
 
 use crate::{Generation, Kind, Malformed, Request, Status, limits};
 
-/// Length of an item header in bytes.
+/// The length of a batch item's header in bytes.
 pub const ITEM_HEADER: usize = 8;
 
-/// Flag of an item: a generation follows the header. The length does not include it.
+/// An item flag: the item's header is followed by an allocation's generation, which isn't counted
+/// in the item's length.
 const OWNED: u8 = 1;
-/// Flag of an item: no item of the batch is executed after one that has failed.
+/// An item flag that applies to the whole batch: once an item fails, the remaining items are not
+/// executed.
 const STOPS: u8 = 2;
 
-/// Items of a batch, read in place from the frame.
+/// The items of a batch or of its reply, borrowed from the frame.
 ///
-/// Invariant: each item of a request has a known data kind and a valid body, and there are at most
-/// [`limits::MAX_BATCH`].
+/// Invariant: there are at most [`limits::MAX_BATCH`] items, and in a request each of them is a
+/// valid data request.
 ///
-/// The fields are small, so that [`Request`] has room for a plain tag. Otherwise each `match` on a
-/// request costs more.
+/// We keep the fields small so that [`Request`], which embeds this type, has room for a separate
+/// discriminant. Otherwise the compiler would pack the discriminant into a field, which slows down
+/// every `match` on a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchItems<'a> {
     bytes: &'a [u8],
     count: u32,
-    /// Total length of the replies to requests. Computed while they are checked, because it is
-    /// needed several times.
+    /// The length of the reply's body if all requests succeed. It is needed several times, so we
+    /// compute it once while validating the items.
     reply_len: u32,
     modifies: bool,
     stops: bool,
     newest_generation: Option<Generation>,
 }
 
-/// Item of a batch, or of the reply to one.
+/// One request in a batch, or one reply in the reply to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchItem<'a> {
-    /// Number of the kind.
+    /// The item's [`Kind`] as a raw number.
     pub kind: u8,
-    /// Number of the status; 0 in a request.
+    /// In a reply, the item's [`Status`] as a raw number. Must be 0 in a request.
     pub status: u16,
-    /// Generation of the allocation to which a request belongs, if it has one of its own.
+    /// The generation (unique ID) of the allocation that this request accesses, if the item carries
+    /// one.
     pub generation: Option<Generation>,
-    /// Whether the request makes its batch end at the first failure.
+    /// Whether this item has the flag that stops the whole batch at its first failure.
     pub stops: bool,
-    /// Body of the item.
+    /// The item's body, in the same format as in a frame of its own.
     pub body: &'a [u8],
 }
 
 impl<'a> BatchItems<'a> {
-    /// Parses a batch of requests and checks every item.
+    /// Parses a batch of requests and validates every item, so that a malformed batch is rejected
+    /// before any of it is executed.
     pub fn parse(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let mut reply_bytes = 0u64;
         let mut touched_bytes = 0u64;
@@ -63,7 +68,7 @@ impl<'a> BatchItems<'a> {
         let mut newest_generation = None;
         let mut stops = false;
         let count = for_each_item(body, |item| {
-            // Only replies have a status.
+            // Only the items of a reply can have a status.
             if item.status != 0 {
                 return Err(Malformed::Reserved);
             }
@@ -102,9 +107,9 @@ impl<'a> BatchItems<'a> {
         })
     }
 
-    /// Parses the reply to a batch. It checks only the item headers.
+    /// Parses the reply to a batch. This validates the item headers, but not the bodies.
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
-        // Only requests have flags.
+        // Only the items of a request can have flags.
         let has_flags = |item: BatchItem<'_>| item.generation.is_some() || item.stops;
         let count = for_each_item(body, |item| {
             if has_flags(item) {
@@ -123,33 +128,33 @@ impl<'a> BatchItems<'a> {
         })
     }
 
-    /// The encoded items.
+    /// Returns the items in their encoded form.
     pub(crate) fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// Highest generation of an item.
+    /// Returns the highest allocation generation that any item carries.
     #[inline]
     pub(crate) fn newest_generation(&self) -> Option<Generation> {
         self.newest_generation
     }
 
-    /// Length of the reply's body if all requests succeed.
+    /// Returns the length of the reply's body in bytes if all requests succeed.
     pub(crate) fn reply_len(&self) -> u64 {
         self.reply_len.into()
     }
 
-    /// Whether a request of the batch may change memory.
+    /// Whether any request in the batch can change memory.
     pub(crate) fn modifies(&self) -> bool {
         self.modifies
     }
 
-    /// Whether the batch ends at its first failure.
+    /// Whether the batch stops at the first item that fails.
     pub fn stops(&self) -> bool {
         self.stops
     }
 
-    /// Number of items.
+    /// Returns the number of items.
     pub fn len(&self) -> usize {
         self.count as usize
     }
@@ -172,12 +177,13 @@ impl<'a> BatchItems<'a> {
         })
     }
 
-    /// Iterates over the requests.
+    /// Iterates over the items as parsed requests. This must not be called on a reply.
     pub fn requests(&self) -> impl Iterator<Item = Request<'a>> + use<'a> {
         self.owned_requests().map(|(_, request)| request)
     }
 
-    /// Iterates over the requests, each with its own generation if it has one.
+    /// Iterates over the items as parsed requests, each paired with the allocation generation that
+    /// its item carries, if any.
     pub fn owned_requests(
         &self,
     ) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
@@ -191,11 +197,11 @@ impl<'a> BatchItems<'a> {
     }
 }
 
-/// Appends a request to a batch.
+/// Appends `request` as an item to the encoded batch in `out`.
 #[inline(always)]
 pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
     match *request {
-        // Most items are reads or writes, so these have a fast path.
+        // Most items are reads or writes, so we encode those directly.
         Request::Read { addr, len } => {
             out.extend_from_slice(
                 [
@@ -217,26 +223,30 @@ pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the start of a write of `len` bytes at `addr` to a batch. The caller appends the bytes.
+/// Appends the header and address of a write item to the encoded batch in `out`. The caller must
+/// then append the `len` bytes of data.
 #[inline]
 pub fn emit_write_head(addr: u64, len: usize, out: &mut Vec<u8>) {
     let head = item_head(Kind::Write, Status::Ok, size_of::<u64>() + len);
     out.extend_from_slice([head, addr.to_le_bytes()].as_flattened());
 }
 
-/// Gives a generation to the last item of a batch, which begins at `at`.
+/// Adds an allocation's generation to the last item of the encoded batch in `out`, inserting it
+/// between the item's header and body. `at` is the offset at which that item starts.
 pub fn emit_item_generation(generation: Generation, at: usize, out: &mut Vec<u8>) {
     out[at + 1] |= OWNED;
     out.extend_from_slice(&generation.emit());
     out[at + ITEM_HEADER..].rotate_right(Generation::LEN);
 }
 
-/// Makes a batch end at its first failure. `items` has at least one item.
+/// Flags an encoded batch so that it stops at the first item that fails. `items` must contain at
+/// least one item.
 pub fn set_batch_stops(items: &mut [u8]) {
     items[1] |= STOPS;
 }
 
-/// Appends an item of a reply. `write` appends its body and returns its status.
+/// Appends an item to the encoded batch reply in `out`. `write` must append the item's body and
+/// return its status.
 #[inline]
 pub fn emit_reply_item(kind: Kind, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Status) {
     let at = out.len();
@@ -247,13 +257,13 @@ pub fn emit_reply_item(kind: Kind, out: &mut Vec<u8>, write: impl FnOnce(&mut Ve
     written[..ITEM_HEADER].copy_from_slice(&head);
 }
 
-/// Encodes an item header.
+/// Encodes the header of a batch item, with no flags set.
 #[inline]
 fn item_head(kind: Kind, status: Status, length: usize) -> [u8; ITEM_HEADER] {
     (kind as u64 | ((status as u64) << 16) | ((length as u64) << 32)).to_le_bytes()
 }
 
-/// Calls `see` for each item, and returns their number.
+/// Calls `see` on each item in `body`, and returns the number of items.
 fn for_each_item<'a>(
     body: &'a [u8],
     mut see: impl FnMut(BatchItem<'a>) -> Result<(), Malformed>,

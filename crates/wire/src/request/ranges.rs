@@ -1,13 +1,14 @@
-//! Ranges of a vectored request, read in place from the frame.
+//! The list of address ranges in a vectored request (READV, WRITEV or ACCUMULATE).
 
 use crate::{Malformed, limits};
 
 const ENTRY: usize = 16;
 
-/// Checked list of `(address, length)` pairs in a frame.
+/// A validated list of `(address, length)` pairs, borrowed from the frame.
 ///
-/// Invariants: at most as many entries as the kind of the request allows, with at most
-/// [`limits::MAX_PAYLOAD`] bytes in total. The server checks whether the ranges are in its memory.
+/// Invariant: the number of entries is within the limit for the request's kind, and the lengths add
+/// up to at most [`limits::MAX_PAYLOAD`]. The server still has to check that the ranges lie within
+/// its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Ranges<'a> {
     entries: &'a [u8],
@@ -15,12 +16,12 @@ pub struct Ranges<'a> {
 }
 
 impl<'a> Ranges<'a> {
-    /// Splits a body into the ranges and the rest.
+    /// Parses the list of ranges at the start of `body`, and returns it with the remaining bytes.
     pub fn parse(body: &'a [u8]) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
         Ranges::parse_up_to(limits::MAX_RANGES, body)
     }
 
-    /// Like [`Ranges::parse`], with at most `max` entries.
+    /// Like [`Ranges::parse`], but with a custom limit on the number of ranges.
     pub(crate) fn parse_up_to(
         max: usize,
         body: &'a [u8],
@@ -52,7 +53,8 @@ impl<'a> Ranges<'a> {
         Ok((ranges, rest))
     }
 
-    /// Appends a list in the form that [`Ranges::parse`] reads.
+    /// Appends a list of `(address, length)` pairs to `out`, in the format that [`Ranges::parse`]
+    /// reads.
     pub fn emit(list: &[(u64, u64)], out: &mut Vec<u8>) {
         debug_assert!(list.len() <= limits::MAX_ACCUMULATE_RANGES);
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
@@ -63,7 +65,7 @@ impl<'a> Ranges<'a> {
         }
     }
 
-    /// Iterates over `(address, length)` in the order of the request.
+    /// Iterates over the `(address, length)` pairs in request order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (u64, u64)> + use<'a> {
         self.entries.chunks_exact(ENTRY).map(|entry| {
             let addr = u64::from_le_bytes(entry[..8].try_into().expect("eight bytes"));
@@ -72,12 +74,12 @@ impl<'a> Ranges<'a> {
         })
     }
 
-    /// Length of the encoded list in bytes.
+    /// Returns the length of the encoded list in bytes.
     pub(crate) fn body_len(&self) -> usize {
         8 + self.entries.len()
     }
 
-    /// Sum of the lengths.
+    /// Returns the total length of the ranges in bytes.
     pub fn total(&self) -> usize {
         self.total
     }

@@ -1,6 +1,23 @@
-//! Bodies of control messages, encoded with postcard.
+//! The bodies of control messages: the handshake, status reports, snapshots, restores, and waiting.
 //!
-//! Within a protocol version, no field is added, removed or moved.
+//! They are encoded with postcard, which identifies fields by position. Within one protocol
+//! version, a field must therefore never be added, removed or reordered.
+//!
+//! Every connection starts with a [`Hello`] from the client, and the server accepts it with a
+//! [`Welcome`]. If the cluster has a secret, a [`Challenge`] and a [`Prove`] come in between.
+//!
+//! A snapshot captures all servers at one instant, the *cut*. The snapshot master sends each of
+//! these steps to every server, and waits for all replies before it goes on:
+//!
+//! 1. [`CutPrepare`]: the servers collect the dirty blocks from other machines' caches.
+//! 2. [`CutSwitch`]: they enter a new snapshot epoch, preserve each block's old contents before its
+//!    next write, and withhold their replies to clients. This period is the *hold*.
+//! 3. [`CutRelease`]: they resume replying. The master now gathers the preserved memory from the
+//!    snapshot processes, with [`SnapshotCollect`].
+//! 4. [`CutEnd`]: they discard the preserved contents.
+//!
+//! A restore starts with [`RestoreBegin`], overwrites the memory with ordinary data requests, and
+//! finishes with [`RestoreEnd`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,64 +33,77 @@ use crate::moves::MoveProgress;
 use crate::versions::VersionRange;
 use crate::{ClusterSize, Problem, Role, Supervision};
 
-/// Feature bits of [`Hello`] and [`Welcome`].
+/// The feature bits that are negotiated in the handshake. The client requests features in its
+/// [`Hello`], and the server's [`Welcome`] contains those that it accepts.
 pub mod features {
-    /// Bodies have a CRC-32.
+    /// Every frame body carries a CRC-32.
     pub const CHECKSUM: u32 = 1 << 0;
-    /// The reply to a large read may have two parts: the bytes, then [`crate::Corrections`].
+    /// The server can answer a large read with two frames: the bytes, followed by
+    /// [`crate::Corrections`] for any that changed while they were being sent.
     pub const CORRECTIONS: u32 = 1 << 1;
-    /// Large writes may use a staging buffer: see [`crate::Kind::Stage`].
+    /// The client can pass large writes through a shared memory buffer; see [`crate::Kind::Stage`].
     pub const STAGING: u32 = 1 << 2;
-    /// `Welcome` names the cluster.
+    /// The server's `Welcome` includes the cluster's ID and a checksum of its server list.
     pub const CLUSTER_ID: u32 = 1 << 3;
-    /// Frames after the handshake have no MAC. Only over a Unix socket whose users are at the
-    /// beginning of the nonce.
+    /// Frames after the handshake carry no message authentication code. The server accepts this
+    /// only on a Unix socket, and only if the client's nonce starts with the user IDs of both ends,
+    /// which rules out a relay by another user.
     pub const NO_MAC: u32 = 1 << 4;
-    /// The session has a progress record, so an ACCUMULATE can be repeated after a restart of the
-    /// server.
+    /// The session has a *progress record* in the server's segment, which counts how much of its
+    /// last ACCUMULATE request has been applied. The client can then safely resend that request
+    /// even after the server has restarted.
     pub const PROGRESS: u32 = 1 << 5;
-    /// Only in the first [`Hello`](super::Hello) of a session: the server makes its progress
-    /// record. A later record would hide the parts that were finished before.
+    /// Asks the server to create the session's progress record (see [`PROGRESS`]). The client must
+    /// set this only in the session's first HELLO. A record created later would start from zero, so
+    /// a resent ACCUMULATE could be applied twice.
     pub const NEW_PROGRESS: u32 = 1 << 6;
-    /// The sender knows only the address, and gets an [`Introduction`](super::Introduction). The
-    /// server ignores the id in the HELLO. After an empty name it also ignores the name, k and the
-    /// replicas.
+    /// The client knows only the server's address, and asks for an
+    /// [`Introduction`](super::Introduction) to the cluster. The server then doesn't check the
+    /// server ID in the HELLO. If the cluster name is empty, it doesn't check the name, the memory
+    /// size or the number of replicas either.
     pub const SEED: u32 = 1 << 7;
-    /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's
-    /// mcomp.cfg, in three bits. Zero if the sender does not tell.
+    /// The bit position of a three-bit field in the features of a [`Hello`](super::Hello). The
+    /// field holds the number of replicas according to the client's `mcomp.cfg`, or 0 if the client
+    /// doesn't specify it.
     pub const REPLICAS_SHIFT: u32 = 8;
 
-    /// Number of replicas in the features of a [`Hello`](super::Hello), if the sender tells.
+    /// Extracts the number of replicas from the features of a [`Hello`](super::Hello), or returns
+    /// `None` if the client didn't specify it.
     pub fn replicas(features: u32) -> Option<u32> {
         let replicas = (features >> REPLICAS_SHIFT) & 0b111;
         (replicas != 0).then_some(replicas)
     }
 }
 
-/// First message on a connection.
+/// The first message on every connection, from the client to a server or snapshot process. It lets
+/// the receiver check that both sides have the same configuration. The reply is a [`Welcome`], or a
+/// [`Challenge`] if authentication is required.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Name of the cluster. The server rejects another name.
+    /// The cluster's name. The server rejects the connection if its own is different.
     pub cluster: String,
-    /// Role of the client.
+    /// The role that the client claims, which determines the requests it may send.
     pub role: Role,
-    /// Id of the server or snapshot process that the client wants to reach.
+    /// The ID of the server or snapshot process that the client expects at this address.
     pub server: u32,
-    /// Bytes of each server in the client's mcomp.cfg.
+    /// The bytes of memory per server, according to the client's `mcomp.cfg`.
     pub k: u64,
-    /// Number of servers that the client knows, or 0. Only requests for the whole memory check it.
+    /// The number of servers that the client knows of, or 0 if it doesn't matter. It is only
+    /// checked when the client starts a snapshot or a restore, which must cover every server.
     pub n: u32,
-    /// Id of the client across connections. Together with the request id it identifies an
-    /// operation. Nil if the client never repeats requests.
+    /// A random ID that the client keeps across reconnects, or nil if it never resends requests.
+    /// The server uses it together with the request ID to recognize a resent request.
     pub session: Uuid,
-    /// Requested [`features`].
+    /// The [`features`] that the client requests.
     pub features: u32,
-    /// [`NONCE_LEN`] random bytes if the client has a secret, otherwise empty.
+    /// A nonce of [`NONCE_LEN`] random bytes that starts authentication, or empty if the client has
+    /// no secret.
     pub auth: Vec<u8>,
 }
 
 impl Hello {
-    /// A HELLO for any number of servers, without a session, features and a nonce.
+    /// Creates a minimal HELLO, which has no session, features or nonce, and doesn't specify the
+    /// number of servers.
     pub fn new(cluster: &str, role: Role, server: u32, k: u64) -> Hello {
         Hello {
             cluster: cluster.to_owned(),
@@ -88,150 +118,165 @@ impl Hello {
     }
 }
 
-/// Length of the nonces in the handshake.
+/// The length in bytes of the nonces in the handshake.
 pub const NONCE_LEN: usize = 32;
 
-/// Id of a key during one handshake: a MAC of the client's nonce with that key.
+/// Identifies a key without revealing it. The ID is a MAC of the client's nonce under that key, so
+/// it is different in every handshake.
 pub type KeyId = [u8; 8];
 
-/// Reply to [`Hello`] of a server with a secret.
+/// The reply to a [`Hello`] from a server that requires authentication. The client must answer with
+/// a [`Prove`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
-    /// Nonce of the server.
+    /// The server's random nonce, which is new for each connection.
     pub nonce: [u8; NONCE_LEN],
-    /// Keys that the server accepts for the role, at most two.
+    /// The keys that the server accepts for the client's role. There are at most two, to allow for
+    /// key rotation.
     pub keys: Vec<KeyId>,
 }
 
-/// Reply of the client to a [`Challenge`].
+/// The client's answer to a [`Challenge`], which proves that it knows one of the accepted keys. The
+/// reply is a [`Welcome`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prove {
-    /// The chosen key.
+    /// The key that the client chose from the challenge's list.
     pub key: KeyId,
-    /// MAC of the frames of [`Hello`] and [`Challenge`] with that key.
+    /// A MAC of the [`Hello`] and [`Challenge`] frames under the chosen key.
     pub proof: [u8; 32],
 }
 
-/// Reply to [`Hello`], or to [`Prove`].
+/// The server's reply that completes the handshake. It answers the [`Hello`], or the [`Prove`] if
+/// the client had to authenticate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Id of the server.
+    /// The ID of the replying server or snapshot process.
     pub server: u32,
-    /// Size of a block in bytes.
+    /// The size of a block in bytes.
     pub block_size: u32,
-    /// Restore epoch that data requests must carry; 0 if a replica with new memory does not know it
-    /// yet.
+    /// The restore epoch that the client must put in its data requests. It rises each time a
+    /// snapshot is restored. A replica that started with empty memory sends 0 until it has learned
+    /// the epoch.
     pub restore_epoch: u64,
-    /// Incarnation: it grows with each start of the server. If it has changed, the outcome of
-    /// unanswered requests is unknown.
+    /// A number that increases each time the server starts. If it has changed after a reconnect,
+    /// the server has lost its cached replies, so the outcome of any unanswered request is unknown.
     pub incarnation: u64,
-    /// Id of the segment. Another id means other memory.
+    /// The ID of the server's shared memory segment. If it has changed after a reconnect, the
+    /// server no longer has the same memory.
     pub segment: Uuid,
-    /// Accepted [`features`], a subset of the requested ones.
+    /// The [`features`] that the server accepted, a subset of those requested.
     pub features: u32,
-    /// Whether the server still has the stored replies of the session.
+    /// Whether the server still has the cached replies of the client's session, so that it is safe
+    /// to resend unanswered requests.
     pub resumed: bool,
-    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and
-    /// [`Welcome::address_checksum`]. With [`features::SEED`], an [`Introduction`] follows.
+    /// Optional information about the cluster. With [`features::CLUSTER_ID`], it starts with 12
+    /// bytes that [`Welcome::cluster_id`] and [`Welcome::address_checksum`] decode. With
+    /// [`features::SEED`], an [`Introduction`] follows them.
     pub cluster: Vec<u8>,
 }
 
 impl Welcome {
-    /// Id of the cluster: that of its metadata log. `None` if the server does not name it, or if
-    /// the cluster has no metadata yet.
+    /// Returns the cluster's unique ID, which is the ID of its metadata log. This is `None` if the
+    /// server didn't send it, or if the cluster has no metadata yet.
     pub fn cluster_id(&self) -> Option<u64> {
         Some(u64::from_le_bytes(*self.cluster.first_chunk()?)).filter(|id| *id != 0)
     }
 
-    /// The [`address_checksum`](crate::members::address_checksum) of the server's list, if it
-    /// tells.
+    /// Returns the [`address_checksum`](crate::members::address_checksum) of the server's list of
+    /// servers, if it sent one.
     pub fn address_checksum(&self) -> Option<u32> {
         Some(u32::from_le_bytes(
             *self.cluster.get(size_of::<u64>()..)?.first_chunk()?,
         ))
     }
 
-    /// The reply to [`features::SEED`].
+    /// Returns the cluster's settings, if the client asked for them with [`features::SEED`].
     pub fn introduction(&self) -> Option<Introduction> {
         decode(self.cluster.get(size_of::<u64>() + size_of::<u32>()..)?).ok()
     }
 }
 
-/// Values of a server that a client without mcomp.cfg lacks.
+/// The cluster's basic settings, which a server sends to a client that has no `mcomp.cfg` and knows
+/// only the server's address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// Name of the cluster.
+    /// The cluster's name.
     pub cluster: String,
-    /// Bytes of each server.
+    /// The bytes of memory per server.
     pub k: u64,
-    /// Number of replicas of each block.
+    /// The number of replicas per block.
     pub replicas: u32,
-    /// Address of this process, as its record has it.
+    /// The replying server's address as it appears in the server list, which can differ from the
+    /// address that the client dialed.
     pub address: String,
 }
 
-/// Number of random low bits in the id of a cluster. The others are the time of its first start, in
-/// milliseconds since 1970.
+/// The number of random low bits in a cluster ID. The bits above them hold the time at which the
+/// cluster was first started, in milliseconds since the Unix epoch.
 pub const CLUSTER_ID_RANDOM_BITS: u32 = 22;
 
-/// Status of a server.
+/// A server's reply to a STATUS request, as used by `mcomp status` and the health checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// Its id.
+    /// The server's ID.
     pub id: u32,
     /// What the server is doing, in short. `problems` has the details.
     pub state: ServerState,
     /// Process id.
     pub pid: u32,
-    /// Incarnation; see [`Welcome::incarnation`].
+    /// A number that increases each time the server starts; see [`Welcome::incarnation`].
     pub incarnation: u64,
-    /// Restore epoch.
+    /// The server's restore epoch, which rises each time a snapshot is restored.
     pub restore_epoch: u64,
-    /// Snapshot epoch.
+    /// The server's snapshot epoch, which rises each time a snapshot is taken.
     pub cut_epoch: u64,
-    /// Time since the start of the server in milliseconds.
+    /// The time since the server started, in milliseconds.
     pub uptime_ms: u64,
-    /// Bytes that the server contributes.
+    /// The bytes of memory that the server contributes to the address space.
     pub k: u64,
-    /// Bytes in blocks that were written at least once.
+    /// The total size in bytes of the blocks that have been written at least once.
     pub bytes_used: u64,
-    /// Number of open connections.
+    /// The number of open connections.
     pub connections: u64,
-    /// Maximum number of connections: the configured one, or that of the limit of open files.
+    /// The maximum number of connections. This is the configured limit, or less if the process
+    /// isn't allowed to open that many files.
     pub max_connections: u64,
-    /// Counters.
+    /// Statistics accumulated since the server started.
     pub counters: Counters,
-    /// Problems of the server, the most severe first.
+    /// The health problems that the server has detected, most severe first.
     pub problems: Vec<Problem>,
-    /// The pagers that the server has not given up.
+    /// The pagers attached to this server, including those whose lease has expired.
     pub pagers: Vec<PagerReport>,
-    /// The way in which it was started.
+    /// How the server was started.
     pub launch: Launch,
-    /// Size of the cluster by which it places blocks. When the metadata has a later one, the server
-    /// restarts.
+    /// The cluster size that the server currently uses to place blocks. When the size in the
+    /// metadata changes, the server restarts to adopt it.
     pub cluster_size: ClusterSize,
-    /// The move of its memory, while this process is its source or target, and afterwards at the
-    /// target.
+    /// The progress of moving this server to another address. Both the old and the new process
+    /// report it during the move, and the new process continues to do so afterwards.
     pub moving: Option<MoveProgress>,
-    /// Cluster versions that it can run.
+    /// The cluster versions that the server can run.
     pub versions: VersionRange,
 }
 
-/// The way in which a server was started. The commands of remedies follow it.
+/// How a server was started. Monitoring tools use this to suggest commands that work on this
+/// particular installation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
-    /// Name of its systemd unit, if it has one.
+    /// The name of the server's systemd unit, if it runs as one.
     pub unit: Option<String>,
-    /// Id of its user.
+    /// The ID of the Unix user that runs the server.
     pub user: u32,
-    /// Absolute path of its mcomp.cfg.
+    /// The absolute path of the server's `mcomp.cfg`.
     pub config: String,
-    /// Folder of its relative paths, if that is not the folder of mcomp.cfg.
+    /// The folder against which the server resolves relative paths (`--base-dir`), if that isn't
+    /// the folder of `mcomp.cfg`.
     pub base_dir: Option<String>,
 }
 
 impl Launch {
-    /// The program that supervises the server. A server does not know of `mcomp up`.
+    /// Returns the server's supervisor. This is never [`Supervision::Up`], because a server can't
+    /// tell that `mcomp up` started it.
     pub fn supervision(&self) -> Supervision {
         self.unit
             .clone()
@@ -240,7 +285,7 @@ impl Launch {
 }
 
 impl ServerStatus {
-    /// See [`crate::is_ready`].
+    /// Whether the server passes its readiness check; see [`crate::is_ready`].
     pub fn is_ready(&self) -> bool {
         crate::is_ready(&self.problems)
     }
@@ -344,372 +389,421 @@ impl From<String> for ServerState {
     }
 }
 
-/// Counters since the start of the server.
+/// A server's statistics, accumulated since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Executed requests by kind.
+    /// The number of executed data requests, by the name of their kind.
     pub ops: BTreeMap<String, u64>,
-    /// Payload bytes.
+    /// The amount of data that clients have read and written.
     pub bytes: ByteCounters,
-    /// Rejected requests, connections and frames by cause.
+    /// The number of rejected requests, connections and frames, by cause.
     pub rejected: BTreeMap<String, u64>,
-    /// Cuts.
+    /// The outcomes of the snapshots in which the server took part.
     pub snapshot: SnapshotCounters,
-    /// Half-written blocks that the start of the server has repaired.
+    /// The number of blocks that were left half-written by a crash, and that the server has
+    /// repaired.
     pub repaired_blocks: u64,
-    /// Torn and lost blocks, without those of expired pagers. They cannot be read until they are
-    /// written completely.
+    /// The number of blocks that are unreadable until they are completely overwritten, because they
+    /// are half-written or their latest contents were lost. Blocks that an expired pager could
+    /// still return are not included.
     pub torn_blocks: u64,
 }
 
-/// Payload bytes of data requests.
+/// The number of payload bytes that a server's data requests have transferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByteCounters {
-    /// Bytes sent to clients.
+    /// The bytes that clients have read from the server.
     pub read: u64,
-    /// Bytes received from clients.
+    /// The bytes that clients have written to the server.
     pub written: u64,
 }
 
-/// Cuts of this server, by result.
+/// How many of the snapshots in which a server took part have succeeded or failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCounters {
-    /// Cuts of successful snapshots.
+    /// The number of snapshots that succeeded.
     pub ok: u64,
-    /// Cuts of failed snapshots.
+    /// The number of snapshots that failed.
     pub aborted: u64,
-    /// Reason of the last failure; empty if there was none.
+    /// Why the most recent failed snapshot failed, or an empty string if none has.
     pub last_error: String,
 }
 
-/// ACTIVITY: the request of a monitor that polls a server several times a second.
+/// The body of ACTIVITY, with which `mcomp top` and the web page poll a server several times per
+/// second. The reply is an [`Activity`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetActivity {
-    /// Number of equal slices in which to count the changes of each replica. The reply has at most
-    /// [`GetActivity::MAX_SLICES`], and at most one for each block.
+    /// The resolution of the write statistics: the server divides each replica that it stores into
+    /// this many equal slices, and counts block changes per slice. It lowers the number to
+    /// [`GetActivity::MAX_SLICES`], and to one slice per block.
     pub slices: u32,
 }
 
 impl GetActivity {
-    /// Maximum number of slices. Those of five replicas fit into a control body.
+    /// The maximum number of slices per replica. It is chosen so that the counts for five replicas
+    /// fit in one control message.
     pub const MAX_SLICES: u32 = 2048;
 }
 
-/// Reply to [`GetActivity`]. Its counts only have a meaning as the difference between two replies
-/// of one incarnation.
+/// A server's reply to [`GetActivity`]. The counts are cumulative, so only the difference between
+/// two replies is meaningful, and only if the server hasn't restarted in between.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
-    /// The status, with 0 in `bytes_used`, because that takes a pass over all blocks.
+    /// The server's status. Its `bytes_used` is always 0, because computing it would take a scan of
+    /// all blocks.
     pub status: ServerStatus,
     /// Whether the server is the Raft leader.
     pub is_leader: bool,
-    /// Index of the last entry that was applied to the metadata.
+    /// The index of the last Raft log entry that the server has applied to its metadata.
     pub applied: u64,
-    /// Data requests by duration: element i counts those of at most 2^i µs that no earlier element
-    /// counts.
+    /// A latency histogram of the data requests. Bucket `i` counts the requests that took at most
+    /// 2^i µs and don't belong in an earlier bucket.
     pub durations: Vec<u64>,
-    /// Changes of blocks in each slice, by the home server of the replica. The counts wrap around.
+    /// For each replica that the server stores, keyed by its home server's ID, the number of block
+    /// changes in each slice of its memory. The counts wrap around.
     pub changes: BTreeMap<u32, Vec<u32>>,
 }
 
-/// CUT_DRAIN and CUT_PREPARE: joins a cut.
+/// The body of CUT_DRAIN and CUT_PREPARE, with which the snapshot master asks a server to get ready
+/// for a new cut (the instant that a snapshot captures).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
-    /// Id of the cut in all later messages.
+    /// A random ID for this cut, which all later messages about it repeat.
     pub cut: Uuid,
 }
 
-/// Reply to [`CutPrepare`].
+/// A server's reply to CUT_PREPARE, which says that it is ready to switch to a new snapshot epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepared {
-    /// The snapshot epoch before the cut. The new epoch must be higher on every server.
+    /// The server's current snapshot epoch. The master chooses a new epoch that is higher than any
+    /// server's.
     pub epoch: u64,
-    /// Id of the segment.
+    /// The ID of the server's shared memory segment.
     pub segment: Uuid,
-    /// Restore epoch of the memory.
+    /// The server's restore epoch, which rises each time a snapshot is restored.
     pub restore_epoch: u64,
-    /// Whether all blocks are present. Replicated blocks may be missing until they are rebuilt.
+    /// Whether the server has all its blocks. This is false for a replica that is still being
+    /// rebuilt.
     pub is_whole: bool,
 }
 
-/// CUT_SWITCH: switches to the new snapshot epoch and withholds replies.
+/// The body of CUT_SWITCH, with which the snapshot master tells a server to enter a new snapshot
+/// epoch. The server then withholds its replies to clients until CUT_RELEASE, so that no client can
+/// observe some servers before the snapshot's instant and others after it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSwitch {
-    /// Id of the cut.
+    /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
-    /// The snapshot epoch of the cut.
+    /// The new snapshot epoch, which is the same for all servers.
     pub epoch: u64,
 }
 
-/// CUT_SYNC, for replicated memory, after all servers have switched: updates the blocks of these
-/// home servers from a majority of their replicas. The snapshot process then copies them here.
+/// The body of CUT_SYNC, which the snapshot master sends for replicated memory once all servers
+/// have switched epochs. The server updates some of its replicas to the values that a majority has
+/// accepted, so that the snapshot can be copied from its segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSync {
-    /// Id of the cut.
+    /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
-    /// Home servers of the blocks. This server has a replica of each.
+    /// The home servers whose blocks will be copied from the receiver. The receiver stores a
+    /// replica for each of them.
     pub homes: Vec<u32>,
 }
 
-/// CUT_RELEASE: all servers have switched, so replies can be sent again.
+/// The body of CUT_RELEASE, with which the snapshot master tells a server that all servers have
+/// entered the new snapshot epoch, so it can resume replying to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutRelease {
-    /// Id of the cut.
+    /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
 }
 
-/// Reply to [`CutRelease`].
+/// A server's reply to [`CutRelease`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutReleased {
-    /// Duration of the hold in microseconds.
+    /// How long the server withheld its replies to clients, in microseconds.
     pub held_us: u64,
-    /// Positions of the server in the log of the metadata.
+    /// How far the server had applied the metadata log while the snapshot was taken.
     pub log: CutLog,
 }
 
-/// Positions of a server in the log of the metadata during a cut. Each is the index of an entry.
+/// The metadata log indices that a server observed while a snapshot was taken. The metadata keeps
+/// changing during a snapshot, so the master uses these to find the allocation table that matches
+/// the saved memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutLog {
-    /// The server had zeroed its memory up to this entry before its switch.
+    /// The server had zeroed the memory of all allocations up to this log entry before it switched
+    /// to the new snapshot epoch.
     pub ready: u64,
-    /// The last applied entry at an instant after its switch, and before any server released.
+    /// The server's last applied log entry at some point after it switched to the new snapshot
+    /// epoch, but before any server resumed replying to clients.
     pub first: u64,
-    /// The last applied entry at an instant after all servers had switched.
+    /// The server's last applied log entry at some point after all servers had switched to the new
+    /// snapshot epoch.
     pub last: u64,
 }
 
-/// CUT_END: the copy has ended.
+/// The body of CUT_END, with which the snapshot master tells a server that the snapshot has been
+/// copied or has failed. The server then frees the block contents that it preserved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutEnd {
-    /// Id of the cut; nil if the snapshot has failed before or after its cut.
+    /// The ID that the master gave this cut in CUT_PREPARE. It is nil if the server has no cut in
+    /// progress, and the master only wants to report a failed snapshot.
     pub cut: Uuid,
-    /// Reason of a failure; `None` after a successful snapshot.
+    /// Why the snapshot failed, or `None` if it succeeded.
     pub failure: Option<String>,
 }
 
-/// RESTORE_BEGIN: closes the memory to all other connections. Also the body of RESTORE_REVOKE.
+/// The body of RESTORE_BEGIN, with which a restore gets exclusive access to a server's memory. The
+/// server rejects data requests from all other connections until the restore finishes.
+/// RESTORE_REVOKE has the same body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBegin {
-    /// Id of the restore.
+    /// A random ID for this restore, which all later messages about it repeat.
     pub restore: Uuid,
 }
 
-/// RESTORE_POISON: makes blocks lost, with the bytes that the restore has written to them.
+/// The body of RESTORE_POISON, which a restore sends for blocks that were unreadable when the
+/// snapshot was taken. The blocks keep the bytes that the restore wrote, but are flagged as lost,
+/// so that reading them fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorePoison {
-    /// Id of the restore.
+    /// The restore's ID from RESTORE_BEGIN.
     pub restore: Uuid,
-    /// Address of the first block.
+    /// The address of the first block to poison.
     pub addr: u64,
-    /// Bytes of the blocks, at most [`crate::limits::MAX_SPAN`].
+    /// The total size of the blocks in bytes, at most [`crate::limits::MAX_SPAN`].
     pub len: u64,
 }
 
-/// RESTORE_END: opens the memory.
+/// The body of RESTORE_END, which tells a server that the restore is complete and that it can serve
+/// clients again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreEnd {
-    /// Id of the restore.
+    /// The restore's ID from RESTORE_BEGIN.
     pub restore: Uuid,
-    /// The new restore epoch, higher than that of any server.
+    /// The new restore epoch, which is higher than any server's previous one. Requests from clients
+    /// that connected earlier carry an old epoch, and are rejected.
     pub restore_epoch: u64,
 }
 
-/// RESTORE_ABORT: opens the memory in its old epoch, if nothing was written.
+/// The body of RESTORE_ABORT, which cancels a restore so that the server serves clients again under
+/// its old restore epoch. It fails if the restore has already written to the memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreAbort {
-    /// Id of the restore.
+    /// The restore's ID from RESTORE_BEGIN.
     pub restore: Uuid,
 }
 
-/// SNAPSHOT_CREATE.
+/// The body of SNAPSHOT_CREATE, which asks the snapshot master to take a snapshot. The master
+/// streams [`SnapshotProgress`] frames, and finishes with a [`SnapshotCreated`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCreate {
-    /// Whether to save only the blocks that have changed since the newest snapshot, if possible.
+    /// Whether to save only the blocks that have changed since the last snapshot. The master takes
+    /// a full snapshot if that isn't possible.
     pub incremental: bool,
 }
 
-/// Progress of a SNAPSHOT_CREATE or SNAPSHOT_COLLECT, in a frame before the last one.
+/// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotProgress {
-    /// Bytes of memory that were processed.
+    /// The bytes of memory processed so far.
     pub done: u64,
-    /// Bytes of memory in total.
+    /// The total bytes of memory to process.
     pub total: u64,
 }
 
-/// Last frame of the reply to [`SnapshotCreate`].
+/// The final frame of the reply to [`SnapshotCreate`], which describes the finished snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCreated {
-    /// Id of the cut.
+    /// The ID of the snapshot's cut, the instant that it captures.
     pub cut: Uuid,
-    /// Name of the file in the master's snapshot folder.
+    /// The name of the snapshot file in the master's snapshot folder.
     pub name: String,
-    /// Path of the file on the master's machine.
+    /// The path of the snapshot file on the master's machine.
     pub path: String,
-    /// Whether the snapshot is full.
+    /// Whether this is a full snapshot, as opposed to an incremental one.
     pub full: bool,
-    /// Bytes of memory in the file.
+    /// The bytes of memory that the file contains, before compression.
     pub memory_bytes: u64,
-    /// Size of the file in bytes.
+    /// The size of the snapshot file in bytes.
     pub file_bytes: u64,
-    /// Longest hold of a server in microseconds.
+    /// The longest time for which any server withheld its replies to clients, in microseconds.
     pub hold_us: u64,
-    /// Time from the request to the finished file in microseconds.
+    /// The time from the request until the file was complete, in microseconds.
     pub took_us: u64,
-    /// Number of saved allocations; `None` if the metadata was unavailable.
+    /// The number of allocations in the snapshot, or `None` if the metadata was unavailable and the
+    /// snapshot has no allocation table.
     pub allocations: Option<u64>,
-    /// Number of allocations that are missing, because they changed during the cut.
+    /// The number of allocations that were left out of the snapshot, because they changed just as
+    /// it was being taken.
     pub missing_count: u64,
-    /// Names of the first missing allocations, at most 64. An address stands for an allocation
-    /// without a name.
+    /// The names of up to 64 of the allocations that were left out. An unnamed allocation is listed
+    /// by its address.
     pub missing: Vec<String>,
-    /// Number of blocks that were torn or lost at the cut.
+    /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
+    /// taken.
     pub poisoned_blocks: u64,
 }
 
-/// SNAPSHOT_COLLECT: copies the segment of this machine as of a cut.
+/// The body of SNAPSHOT_COLLECT, with which the snapshot master asks a snapshot process for its
+/// server's memory as it was at the cut (the snapshot's instant). The process streams
+/// [`crate::Chunk`]s, [`SnapshotPoison`] and [`SnapshotProgress`] frames, and finishes with a
+/// [`SnapshotCollected`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCollect {
-    /// Id of the cut.
+    /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
-    /// The snapshot epoch of the cut.
+    /// The snapshot epoch that the servers entered with CUT_SWITCH.
     pub epoch: u64,
-    /// Id of the segment.
+    /// The segment ID that the server reported for this cut. The request fails if the snapshot
+    /// process finds a different segment.
     pub segment: Uuid,
-    /// 0 for all blocks, or the epoch since which a block must have changed.
+    /// For an incremental snapshot, only blocks that changed in this snapshot epoch or later are
+    /// sent. It is 0 for a full snapshot.
     pub since: u64,
-    /// Compression level of zstd; 0 for no compression.
+    /// The zstd compression level, or 0 for no compression.
     pub level: i32,
-    /// Home server of the wanted blocks. Without replicas, the server of this machine.
+    /// The ID of the home server whose blocks to send. Without replicas, this is always the
+    /// snapshot process's own server.
     pub home: u32,
 }
 
-/// Blocks that were torn or lost at the cut, in a frame before the last one of the reply to
-/// [`SnapshotCollect`].
+/// A frame within the streamed reply to [`SnapshotCollect`]. It lists blocks that were unreadable
+/// (half-written or lost) when the snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPoison {
-    /// Addresses of runs of whole blocks.
+    /// The address ranges of the unreadable blocks. Each range consists of whole blocks.
     pub runs: Vec<Range<u64>>,
 }
 
-/// Last frame of the reply to [`SnapshotCollect`].
+/// The final frame of the reply to [`SnapshotCollect`]. Its totals let the master check that it has
+/// received everything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCollected {
-    /// Number of chunks.
+    /// The number of chunks that were sent.
     pub chunks: u64,
-    /// Number of blocks in all [`SnapshotPoison`].
+    /// The total number of blocks listed in the [`SnapshotPoison`] frames.
     pub poisoned_blocks: u64,
 }
 
-/// Status of a snapshot process.
+/// A snapshot process's reply to SNAPSHOT_STATUS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotterStatus {
-    /// Its id.
+    /// The snapshot process's ID, which is also its server's ID.
     pub id: u32,
-    /// Whether it is the master.
+    /// Whether this process is the snapshot master, which coordinates snapshots and writes the
+    /// files.
     pub master: bool,
-    /// Process id.
+    /// The operating system's ID for the process.
     pub pid: u32,
-    /// Number of successful snapshots.
+    /// The number of snapshots that this process has completed.
     pub ok: u64,
-    /// Number of failed snapshots.
+    /// The number of this process's snapshots that have failed.
     pub aborted: u64,
-    /// Reason of the newest failure; empty if the newest snapshot succeeded.
+    /// Why the most recent snapshot failed, or an empty string if it succeeded.
     pub last_error: String,
-    /// File name of the last successful snapshot; empty if there is none.
+    /// The file name of the last successful snapshot, or an empty string if there is none.
     pub last: String,
-    /// Rejections by cause.
+    /// The number of rejected requests and connections, by cause.
     pub rejected: BTreeMap<String, u64>,
-    /// Number of poisoned blocks in the newest snapshot.
+    /// The number of poisoned (unreadable) blocks in the newest snapshot.
     pub poisoned_blocks: u64,
-    /// Age of the newest complete snapshot in its folder, in milliseconds. `None` without one, or
-    /// if its date is in the future.
+    /// The age in milliseconds of the newest complete snapshot in this process's folder. It is
+    /// `None` if there is no such snapshot, or if its timestamp is in the future.
     pub age_ms: Option<u64>,
-    /// Time whose writes may be in no snapshot of its folder, in milliseconds. It is at most the
-    /// age of the cluster.
+    /// How many milliseconds' worth of writes might not be covered by any snapshot in this
+    /// process's folder. This is the age of the newest snapshot or of the cluster, whichever is
+    /// lower.
     pub unsaved_ms: u64,
-    /// Whether that time is too long for its schedule.
+    /// Whether a snapshot is overdue, because `unsaved_ms` is too long for the configured schedule.
     pub is_overdue: bool,
-    /// None without a backup.
+    /// The state of this process's backup copies, or `None` if no backup location is configured.
     pub backup: Option<BackupStatus>,
-    /// State of the automatic restore.
+    /// The state of the automatic restore, which replaces lost memory from a snapshot.
     pub recovery: RecoveryStatus,
-    /// Error of a snapshot file in its folder or in the backup that cannot be read; empty if there
-    /// is none.
+    /// The error from a snapshot file that can't be read, in this process's folder or in the
+    /// backup. It is an empty string if there is no such file.
     pub unreadable: String,
 }
 
-/// State of `snapshot.restore_on_loss` in the master.
+/// The state of the automatic restore that the snapshot master performs when memory is lost, if
+/// `snapshot.restore_on_loss` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryStatus {
-    /// Reasons why lost memory is not restored yet.
+    /// The reasons why lost memory hasn't been restored yet.
     pub blockers: Vec<RestoreBlocker>,
-    /// The last restore of the cluster, if it was an automatic one.
+    /// Details of the cluster's last restore, if it was automatic.
     pub rollback: Option<Rollback>,
 }
 
-/// A reason why lost memory is not restored yet.
+/// One reason why the automatic restore hasn't replaced lost memory yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBlocker {
-    /// Description, with the values.
+    /// A description for the operator, including the relevant values.
     pub text: String,
-    /// The next step of an operator.
+    /// What the operator should do next.
     pub remedy: String,
-    /// Whether the restore only waits for a reply. Otherwise it has failed.
+    /// Whether the restore is merely waiting, for example for an unreachable snapshot location, as
+    /// opposed to having failed.
     pub is_waiting: bool,
 }
 
-/// SNAPSHOT_READ: reads bytes of a file. The reply has the size of the file in 8 bytes, and then
-/// the bytes that exist.
+/// The body of SNAPSHOT_READ, which asks a snapshot process for a byte range of one of its snapshot
+/// files. The reply is the file's size as 8 bytes, followed by the requested bytes up to the end of
+/// the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRead {
-    /// Name of the file in the folder of the process.
+    /// The name of the file in the snapshot process's folder.
     pub name: String,
-    /// Offset of the first byte.
+    /// The file offset at which to start reading.
     pub offset: u64,
-    /// Number of bytes, at most [`crate::limits::MAX_PAYLOAD`].
+    /// The number of bytes to read, at most [`crate::limits::MAX_PAYLOAD`].
     pub len: u32,
 }
 
-/// The copies in the backup of the snapshots in the folder of one snapshot process.
+/// How far a snapshot process has got with copying its snapshots to the backup location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStatus {
-    /// Time of the newest snapshot with a verified copy, in microseconds since 1970.
+    /// The time of the newest snapshot that has a verified backup copy, in microseconds since the
+    /// Unix epoch.
     pub verified_us: Option<i64>,
-    /// Number of snapshots without a verified copy.
+    /// The number of snapshots that don't have a verified backup copy yet.
     pub missing: u64,
-    /// Reason why copies are missing, or the backup cannot be used. Empty while the first attempts
-    /// are in progress.
+    /// Why copies are missing, or why the backup location can't be used. It is empty if nothing has
+    /// failed, even while the first attempts to copy are still running.
     pub error: String,
 }
 
-/// WAIT: the server replies with the value of a word, a u64, when the word meets a condition or the
-/// time is over.
+/// The body of WAIT, with which a client sleeps on a `u64` word in a server's memory, much like a
+/// futex wait. The server replies with the word's value once it meets the condition, or when the
+/// timeout expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// Address of the word, a multiple of 8.
+    /// The word's address, which must be a multiple of 8.
     pub addr: u64,
-    /// The condition.
+    /// The condition to wait for.
     pub until: Until,
-    /// Timeout in milliseconds. The server lowers it to [`crate::limits::MAX_SLEEP_MS`].
+    /// The timeout in milliseconds, which the server caps at [`crate::limits::MAX_SLEEP_MS`].
     pub timeout_ms: u64,
-    /// Generation of the word's allocation, if it is checked.
+    /// The generation (unique ID) of the word's allocation, if the server should check that it
+    /// still exists.
     pub generation: Option<crate::Generation>,
-    /// Fencing token, if the client has one.
+    /// The client's fencing token, if the server should check that its lease or lock is still held.
     pub fence: Option<crate::meta::Fence>,
 }
 
-/// Condition that ends a [`Wait`].
+/// The condition on a word's value that completes a [`Wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Until {
-    /// The word has another value than this one.
+    /// The word differs from this value.
     Differs(u64),
-    /// The word has this value or a higher one.
+    /// The word is greater than or equal to this value.
     AtLeast(u64),
 }
 
 impl Until {
-    /// Whether a word with this value ends the wait.
+    /// Whether `value` satisfies the condition.
     pub fn is_met_by(self, value: u64) -> bool {
         match self {
             Until::Differs(seen) => value != seen,
@@ -718,51 +812,59 @@ impl Until {
     }
 }
 
-/// NOTIFY: the connections that wait for a word read it again. The reply tells whether there were
-/// any.
+/// The body of NOTIFY, which wakes the WAIT requests for a word so that they check it again. Write
+/// requests do this automatically, but the server can't see a store through a mapping. The reply is
+/// a `bool` that says whether anyone was waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
-    /// Address of the word.
+    /// The address of the word that has changed.
     pub addr: u64,
-    /// Generation of the word's allocation, if it is checked.
+    /// The generation (unique ID) of the word's allocation, if the server should check that it
+    /// still exists.
     pub generation: Option<crate::Generation>,
 }
 
-/// A snapshot in the reply to SNAPSHOT_LIST.
+/// One snapshot in a snapshot process's reply to SNAPSHOT_LIST.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSnapshot {
-    /// Name of the file.
+    /// The name of the snapshot file.
     pub name: String,
-    /// Time of the cut, in microseconds since 1970.
+    /// When the snapshot was taken, in microseconds since the Unix epoch.
     pub created_us: i64,
-    /// Size of the file in bytes.
+    /// The size of the snapshot file in bytes.
     pub file_bytes: u64,
-    /// Whether the snapshot is full.
+    /// Whether this is a full snapshot, as opposed to an incremental one.
     pub full: bool,
-    /// Whether the snapshot can be restored, as far as known without reading its chunks.
+    /// Whether the snapshot can be restored, as far as we can tell without reading all its data.
     pub complete: bool,
-    /// Number of blocks that were torn or lost at the cut.
+    /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
+    /// taken.
     pub poisoned_blocks: u64,
 }
 
-/// AWAIT: the server replies when it has applied a log entry to its memory.
+/// The body of AWAIT, which asks a server to reply once a metadata log entry has taken effect in
+/// its memory. Clients send it before they use a new allocation, to be sure that it has been
+/// zeroed. The reply is empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AwaitApplied {
-    /// Index of the entry, from a [`crate::meta::CommandReply`].
+    /// The index of the log entry to wait for, typically from a [`crate::meta::CommandReply`].
     pub index: u64,
-    /// The home server of the memory, if it does not reply. This server applies the entry to its
-    /// replicas in its place.
+    /// For replicated memory, the ID of a home server that isn't responding. The receiver stores a
+    /// replica of that server's blocks, and applies the entry to them on its behalf.
     pub home: Option<u32>,
 }
 
-/// Claim of a server that it has opened this connection. The reply is the disk id of the receiver.
+/// The body of IDENTIFY, with which a server says who it is after connecting to another server. The
+/// receiver verifies this with CONFIRM_IDENTITY, and replies with the ID of its own copy of the
+/// Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identify {
-    /// Id of the server.
+    /// The server ID that the sender claims.
     pub server: u32,
-    /// Random number of its process. The server at the address of `server` confirms it.
+    /// A random token that belongs to the sending process. The receiver connects to the known
+    /// address of `server`, and asks the process there to confirm the token.
     pub token: Uuid,
-    /// Id of its metadata log.
+    /// The ID of the sender's copy of the Raft log.
     pub disk: u64,
 }
 

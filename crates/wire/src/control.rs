@@ -222,7 +222,7 @@ pub struct ServerStatus {
     pub id: u32,
     /// What the server is doing, in short. `problems` has the details.
     pub state: ServerState,
-    /// Process id.
+    /// The server's process ID.
     pub pid: u32,
     /// A number that increases each time the server starts; see [`Welcome::incarnation`].
     pub incarnation: u64,

@@ -711,9 +711,9 @@ pub struct CommandReply {
     pub index: u64,
     /// What the command returned.
     pub result: CommandResult,
-    /// If the command freed or replaced allocations, the servers that store them and might not have
-    /// applied this entry yet. Until they have, they still accept requests for those allocations,
-    /// so the client sends each of them an AWAIT.
+    /// The servers that store allocations which this command freed or gave a new generation, unless
+    /// they are known to have applied it. Until they have, they still accept requests for the old
+    /// allocations, so the client sends each of them an AWAIT.
     pub ended_on: Vec<u32>,
 }
 
@@ -750,7 +750,7 @@ pub enum CommandResult {
     },
     /// All parties have arrived, so the barrier has opened.
     Passed {
-        /// A number that increases each time the barrier opens.
+        /// A number that is higher each time the barrier opens, though not necessarily by one.
         round: u64,
     },
     /// The server has been registered as one of the replicas.
@@ -1095,7 +1095,8 @@ pub struct ConsensusReport {
     pub committed: u64,
     /// The index of the last log entry that the server has applied to its metadata.
     pub applied: u64,
-    /// The cluster time (the Raft leader's clock) as of the last applied command, in milliseconds.
+    /// The server's estimate of the current cluster time (the Raft leader's clock), in
+    /// milliseconds.
     pub now_ms: u64,
     /// The IDs of the servers that are Raft voters, in ascending order. A server that is being
     /// moved appears twice while both its old and its new process vote.

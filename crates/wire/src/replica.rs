@@ -28,8 +28,7 @@ pub struct Envelope {
     /// The sender's membership epoch (the version of the replica set). The receiver drops frames
     /// from any other epoch.
     pub epoch: u64,
-    /// The restore epoch of the sender's memory. A replica that has lost its memory learns the
-    /// epoch from this field.
+    /// The restore epoch of the sender's memory, which rises each time a snapshot is restored.
     pub restore_epoch: u64,
     /// The epoch of the snapshot for which the sender is currently paused, or otherwise of its last
     /// snapshot.

@@ -1,61 +1,127 @@
-//! The memory server: it contributes one segment of memory to the cluster.
+//! The memory server. Each server contributes one *segment*, a shared memory file, to the cluster's
+//! address space, and executes the requests that clients send for it. Together, the servers also
+//! replicate the *metadata* (allocations, sessions, leases and locks) with Raft.
 //!
-//! Each listener has an accept thread, and each connection a thread of its own from its first byte.
-//! That thread reads all requests that have arrived, executes them, and sends the replies in one
-//! write. Requests that need other servers are answered by the thread that receives the last vote
-//! (`deferred_reply`). A few threads serve monitors over HTTP, if the configuration has an address
-//! for it.
+//! The server uses std threads and blocking sockets. Each listener has an accept thread, and each
+//! connection has its own thread from the first byte. That thread reads all requests that have
+//! arrived, executes them, and sends the replies in a single write. If a request has to wait for
+//! other servers, the thread that receives the last vote can send the reply instead
+//! (`session::deferred_reply`). If an HTTP address is configured, a few more threads serve metrics
+//! and health checks.
 //!
-//! Promises:
-//! - An operation inside one block is atomic.
-//! - A request outside the memory of this server is rejected as a whole.
-//! - A modifying request that is repeated in the same session is executed once.
-//! - No client can make the server allocate more than its budget, wait longer than a deadline, or
-//!   hold a lock.
-//! - A stopping server replies to all requests that it has received, and tells clients that no
-//!   other was executed.
-//! - During a cut, no reply leaves before every server has switched. A hold has a maximum duration.
+//! # The path of a write
 //!
-//! Leaves out:
-//! - the memory of other servers, except replicated blocks (`replica`): clients split requests by
-//!   address
-//! - snapshots, except this server's part of a cut: the snapshot process reads the segment itself
-//! - the meaning of the metadata (crate `meta`)
+//! 1. `connection` receives a burst of frames and dispatches them.
+//! 2. `connection::data` parses the write. If it is a retry of a request that we have already
+//!    executed, the client gets the cached reply.
+//! 3. `ServerContext::admit` rejects the write if a restore is running, its allocation has been
+//!    freed, or its fencing token is stale.
+//! 4. If other machines cache some of the blocks for memory mappings, `connection::pager` recalls
+//!    those blocks.
+//! 5. `memory` checks the address range and writes to the segment. If the cluster has replicas,
+//!    `replica` runs a Paxos round for each block instead.
+//! 6. The connection's thread sends the replies for the whole burst, unless a snapshot cut is
+//!    withholding them (`cut_participant`).
 //!
-//! `tests/e2e/layers.rs` lists the modules in the order of their imports.
+//! The head of `metadata` describes the path of a metadata command such as `alloc`.
+//!
+//! # Guarantees
+//!
+//! **Requests.**
+//! - An operation within one 4 KiB block is atomic. A longer request is a sequence of atomic parts.
+//! - We validate a request's ranges before changing anything, so a request that reaches outside
+//!   this server's memory is rejected as a whole.
+//! - A request that modifies memory is executed at most once, however often the client resends it
+//!   within a session (`session::reply_cache`). For accumulations such as `add_at`, this holds even
+//!   if the server is killed: each finished part is counted atomically in the session's *progress
+//!   record* in the segment (`session::progress_records`).
+//! - Changing a word wakes the connections that wait on it (`session::waiters`). A wakeup is only a
+//!   hint; the value in the reply always comes from an ordinary read.
+//! - No client can make the server exceed its buffer budget, wait beyond a deadline, or keep
+//!   holding a lock.
+//! - A server that is shutting down replies to every request it has received, and then tells its
+//!   clients that no other request was executed. With replicas, it finishes its own requests before
+//!   it stops voting.
+//!
+//! **Memory reuse.**
+//! - Each allocation has a unique *generation*, which requests through a handle carry. Before we
+//!   zero freed memory for its next owner, we start rejecting the old generation and wait for the
+//!   requests in progress (`metadata::apply`). This is safe however long a client was paused.
+//!   Requests that use plain addresses are not checked.
+//! - Likewise, we reject a stale fencing token before we let the next holder of the lease or lock
+//!   write (`metadata::fences`).
+//!
+//! **Snapshots and restores.**
+//! - A snapshot shows the memory at one instant, the *cut*, at which all servers switch to a new
+//!   epoch. Each server withholds its replies until all have switched, so that no client can
+//!   observe a write after the cut and then cause one before it. A server aborts the cut if this
+//!   takes longer than `hold_max`, or if the snapshot master disconnects or is too slow.
+//! - During a restore, the memory is closed to other clients, even across restarts, until the
+//!   restore is complete. If a restore is interrupted before its first write, the memory reopens
+//!   (`restore`).
+//!
+//! **Moving a server without replicas** (`moves`).
+//! - At most one process serves a server's memory. A *gate* in the segment's header closes the
+//!   memory for the handover, and after that only a decision in the metadata log lets the old or
+//!   the new process serve it.
+//! - Closed memory executes no requests, takes part in no snapshot, and has no log entries applied
+//!   to it. The old process still answers retries from its reply cache, and replies `MOVED`
+//!   otherwise.
+//!
+//! # Design decisions
+//!
+//! - Replicated memory runs Paxos per block rather than going through one Raft log. Blocks are
+//!   independent, so a log would order writes needlessly and store each of them twice.
+//! - Settings are constant while a server runs. To reload keys or limits, or to adopt a new cluster
+//!   size, the caller restarts the server within the same process. This keeps the data path simple,
+//!   and no connection outlives the key that authenticated it.
+//! - We serve HTTP with our own threads and the `httparse` parser, because the existing blocking
+//!   HTTP servers cannot be stopped for such a restart.
+//!
+//! # Out of scope
+//!
+//! - Routing: clients split their requests by address, so a server only sees its own memory and the
+//!   blocks that it replicates.
+//! - Writing snapshots: a separate snapshot process reads the segment directly.
+//! - The meaning of metadata commands, which the `meta` crate defines.
+//!
+//! `tests/e2e/layers.rs` lists the modules in dependency order.
 //!
 //! # Locks
 //!
-//! | lock | guards | taken before | held across |
-//! |---|---|---|---|
-//! | `ServerContext::outgoing` | the copy to the target of a move | all others | a part of the copy; the close of the memory |
-//! | `MoveState::turn` | the gate of a move | all below | a batch of log entries; the emptying of the memory |
-//! | `MoveState::known` | the log as far as it concerns a move, and its progress | nothing | nothing |
-//! | `CutParticipant::control` | the cut in progress | `CutParticipant::hold`, `Replicas::membership` | the release of shadow pages; the wait until replicated blocks are quiet, or pagers have returned theirs |
-//! | `CutParticipant::hold` | the start of the hold | `Replicas::membership`, `Directory::state` | nothing |
-//! | `Restores::current` | the restore in progress | nothing | nothing |
-//! | `ReplyCaches::table` | sessions, and stored replies of those without a connection | nothing | nothing |
-//! | `ProgressRecords::table` | the sessions that have a progress record | nothing | nothing |
-//! | `FenceTable::table` | fencing tokens | nothing | nothing |
-//! | `FenceTable::progress` | the last applied entry | nothing | nothing |
-//! | `AppliedTracker::state` | the last applied entry of each server, and replies that wait for one | nothing | nothing |
-//! | `Metadata::newest` | the newest connection of each other server | nothing | nothing |
-//! | `PeerStates::known` | the health of the other servers | nothing | nothing |
-//! | `DriverStatus::summary` | the leader, and counts of the metadata | nothing | nothing |
-//! | `Metadata::threads` | the threads of the metadata | nothing | their start and end |
-//! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue`, `AddressBook::known`, `PeerStates::known` | the start of a thread |
-//! | `AddressBook::known` | seeds, and the newest list of servers | nothing | nothing |
-//! | `PeerSender::queue` | messages to another server | nothing | nothing |
-//! | `Replicas::membership` and others | replicated blocks: see the table in `replica` | see there | nothing |
-//! | `LentEncoder::state` | the frame encoder that a connection has lent | nothing | nothing |
-//! | `Connections::open` | the set of open connections | nothing | nothing |
-//! | `Waiters` | connections that wait for a notification | nothing | nothing |
-//! | `ThreadPool::state` | idle threads and their jobs | nothing | nothing |
-//! | `ConnectionLimiter` (crate `net`) | the number of connections by origin | nothing | nothing |
-//! | `Directory::state` (crate `pager`) | pagers of other machines, and pins | `FenceTable::table`, a block's semaphore | a copy of at most 1 MiB |
-//! | a block's semaphore (in the segment) | that block | nothing | a copy of at most 4 KiB; the protection of a mapped page |
+//! The third column lists the locks that a thread is allowed to acquire while it holds the lock.
+//! The fourth lists the slow operations during which the lock is held.
 //!
-//! No lock is held across socket or file IO that may wait.
+//! | lock | guards | acquired before | held during |
+//! |---|---|---|---|
+//! | `ServerContext::outgoing` | the copy that is being sent to a move's target | all others | reading one part of the copy; closing the memory |
+//! | `MoveState::turn` | the gate that closes the memory for a move | all below | applying a batch of log entries; wiping the memory |
+//! | `MoveState::known` | what the log says about a move, and the move's progress | nothing | nothing |
+//! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `Replicas::membership` | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
+//! | `CutParticipant::hold` | the time since which replies are withheld | `Replicas::membership`, `Directory::state` | nothing |
+//! | `Restores::current` | the restore in progress | nothing | nothing |
+//! | `ReplyCaches::table` | sessions, and the cached replies of disconnected sessions | nothing | nothing |
+//! | `ProgressRecords::table` | which session owns each progress record | nothing | nothing |
+//! | `FenceTable::table` | live generations and fencing tokens | nothing | nothing |
+//! | `FenceTable::progress` | the last applied log index | nothing | nothing |
+//! | `AppliedTracker::state` | each server's applied index, and the replies that wait for it | nothing | nothing |
+//! | `Metadata::newest` | the newest connection from each other server | nothing | nothing |
+//! | `PeerStates::known` | the health of the other servers | nothing | nothing |
+//! | `DriverStatus::summary` | the Raft leader, and metadata statistics | nothing | nothing |
+//! | `Metadata::threads` | the metadata threads | nothing | starting and joining them |
+//! | `RaftTransport::state` | the senders of Raft messages | `PeerSender::queue`, `AddressBook::known`, `PeerStates::known` | starting a thread |
+//! | `AddressBook::known` | seed addresses, and the newest server list | nothing | nothing |
+//! | `PeerSender::queue` | Raft messages queued for one server | nothing | nothing |
+//! | `Replicas::membership` and others | replicated blocks; see the table in `replica` | see there | nothing |
+//! | `LentEncoder::state` | the frame encoder that a connection lends to a deferred reply | nothing | nothing |
+//! | `Connections::open` | the set of open connections | nothing | nothing |
+//! | `Waiters` | connections that wait for a word to change | nothing | nothing |
+//! | `ThreadPool::state` | idle threads and their jobs | nothing | nothing |
+//! | `ConnectionLimiter` (crate `net`) | connection counts by origin | nothing | nothing |
+//! | `Directory::state` (crate `pager`) | remote pagers, and pinned blocks | `FenceTable::table`, a block's semaphore | copying at most 1 MiB |
+//! | a block's semaphore (in the segment) | that block | nothing | copying at most 4 KiB; changing a mapped page's protection |
+//!
+//! No lock is held during socket or file IO that might block.
 
 mod accept;
 mod connection;

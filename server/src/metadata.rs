@@ -1,11 +1,23 @@
-//! Allocations, sessions, leases and locks, replicated with Raft (crate `consensus`).
+//! Runs the cluster's metadata (allocations, sessions, leases and locks) on this server. The
+//! metadata is a state machine, defined in the `meta` crate, that the `consensus` crate replicates
+//! with Raft. This module supplies the threads, sockets and disk.
 //!
-//! One thread runs the Raft node (`driver`), one applies committed entries to the memory (`apply`),
-//! and one for each link sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A
-//! connection's thread submits a command or a query and waits for the reply until a timeout. After
-//! a timeout the client resends the command to any server. It is executed at most once.
+//! A command such as `alloc` takes this path:
 //!
-//! The crate `meta` executes the commands, and ends leases and sessions.
+//! 1. The connection's thread submits it to the `driver` thread, which owns the Raft node.
+//! 2. The driver persists log entries (`store`) and exchanges Raft messages with the other servers
+//!    (`raft_transport`, which has one sender thread per peer).
+//! 3. Once the entry is committed, the `apply` thread carries out its effects on this server's
+//!    memory, for example by zeroing the new allocation.
+//! 4. The client receives its reply (`pending`). If it gets a timeout instead, it resends the
+//!    command to any server; the state machine deduplicates it, so it executes at most once.
+//!
+//! One more thread (`seeds`) polls other servers for the current server list, in case this server
+//! has lost touch with the cluster.
+//!
+//! In Raft's eyes, a member is a *disk*: each log file has a random disk ID, and a server that
+//! loses its log rejoins as a new member. Two processes can therefore share a server ID, for
+//! example while a server moves to another machine.
 
 mod apply;
 mod block_uses;
@@ -63,22 +75,25 @@ use store::LogStore;
 pub use store::{is_reading_damage, look_at_log};
 pub use version::{check_noted_version, noted_version};
 
-/// Maximum number of events that wait for the driver.
+/// Capacity of the driver thread's event queue.
 const QUEUE: usize = 1024;
-/// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a
-/// long write would wait.
+/// After `catch_up` fails, further calls fail immediately for this long. Otherwise, every frame of
+/// a long write would wait for the full timeout.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
-/// Number of times that a wait for an entry looks at the gate of a move.
+/// While waiting for a log entry, we check this many times whether the memory has moved to another
+/// process, in which case the entry would never be applied here.
 const AWAIT_STEPS: u32 = 50;
-/// Time for a step of a recovery, which may apply a whole log and store its state.
+/// Timeout for one step of `mcomp member recover`, which might have to apply a whole log and
+/// persist the resulting state.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of disks of one server whose newest connection is known.
+/// Limit on the number of disk IDs per server for which we remember the newest connection.
 const MAX_DISKS: usize = 8;
 
-/// Checks that a server finds the log of its memory, which is at `known`, also at `path`.
+/// Checks that the configured location of the metadata log hasn't changed by mistake. `path` is the
+/// configured location, and `known` is the one recorded in the server's existing segment.
 ///
 /// # Errors
-/// [`MetadataError::Elsewhere`].
+/// [`MetadataError::Elsewhere`] if `path` doesn't exist but the log is still at `known`.
 pub fn check_log_of(path: &Path, known: Option<PathBuf>) -> Result<(), MetadataError> {
     if let Some(found) = known
         && !path.exists()
@@ -92,13 +107,15 @@ pub fn check_log_of(path: &Path, known: Option<PathBuf>) -> Result<(), MetadataE
     Ok(())
 }
 
-/// Whether the log at `path` was ever written. Its server may have it open.
+/// Returns whether anything was ever written to the log at `path`. This is safe to call while
+/// another server has the log open.
 pub(crate) fn was_log_used(path: &Path) -> bool {
     wal::has_records(&path.with_extension("journal"))
 }
 
-/// Rejects a new server at the address of another one, whose files are still on this machine:
-/// servers have changed places in mcomp.cfg, and their memory would be lost.
+/// Fails if the files on this machine show that `address` used to belong to a different server ID.
+/// That means that someone has reordered the servers in mcomp.cfg, and starting under the new ID
+/// would lose the server's memory.
 fn check_former_id(config: &Config, id: u32, address: &str) -> Result<(), MetadataError> {
     let is_former = |other: &u32| {
         let path = config.metadata_file(*other);
@@ -115,82 +132,86 @@ fn check_former_id(config: &Config, id: u32, address: &str) -> Result<(), Metada
     }
 }
 
-/// Input of the driver.
+/// An input for the driver thread, which owns the Raft node.
 pub(crate) enum DriverEvent {
     Command(CommandRequest, ReplyTarget),
     Query(Query, SyncSender<Result<QueryResult, CommandError>>),
-    /// Asks for the ranges in a server's part of the memory that got a new owner, in log order.
+    /// Asks which ranges of the given server's memory have been assigned to a new owner, in log
+    /// order.
     NewOwners(u32, SyncSender<Result<Vec<NewOwner>, CommandError>>),
-    /// The applier has skipped entries, and needs the whole state.
+    /// The applier thread has skipped log entries and needs the whole state to catch up.
     WholeState,
     Peer(RaftPeer, PeerMessage),
     Recover(RecoverStep, SyncSender<Result<LogReport, CommandError>>),
-    /// The reply of a seed.
+    /// Another server has answered our poll with its server list, and with whether it considers the
+    /// cluster ready.
     Heard {
         list: Box<MembersReport>,
         is_ready: bool,
     },
-    /// The seeds have been asked for the first time.
+    /// The startup poll of the other servers (the seeds) has finished.
     SeedsAsked,
-    /// A connection to this address has begun.
+    /// We have connected to the Raft peer at this address.
     Connected(String, RaftPeer),
     Disconnected(String, RaftPeer),
-    /// A thread waits for an entry, which a lazy learner must ask for.
+    /// A thread is waiting for a log entry. Learners in large clusters receive entries in delayed
+    /// batches, so the node should ask the leader for them now.
     Hurry,
-    /// A Raft snapshot was dropped.
+    /// A Raft snapshot for this peer could not be sent.
     Unreachable(RaftPeer),
     /// An attempt to connect to this server has failed.
     Refused(u32),
     Stop,
 }
 
-/// Whether a server has the log of the metadata.
+/// The state of this server's copy of the metadata log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum LogStatus {
-    /// The server has the log.
+    /// The server has a working log.
     Joined,
-    /// No server that can be reached has had a log.
+    /// The cluster appears to be new: no reachable server has ever had a log.
     New,
-    /// The server has no log, and waits for the other servers.
+    /// The server has no log yet, and is waiting for the other servers.
     Waiting,
-    /// Too many servers have lost the log, so they wait for a recovery.
+    /// Too many servers have lost their logs, so an operator must run `mcomp member recover`.
     Lost,
     /// The log cannot be written, or is invalid.
     Stuck,
 }
 
-/// The metadata of a running server.
+/// A running server's handle to its metadata threads.
 #[derive(Debug)]
 pub(crate) struct Metadata {
     events: SyncSender<DriverEvent>,
     pub(crate) fences: Arc<FenceTable>,
     id: u32,
     applied: Arc<AppliedTracker>,
-    /// Id of the newest connection of each other process. Messages over an older one are rejected.
-    /// Taken alone.
+    /// The ID of the newest connection from each peer. We reject messages that arrive over an older
+    /// connection. Leaf lock.
     newest: Mutex<BTreeMap<RaftPeer, u64>>,
-    /// Time of the last failure to catch up. Taken alone.
+    /// When `catch_up` last failed. Leaf lock.
     failed_to_catch_up: Mutex<Option<Instant>>,
-    /// Taken alone. Held while threads start and end.
+    /// Leaf lock, held while we start and join the threads.
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Wakes the thread that asks the seeds, and is dropped to end it. Taken alone.
+    /// Sending wakes the thread that polls other servers for the server list, and dropping the
+    /// sender stops that thread. Leaf lock.
     seeds_run: Mutex<Option<SyncSender<()>>>,
     transport: RaftTransport,
     pub(crate) status: Arc<DriverStatus>,
     pub(crate) peers: Arc<PeerStates>,
 }
 
-/// The log of a server before its threads start.
+/// A metadata log that has been read from disk, before [`Metadata::start`] starts the threads.
 pub(crate) struct OpenLog {
     id: u32,
     store: LogStore,
     node: Node,
-    /// Last entry that was applied to the memory.
+    /// Index of the last log entry whose effects have been applied to the memory.
     applied: u64,
 }
 
-/// The parts of a server on which the metadata acts.
+/// The parts of the server that committed log entries act on.
 pub(crate) struct MetadataContext {
     pub(crate) segment: Arc<Segment>,
     pub(crate) connections: Arc<Connections>,
@@ -206,8 +227,8 @@ pub(crate) struct MetadataContext {
 }
 
 impl OpenLog {
-    /// Opens the log of server `id`. A server that `is_invited` by another cluster deletes its log,
-    /// and founds no new one.
+    /// Opens the log of server `id`. `is_invited` means that an existing cluster has asked this
+    /// process to join it, so we delete our own log and don't bootstrap a new one.
     pub(crate) fn open(
         config: &Config,
         id: u32,
@@ -230,9 +251,12 @@ impl OpenLog {
             return Err(MetadataError::OtherCluster { path });
         }
         let is_new_memory = segment.life() == ReplicaState::Unknown;
-        // Lost memory is new, but the cluster is not.
+        // Memory that replaces lost memory also looks new, but it proves that the cluster has run
+        // before.
         let has_run = is_invited || !is_new_memory || segment.memory_state() == MemoryState::Lost;
-        // Records that the database does not know are those of an earlier one.
+        // An empty log counts as lost, rather than new, if the server has run before. Records in
+        // the write-ahead log that the database knows nothing about also prove that, because they
+        // must be from an earlier database.
         recovered.is_lost =
             log_id == 0 && (has_run || (recovered.hard_state.term == 0 && was_log_used(&path)));
         let address = config.servers()[id as usize].address.to_string();
@@ -247,8 +271,9 @@ impl OpenLog {
         };
         let last = recovered.last_index();
         let is_old_copy = applied > last && !recovered.disk.has_left;
-        // The server accepts no generation before it has the entry `ended`. That must not need a
-        // leader.
+        // We accept no request for an allocation until we have replayed the log up to the segment's
+        // `ended` index, the last entry that freed memory here. That entry is known to be
+        // committed, so we replay it without waiting for a leader.
         let applied = applied.max(segment.ended_index(log_id)).min(last);
         recovered.was_applied_up_to(applied);
         if config.metadata().has_quarantine {
@@ -267,7 +292,8 @@ impl OpenLog {
         };
         let mut node = Node::new(node_config, recovered, random()).map_err(corrupt)?;
         if is_old_copy {
-            // Votes of this server may be missing too.
+            // The memory has seen entries that the log lacks, so the log was rolled back. It might
+            // have forgotten votes too, so we must rejoin Raft as a new member.
             tracing::warn!(
                 path = %path.display(),
                 last,
@@ -285,8 +311,9 @@ impl OpenLog {
         })
     }
 
-    /// Rejects the disk of a cloned machine. It would look like its server at a new address, and
-    /// take over with old memory.
+    /// Fails if this machine is a clone of a server that is still running. To the cluster, the
+    /// clone would look like the original at a new address, and it would take over with stale
+    /// memory.
     fn check_no_original(&self, connector: &PeerConnector) -> Result<(), MetadataError> {
         let disk = self.node.peer().disk;
         let Some((_, record)) = self.members().process(self.id, disk) else {
@@ -302,13 +329,13 @@ impl OpenLog {
         Ok(())
     }
 
-    /// Servers of the cluster as of the last known entry.
+    /// Returns the cluster's server list as of the last entry in the recovered state.
     pub(crate) fn members(&self) -> &MembersReport {
         self.node.state().members()
     }
 
-    /// Whether the log has removed this server. The process then only takes part in Raft, until it
-    /// may end.
+    /// Returns whether the log says that this server has been removed from the cluster. The process
+    /// then serves no memory, and only takes part in Raft until it is no longer needed.
     pub(crate) fn is_removed(&self, segment: &Segment) -> bool {
         self.members().has_removed(
             self.node.peer().disk,
@@ -316,12 +343,13 @@ impl OpenLog {
         )
     }
 
-    /// Whether an entry was applied. Before that, only mcomp.cfg says how many servers there are.
+    /// Returns whether any log entry has been applied. Until then, the number of servers is known
+    /// only from mcomp.cfg.
     pub(crate) fn has_begun(&self) -> bool {
         self.node.state().index() > 0
     }
 
-    /// Placement of the blocks on the servers, with this number of replicas.
+    /// Returns the assignment of blocks to servers for the given number of replicas.
     pub(crate) fn placement(&self, replicas: u32) -> Result<ReplicaPlacement, MetadataError> {
         let shape = self.members().shape;
         let what = || {
@@ -330,27 +358,27 @@ impl OpenLog {
         ReplicaPlacement::new(shape, replicas).ok_or_else(|| self.corrupt(what()))
     }
 
-    /// Makes an error about the contents of this log.
+    /// Builds the error that reports this log's contents as corrupt.
     pub(crate) fn corrupt(&self, source: CorruptState) -> MetadataError {
         self.store.corrupt(source)
     }
 }
 
-/// Bytes of an incomplete message of another server.
+/// Reassembly buffer for a Raft message that arrives in several fragments.
 #[derive(Debug, Default)]
 pub(crate) struct PeerInbox {
     bytes: Vec<u8>,
 }
 
 impl PeerInbox {
-    /// Number of bytes.
+    /// Returns the number of buffered bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
 }
 
 impl Metadata {
-    /// Starts the threads.
+    /// Replays the committed entries of `log`, and starts the metadata threads.
     pub(crate) fn start(
         config: &Config,
         log: OpenLog,
@@ -424,7 +452,8 @@ impl Metadata {
             spawn("raft-apply", Box::new(move || applier.run())).map_err(StartError::Thread)?;
         metadata.threads.lock().push(applier);
         if let Err(error) = driver.begin() {
-            // The applier ends with the last sender of batches.
+            // Dropping the driver closes the applier's channel, so that thread exits and can be
+            // joined.
             drop((driver, received));
             return Err(error.into());
         }
@@ -446,7 +475,8 @@ impl Metadata {
         )
     }
 
-    /// Submits a command whose result `reply` sends. Does not wait.
+    /// Submits a command without waiting. The thread that learns the result sends it to the client
+    /// through `reply`.
     pub(crate) fn submit(&self, request: CommandRequest, reply: DeferredReply) {
         let event = DriverEvent::Command(request, ReplyTarget::Client(reply));
         let (event, error) = match self.events.try_send(event) {
@@ -462,13 +492,13 @@ impl Metadata {
         }
     }
 
-    /// Returns a function that closes the session of a process that has ended. It does not wait.
+    /// Returns a non-blocking callback that closes the session of a process that has exited.
     pub(crate) fn session_closer(&self) -> impl Fn(u128) + Send + Sync + use<> {
         let events = self.events.clone();
         move |id| {
             let session = Uuid::from_u128(id);
             let (sender, _) = sync_channel(1);
-            // If the command fails, the session expires.
+            // Best effort: if the command is lost, the session expires anyway.
             let _ = events.try_send(DriverEvent::Command(
                 CommandRequest::closing(session),
                 ReplyTarget::Thread(sender),
@@ -478,23 +508,24 @@ impl Metadata {
 
     /// Makes a lazy learner ask the leader for all entries. Does not wait.
     pub(crate) fn hurry(&self) {
-        // With a full queue, the entries come with the leader's next tick.
+        // If the queue is full, the entries simply arrive with the leader's next tick.
         let _ = self.events.try_send(DriverEvent::Hurry);
     }
 
-    /// Sends the report of health over all links now.
+    /// Sends this server's health report to all connected Raft peers immediately.
     pub(crate) fn report_health(&self) {
         self.transport.report_health();
     }
 
-    /// Submits a query and waits for its result, which is up to date.
+    /// Submits a query and waits for the result. Queries are linearizable, except for those about
+    /// this server's local state.
     pub(crate) fn query(&self, query: Query) -> Result<QueryResult, RequestError> {
         let (sender, result) = sync_channel(1);
         self.wait(DriverEvent::Query(query, sender), &result)
     }
 
-    /// Waits until this server has the fences of all committed entries. Returns false after the
-    /// timeout.
+    /// Waits until this server's table of live allocations and fencing tokens reflects every
+    /// committed log entry. Returns false on timeout.
     pub(crate) fn catch_up(&self, timeout: Duration) -> bool {
         if self
             .failed_to_catch_up
@@ -509,7 +540,8 @@ impl Metadata {
             let (sender, result) = sync_channel(1);
             self.wait_at_most(left(), DriverEvent::Query(query, sender), &result)
         };
-        // After the first query, the node has applied what was committed before.
+        // The first query is a linearizable read, so when it returns, our node has applied
+        // everything that was committed before the call. The second query tells us that index.
         if query(Query::Members).is_ok()
             && let Ok(QueryResult::Consensus(report)) = query(Query::Consensus)
             && self.fences.wait_for_fences_of(report.applied, left())
@@ -555,7 +587,8 @@ impl Metadata {
         self.wait_at_most(RECOVER_TIMEOUT, DriverEvent::Recover(step, sender), &result)
     }
 
-    /// Takes the addresses in the list of an invitation, and asks the server there.
+    /// Adopts the server list of a cluster that has invited this process to join, and wakes the
+    /// thread that polls those servers.
     pub(crate) fn ask_server_of(&self, list: &MembersReport) {
         self.transport.follow(list);
         if let Some(seeds) = &*self.seeds_run.lock() {
@@ -563,8 +596,8 @@ impl Metadata {
         }
     }
 
-    /// Waits until the entry at `index` was applied to this server's memory, unless that memory
-    /// moves away.
+    /// Waits until the log entry at `index` has been applied to this server's memory. Fails on
+    /// timeout, or if the memory moves to another process.
     pub(crate) fn await_index(&self, index: u64, moves: &MoveState) -> Result<(), RequestError> {
         self.hurry_to(index);
         for _ in 0..AWAIT_STEPS {
@@ -578,8 +611,9 @@ impl Metadata {
         Err(RequestError::new(Status::Unavailable, message))
     }
 
-    /// Applies the entries up to `index` to the memory of server `home`, in its place. That server
-    /// later finds the work done.
+    /// Prepares the replicated memory of server `home` for its new owners, up to the log entry at
+    /// `index`. Normally `home` zeroes its own memory, but any replica can step in, and `home`
+    /// later finds the work already done.
     pub(crate) fn make_ready(
         &self,
         replicas: &Replicas,
@@ -591,7 +625,7 @@ impl Metadata {
             RequestError::new(Status::Unavailable, message)
         };
         self.hurry_to(index);
-        // Before this server has the entry, the list below would lack its ranges.
+        // Wait until we have the entry ourselves, or the list below would be missing its ranges.
         if !self.fences.wait_for_fences_of(index, TIMEOUT) {
             return Err(not_yet());
         }
@@ -605,14 +639,15 @@ impl Metadata {
         }
     }
 
-    /// Asks the leader for the entry at `index`, unless this server has it.
+    /// Asks the leader to send entries right away if we don't have the entry at `index` yet.
     fn hurry_to(&self, index: u64) {
         if self.fences.known() < index {
             self.hurry();
         }
     }
 
-    /// Receives a fragment of another server's message over the connection with this id.
+    /// Handles one fragment of a peer's message, and dispatches the message once it is complete.
+    /// `connection` is the ID of the connection that it arrived on.
     pub(crate) fn receive(
         &self,
         inbox: &mut PeerInbox,
@@ -627,7 +662,8 @@ impl Metadata {
                 "a message about the metadata is too long",
             ));
         }
-        // Only the last fragment is shorter, so that a message does not take for ever.
+        // All fragments but the last must be full, so that a peer can't drag out a message forever
+        // by sending tiny pieces.
         if fragment.more && fragment.bytes.len() != limits::MAX_PEER_PART {
             return Err(malformed(format!(
                 "a fragment of {} bytes that is not the last",
@@ -642,8 +678,8 @@ impl Metadata {
         let message = PeerMessage::decode(&bytes, from, self.id)
             .map_err(|error| malformed(error.to_string()))?;
         self.check_newest(from, connection)?;
-        // Another process with the same server id has neither the health nor the memory of the
-        // server.
+        // During a move, two processes share a server ID. Only the one that currently is the server
+        // can speak for the server's health and memory.
         let is_present = self.transport.is_present(from);
         if is_present {
             let state = if let PeerMessage::Alive(state) = &message {
@@ -692,16 +728,16 @@ impl Metadata {
         Ok(())
     }
 
-    /// Ends the threads and closes the log.
+    /// Stops and joins the metadata threads, which closes the log.
     pub(crate) fn stop(&self) {
         self.status.stop();
         self.peers.wake();
         self.seeds_run.lock().take();
-        // This wakes the driver. With a full queue it is awake.
+        // Wake the driver. If its queue is full, it is awake anyway.
         let _ = self.events.try_send(DriverEvent::Stop);
         self.transport.stop();
         for thread in self.threads.lock().drain(..) {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed the reason.
             let _ = thread.join();
         }
     }
@@ -719,7 +755,7 @@ impl Drop for Metadata {
     }
 }
 
-/// The location of a server according to mcomp.cfg.
+/// Converts a server's entry in mcomp.cfg to the location that the log records.
 fn location_of(entry: &ServerEntry) -> ServerLocation {
     let snapshot_address = entry.snapshot.as_ref().map(ToString::to_string);
     ServerLocation {
@@ -729,7 +765,7 @@ fn location_of(entry: &ServerEntry) -> ServerLocation {
     }
 }
 
-/// The time of day in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 fn unix_ms() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -751,8 +787,8 @@ fn driver_ended() -> RequestError {
     )
 }
 
-/// Returns a source of unpredictable bits. Each entry of the log needs some, so they are taken from
-/// the operating system in larger amounts.
+/// Returns a source of unpredictable random numbers. Every log entry needs one, so we fetch them
+/// from the operating system in bulk.
 fn random() -> Random {
     let mut pool = [0; 2048];
     let mut used = pool.len();

@@ -1,14 +1,22 @@
-//! Applies committed entries to this server's memory, in log order.
+//! The applier thread, which applies the effects of committed log entries to this server's memory,
+//! in log order.
 //!
-//! Each batch takes five steps: change the table of generations and fences; raise the segment's
-//! word `ended`, if an allocation has ended here; wait for all requests that were admitted under
-//! the old table; zero the memory with a new owner; record the index. So neither a request nor a
-//! reader of the segment can use the memory of the next owner.
+//! Its main job is to hand memory from one owner to the next safely. For each batch of entries, we:
 //!
-//! Then the index of the entry is published, and the owner gets its reply. The segment stores the
-//! applied index, so a restart zeroes nothing twice. A new segment has no index. With replicas,
-//! each block then stores for which entry it was zeroed last. Until the other replicas can be
-//! reached, only the zeroing waits; fences are applied at once.
+//! 1. Update the table of live allocations and fencing tokens (`fences`).
+//! 2. Raise the segment's `ended` index if an allocation here was freed. Clients that read the
+//!    segment directly check this index after they copy.
+//! 3. Wait for all requests that were admitted under the old table.
+//! 4. Zero the memory that has a new owner.
+//! 5. Record the applied index and publish it, which releases the reply to the new owner.
+//!
+//! A previous owner can therefore never touch the next owner's data, whether through a request or a
+//! direct read.
+//!
+//! The applied index is stored in the segment, so a restarted server never zeroes a range twice.
+//! With replicas, a server can get a new segment without an index while the data lives on
+//! elsewhere, so each block also records the entry for which it was last zeroed. If the other
+//! replicas are unreachable, only the zeroing waits; the table is still updated immediately.
 
 mod closed;
 
@@ -36,31 +44,36 @@ use crate::connections::Connections;
 use crate::move_state::{MoveState, MoveView};
 use crate::replica::{NewOwner, Replicas};
 
-/// Maximum number of batches that wait. Beyond that, the driver waits for the memory.
+/// Maximum number of queued batches. When the queue is full, the Raft driver blocks (backpressure).
 const QUEUE: usize = 256;
-/// Bytes that are zeroed in one step.
+/// Maximum number of bytes that we zero in one step.
 const STEP_BYTES: u64 = 16 << 20;
-/// Time for steps while a batch waits. So a batch need not wait until a large allocation is zeroed.
+/// After zeroing for this long, we pause if another batch is waiting, so that a large allocation
+/// doesn't delay later log entries.
 const STEP_TIME: Duration = Duration::from_millis(5);
-/// Delay before replicas are zeroed again after a failure.
+/// Delay before we retry zeroing a range after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Effects of committed entries.
+/// The effects of consecutive committed log entries, as the Raft driver passes them to the applier.
 pub(super) struct ApplyBatch {
     log_id: u64,
     index: u64,
-    /// Highest generation or number of a fencing token.
+    /// The highest allocation generation or fencing token number issued so far. Both come from the
+    /// same counter.
     serial: u64,
     effects: Vec<(u64, MemoryEffect)>,
-    /// The whole state, if the effects of the single entries are not known.
+    /// The complete metadata state, set when the effects of individual entries are unavailable, for
+    /// example after a Raft snapshot.
     whole: Option<MetadataState>,
-    /// Addresses of all allocated memory, if the effects do not tell them.
+    /// All allocated address ranges, set when they can't be derived from `effects`.
     allocated: Option<Vec<Range<u64>>>,
-    /// The check that is open after these entries.
+    /// The pending check, if any, of whether a server is empty enough to be removed.
     removal: Option<RemovalCheck>,
-    /// Set unless blocks are replicated.
+    /// What the log says about moving this server to another process. `None` if blocks are
+    /// replicated.
     pub(super) moves: Option<MoveView>,
-    /// The leader, if that is another server. It is told when memory is ready.
+    /// The Raft leader, unless that is this process. We notify it when new memory is ready, so that
+    /// it can reply to the client.
     pub(super) report: Option<RaftPeer>,
 }
 
@@ -97,10 +110,10 @@ impl ApplyBatch {
     }
 }
 
-/// State of the thread.
+/// The state of the applier thread.
 pub(super) struct Applier {
     id: u32,
-    /// This server's part of the address space.
+    /// The address range that this server is the home of.
     own: Range<u64>,
     segment: Arc<Segment>,
     connections: Arc<Connections>,
@@ -110,14 +123,14 @@ pub(super) struct Applier {
     applied: Arc<AppliedTracker>,
     transport: RaftTransport,
     batches: Receiver<ApplyBatch>,
-    /// A batch that has arrived while memory was zeroed.
+    /// A batch that we have already received from the channel but not yet applied.
     next: Option<ApplyBatch>,
     last: AppliedLog,
-    /// Ranges that are not prepared yet, in log order.
+    /// Ranges that still have to be prepared (usually zeroed) for their new owners, in log order.
     pending: VecDeque<NewOwner>,
-    /// Time of the next attempt to prepare them.
+    /// The earliest time for the next attempt to prepare the `pending` ranges.
     retry_at: Instant,
-    /// Set unless blocks are replicated.
+    /// `None` if blocks are replicated.
     freed: Option<FreedBlocks>,
     uses: Option<BlockUses>,
     removal: RemovalChecker,
@@ -126,7 +139,7 @@ pub(super) struct Applier {
     events: SyncSender<DriverEvent>,
 }
 
-/// Position in the log of the last batch.
+/// The log position of the most recently applied batch.
 #[derive(Clone, Copy, Default)]
 struct AppliedLog {
     log_id: u64,
@@ -136,7 +149,7 @@ struct AppliedLog {
 }
 
 impl Applier {
-    /// Makes an applier, and the sender of its batches.
+    /// Creates the applier, and the channel through which the Raft driver sends it batches.
     pub(super) fn new(
         id: u32,
         own: Range<u64>,
@@ -188,7 +201,7 @@ impl Applier {
         (applier, sender)
     }
 
-    /// Runs until the sender of batches is dropped.
+    /// Applies batches until the Raft driver drops its end of the channel.
     pub(super) fn run(mut self) {
         loop {
             let batch = match (self.next.take(), self.due()) {
@@ -215,7 +228,7 @@ impl Applier {
         self.applied.send_late_replies(u64::MAX);
     }
 
-    /// Time at which there is work without a batch.
+    /// Returns when the next background task is due, so that we wake up even if no batch arrives.
     fn due(&self) -> Option<Instant> {
         let retry_at = if self.pending.is_empty() {
             self.mode.due()
@@ -229,8 +242,8 @@ impl Applier {
             .min()
     }
 
-    /// Appends the batches that wait. Each batch waits for all requests in progress, so single ones
-    /// could fall behind for ever.
+    /// Merges the queued batches into `batch`. Applying a batch waits for all requests in progress,
+    /// so if we applied them one at a time, we might never catch up.
     fn join_waiting(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
         for _ in 0..QUEUE {
             let Ok(next) = self.batches.try_recv() else {
@@ -277,16 +290,18 @@ impl Applier {
         }
         self.end_mappings(&effects, batch.index, applied);
         if !effects.is_empty() {
-            // Afterwards, all requests that were admitted under the old fences have ended.
+            // When this returns, every request that was admitted under the old fence table has
+            // finished.
             self.connections.wait_for_requests(0);
         }
-        // A restarted server may have an older table than its memory, with generations whose memory
-        // is zeroed already.
+        // While a restarted server replays its log, the table can be older than the memory: it can
+        // list allocations whose memory already belongs to someone else. So we accept nothing until
+        // the replay has reached the last entry that freed memory here.
         if batch.index >= self.segment.ended_index(batch.log_id) {
             self.fences.accept_up_to(batch.serial);
         }
-        // After a restart, entries are applied again from the last Raft snapshot on. The memory
-        // already has those up to `applied`.
+        // After a restart, we replay all entries since the last Raft snapshot. The memory already
+        // reflects those up to `applied`, so we must not zero their ranges again.
         for (index, effect) in effects {
             if index > applied || effect == MemoryEffect::Clear {
                 self.note_owner(index, effect);
@@ -302,21 +317,26 @@ impl Applier {
         self.prepare_pending(has_ended);
     }
 
-    /// Ends all mappings and raises the restore epoch, if a recovery has begun the log since this
-    /// memory was used.
+    /// Revokes all mappings and raises the segment's restore epoch if `mcomp member recover` has
+    /// started a new log since this memory was last used. The new epoch makes us reject requests
+    /// from before the recovery.
     fn follow_recovery(&self, restore_epoch: u64) {
         if restore_epoch <= self.segment.restore_epoch() {
             return;
         }
         if let Some(pager) = &self.pager {
-            // A mapping that remains is revoked again before its memory gets another owner.
+            // A failure is harmless, because we revoke the mapping again before its memory gets a
+            // new owner.
             let _ = pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true);
         }
         self.segment.raise_restore_epoch(restore_epoch);
     }
 
-    /// Notes which blocks are allocated after entry `last`. The flags in the segment have the
-    /// entries up to `applied` already.
+    /// Updates the per-block record of which blocks are allocated, as of log entry `last`. `all`
+    /// lists every allocated range if `effects` alone is not enough.
+    ///
+    /// Without replicas, this record is stored in the segment and already reflects the entries up
+    /// to `applied`.
     fn note_allocations(
         &self,
         all: Option<&[Range<u64>]>,
@@ -347,7 +367,7 @@ impl Applier {
         }
     }
 
-    /// Notes the work for memory that gets or loses an owner.
+    /// Queues the work that is needed when memory gains or loses an owner.
     fn note_owner(&mut self, index: u64, effect: MemoryEffect) {
         let Applier {
             own,
@@ -362,8 +382,9 @@ impl Applier {
         match effect {
             MemoryEffect::Clear => freed.clear(),
             MemoryEffect::Free { addr, len } if addr < own.end && own.start < addr + len => {
-                // The ranges behind one that waits for an expired pager continue, when its owner
-                // has given up.
+                // Drop pending ranges that have been freed again. One of them might be stuck
+                // waiting for an expired pager, and would block all later ranges even though its
+                // owner no longer wants it.
                 pending.retain(|range| range.addr < addr || addr + len < range.addr + range.len);
                 freed.free(addr.max(own.start) - own.start..(addr + len).min(own.end) - own.start);
             }
@@ -381,8 +402,8 @@ impl Applier {
         }
     }
 
-    /// Whether a batch may end allocations in this server's memory. A Raft snapshot may end any,
-    /// and a new log ends all.
+    /// Returns whether a batch might free allocations in this server's memory. A Raft snapshot can
+    /// free any of them, and switching to a new log frees them all.
     fn ends_own_memory(&self, log_id: u64, effects: &[(u64, MemoryEffect)]) -> bool {
         let ends = |(_, effect): &(u64, MemoryEffect)| match *effect {
             MemoryEffect::End { addr, len, .. } => {
@@ -394,11 +415,13 @@ impl Applier {
         log_id != 0 && (log_id != self.segment.log_id() || effects.iter().any(ends))
     }
 
-    /// Ends the mappings of newly leased memory, except those with its fence. Their stores are not
-    /// checked one by one.
+    /// Revokes the mappings of newly leased memory, except those that carry the lease's fencing
+    /// token. We can't check a program's individual stores, so fencing has to remove the whole
+    /// mapping.
     ///
-    /// The effects reach up to entry `last`. An earlier server has applied those up to `applied`,
-    /// and their leases may have ended since. So the mappings are checked once after all of them.
+    /// `effects` covers the entries up to `last`. The entries up to `applied` were already applied
+    /// before a restart, and their leases might have expired since. So we don't revoke anything
+    /// while replaying them, and check all mappings once when the replay is done.
     fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
         let Some(pager) = &self.pager else {
             return;
@@ -415,7 +438,7 @@ impl Applier {
         if self.last.index < applied {
             pager.revoke_known(reason, is_rejected);
         }
-        // The leases of a Raft snapshot have no index.
+        // Leases that come from a Raft snapshot have index 0.
         let is_new = |index: u64| index > applied || (index == 0 && last > applied);
         for (_, effect) in effects.iter().filter(|(index, _)| is_new(*index)) {
             if let MemoryEffect::Guard {
@@ -428,7 +451,7 @@ impl Applier {
                 && self.own.start < addr + len
             {
                 let leased = addr.saturating_sub(self.own.start)..addr + len - self.own.start;
-                // A mapping that remains is rejected when it registers again.
+                // A failure is harmless, because the mapping is rejected when it registers again.
                 let _ = pager.revoke(reason, leased, is_rejected);
             }
         }
@@ -441,8 +464,11 @@ impl Applier {
         self.next.is_some()
     }
 
-    /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the
-    /// applied index. The leader learns of it if a range has become ready, or if `is_awaited`.
+    /// Prepares pending ranges for their new owners, and then publishes the applied index. Stops
+    /// early if [`STEP_TIME`] has passed and another batch is waiting.
+    ///
+    /// We report the index to the leader if a range has become ready, or if `is_awaited` says that
+    /// a reply is waiting for it anyway.
     fn prepare_pending(&mut self, mut is_awaited: bool) {
         if let Some(freed) = &mut self.freed {
             freed.zero_poisoned();
@@ -483,8 +509,8 @@ impl Applier {
         }
     }
 
-    /// Prepares the last part of a range, unless this was done before for its entry. Returns the
-    /// number of bytes that are left, or `None` if the step must be repeated.
+    /// Prepares the tail end of `range` for its new owner, unless that was already done. Returns
+    /// the number of bytes left at the start of the range, or `None` if the step must be retried.
     fn prepare_step(&self, range: &NewOwner) -> Option<u64> {
         if let Some(replicas) = &self.replicas {
             return replicas.prepare_step(range);
@@ -509,9 +535,13 @@ impl Applier {
         }
     }
 
-    /// Zeroes bytes of the segment. Whole blocks are taken from an expired pager. A part of a block
-    /// waits for it, because the rest has other owners. The allocator avoids such blocks, unless
-    /// they are mapped by plain addresses.
+    /// Zeroes a byte range of the segment, after recalling its blocks from pagers on other
+    /// machines.
+    ///
+    /// If an expired pager holds a block that we overwrite completely, we simply take the block
+    /// away from it. A partly covered block has to wait for the pager, because the rest of the
+    /// block belongs to other owners. The allocator avoids this case, unless a program maps the
+    /// block by plain address.
     fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let _pin = self
             .pager
@@ -523,7 +553,8 @@ impl Applier {
         Ok(())
     }
 
-    /// The new owner waits until the program of the old one has ended or answers.
+    /// Logs that zeroing failed and returns `None` to request a retry. The new owner has to wait
+    /// until the previous owner's program responds or exits.
     fn zero_later(&self, error: &dyn std::error::Error) -> Option<u64> {
         let path = self.segment.path().display();
         tracing::warn!(%error, %path, "memory with a new owner cannot be zeroed yet");

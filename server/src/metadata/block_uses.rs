@@ -1,5 +1,8 @@
-//! Keeps the flags *allocated* and *freed* of blocks without replicas, so that the bytes of freed
-//! allocations do not prevent the removal of their server (`crates/shm/src/written.rs`).
+//! Maintains the per-block *allocated* and *freed* flags in a segment without replicas.
+//!
+//! A server can be removed only if it holds no data. Freeing an allocation leaves its bytes in
+//! place, so we need these flags to tell such leftovers from data that a program wrote by plain
+//! address (see `crates/shm/src/written.rs`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,14 +12,14 @@ use mcomp_pager::Pager;
 use mcomp_shm::{BlockUse, Segment};
 use mcomp_wire::BLOCK_SIZE;
 
-/// The flags of a segment. All ranges of bytes are addresses.
+/// Updates the block flags of one segment. Byte ranges are cluster addresses, not segment offsets.
 pub(super) struct BlockUses {
     segment: Arc<Segment>,
     pager: Arc<Pager>,
 }
 
 impl BlockUses {
-    /// Returns `None` for server 0, which is never removed.
+    /// Returns `None` for server 0, which can never be removed and so doesn't need the flags.
     pub(super) fn new(segment: &Arc<Segment>, pager: &Arc<Pager>) -> Option<BlockUses> {
         (segment.server() > 0).then(|| BlockUses {
             segment: Arc::clone(segment),
@@ -24,7 +27,7 @@ impl BlockUses {
         })
     }
 
-    /// Notes memory that is allocated or freed.
+    /// Updates the flags if `effect` allocates or frees memory.
     pub(super) fn follow(&self, effect: &MemoryEffect) {
         match *effect {
             MemoryEffect::Zero { addr, len } => {
@@ -37,8 +40,8 @@ impl BlockUses {
         }
     }
 
-    /// Takes all allocated memory. Blocks that were allocated before, and are not among it, have
-    /// been freed.
+    /// Updates the flags from a complete list of allocated ranges. Previously allocated blocks that
+    /// are not in the list become freed.
     pub(super) fn set_allocations(&self, ranges: &[Range<u64>]) {
         let blocks = ranges
             .iter()
@@ -63,7 +66,8 @@ impl BlockUses {
     fn free(&self, blocks: Range<u64>) {
         let mut mapped = None;
         for block in blocks.filter(|block| self.segment.block_use(*block) == BlockUse::Allocated) {
-            // A program with such a mapping may store to the block without a change of its flags.
+            // A program that maps the block by plain address can store to it without updating the
+            // flags, so we can't treat the contents as leftovers.
             let mapped = mapped.get_or_insert_with(|| self.pager.mapped_by_address());
             let is_mapped = mapped.iter().any(|blocks| blocks.contains(&block));
             let block_use = if is_mapped {
@@ -75,7 +79,7 @@ impl BlockUses {
         }
     }
 
-    /// Numbers in the segment of these blocks of the address space.
+    /// Converts cluster-wide block numbers to segment block numbers, clipped to this segment.
     fn own(&self, blocks: Range<u64>) -> Range<u64> {
         let first = u64::from(self.segment.server()) * self.segment.blocks();
         let within = |block: u64| block.saturating_sub(first).min(self.segment.blocks());

@@ -1,5 +1,6 @@
-//! The thread that owns the Raft node. Its input is messages, commands and time, its output goes to
-//! the disk, to other servers, to clients and to the applier.
+//! The driver thread, which owns the Raft node and does its IO. It feeds the node with peer
+//! messages, client commands and the time, and routes the node's output to the disk, other servers,
+//! waiting clients and the applier thread.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -34,24 +35,25 @@ use crate::options::{OnGrown, OnMoved, OnRemoved};
 use crate::peers::backoff::interval_factor;
 use crate::replica::{NewOwner, Replicas};
 
-/// Delay between attempts to write to a disk that reports errors.
+/// Delay before we retry a failed write to the log.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of events that share one write to the disk.
+/// Maximum number of events whose results are persisted in a single disk write (group commit).
 const MAX_EVENTS: usize = 512;
 
-/// Delay before a server describes itself again, if its record still differs.
+/// Delay before we resubmit a correction of this server's record (its addresses, zone and versions)
+/// in the metadata.
 const DESCRIBE_DELAY_MS: u64 = 300;
 
-/// Longest time after the start for which clients wait for the replies of the seeds.
+/// After startup, client handshakes wait at most this long for our first poll of the other servers.
 const SEEDS_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// State of the thread.
+/// The state of the driver thread.
 pub(super) struct Driver {
     node: Node,
-    /// `None` after a failed write. The next write opens the store again.
+    /// `None` after a failed write. The next write reopens the store.
     store: Option<LogStore>,
     path: PathBuf,
-    /// State that must be durable before the node continues.
+    /// Raft state that must be persisted before the node can continue.
     unsaved: Option<PersistBatch>,
     pending: PendingRequests,
     batches: SyncSender<ApplyBatch>,
@@ -64,66 +66,70 @@ pub(super) struct Driver {
     moves: Arc<MoveState>,
     segment: Arc<Segment>,
     version: VersionWatch,
-    /// Size of the cluster at the start of this server, the number of servers with which it began,
-    /// and that of its removals.
+    /// The cluster's size when this server started.
     size: SizeHistory,
-    /// Servers to which an attempt to connect has failed.
+    /// Servers that we have failed to connect to at least once.
     refused: HashSet<u32>,
     next_tick_ms: u64,
     next_describe_ms: u64,
-    /// Whether a Raft snapshot has arrived, or a connection to the leader has begun, since the last
-    /// look at the waiting requests.
+    /// Whether the next tick must resubmit all pending requests, because we have installed a Raft
+    /// snapshot or just connected to the leader.
     must_resend: bool,
-    /// Last known leader and its term.
+    /// The last known leader and its term.
     leader: (Option<u32>, u64),
-    /// Last entry that was passed to the applier.
+    /// Index of the last log entry that we passed to the applier.
     batched_index: u64,
     status: Arc<DriverStatus>,
 }
 
-/// State of the thread for health checks, and whether it must end. Relaxed, except for `index`: it
-/// guards nothing.
+/// The part of the driver's state that other threads can see, mainly for health checks. The atomics
+/// other than `index` use `Relaxed` ordering because they guard no other data.
 #[derive(Debug)]
 pub(crate) struct DriverStatus {
-    /// A [`LogStatus`].
+    /// A [`LogStatus`], cast to `u8`.
     log: AtomicU8,
-    /// Taken alone, for a copy.
+    /// Leaf lock, held only to copy the value.
     summary: Mutex<MetadataSummary>,
-    /// Taken alone, for a copy or a comparison.
+    /// Leaf lock, held only to clone, compare or update the value.
     roster: Mutex<Arc<Roster>>,
-    /// Time until which clients wait for the seeds, unless those have been asked. Taken alone.
+    /// The deadline until which clients wait for our startup poll of the other servers. `None` once
+    /// that poll has finished. Leaf lock.
     seeds_awaited: Mutex<Option<Instant>>,
     seeds_asked: Condvar,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
-    /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply
-    /// or an effect.
+    /// Index of the last entry applied to the metadata state, which snapshots use to find the
+    /// allocations that existed at their cut. We store it (`SeqCst`) before the entry causes any
+    /// reply or effect.
     pub(crate) index: Arc<AtomicU64>,
 }
 
-/// The metadata as of the last tick, for readers that must not wait for the thread.
+/// A summary of the Raft state as of the last tick, for readers that must not wait for the driver
+/// thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MetadataSummary {
     pub(crate) leader: Option<u32>,
     pub(crate) term: u64,
     pub(crate) applied: u64,
     pub(crate) counts: MetadataCounts,
-    /// Whether this process is the leader. Another one may have the same server id.
+    /// Whether this very process is the leader. Comparing server IDs is not enough, because two
+    /// processes share one during a move.
     pub(crate) leads: bool,
-    /// Whether [`Node::is_ready`], and the record of this process is up to date.
+    /// Whether [`Node::is_ready`] holds and the metadata's record of this process is up to date.
     pub(crate) is_ready: bool,
     pub(crate) has_log: bool,
     /// See [`Node::member_state`].
     pub(crate) member_state: Option<MemberState>,
 }
 
-/// The servers and their roles as of the last tick, for the metrics.
+/// The servers and their Raft roles as of the last tick, for the metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Roster {
     pub(crate) list: MembersReport,
     pub(crate) voters: Vec<u32>,
     pub(crate) learners: Vec<u32>,
-    /// Whether this process votes. Another one may have the same server id.
+    /// Whether this very process is a voter. Comparing server IDs is not enough, because two
+    /// processes share one during a move.
     pub(crate) votes: bool,
 }
 
@@ -136,14 +142,14 @@ impl DriverStatus {
         *self.summary.lock()
     }
 
-    /// Whether this server, which is `id`, is the leader. One whose log is stuck does not learn of
-    /// its successor.
+    /// Returns whether this server, whose ID is `id`, is the Raft leader. A leader that can't write
+    /// its log doesn't count, because it wouldn't notice being deposed.
     pub(crate) fn is_leader(&self, id: u32) -> bool {
         let summary = self.summary();
         summary.leads && summary.leader == Some(id) && self.log() != LogStatus::Stuck
     }
 
-    /// Whether this server has the log of the metadata.
+    /// Returns the state of this server's copy of the metadata log.
     pub(crate) fn log(&self) -> LogStatus {
         let log = self.log.load(Ordering::Relaxed);
         let all = [
@@ -157,14 +163,15 @@ impl DriverStatus {
             .unwrap_or(LogStatus::Stuck)
     }
 
-    /// Ends the thread after the present write to the disk. What is not written then is lost, as in
-    /// a crash.
+    /// Tells the driver thread to exit after its current disk write. Anything that is not persisted
+    /// by then is lost, as in a crash.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until a server that has just started has asked the seeds. It may have been removed or
-    /// replaced while it was down.
+    /// Waits briefly until a newly started server has polled the other servers (the seeds). It
+    /// might have been removed or replaced while it was down, and should find out before it serves
+    /// clients.
     pub(crate) fn await_seeds(&self) {
         let mut awaited = self.seeds_awaited.lock();
         if let Some(deadline) = *awaited {
@@ -255,8 +262,8 @@ impl Driver {
         }
     }
 
-    /// Whether the cluster seems to be new: neither this server nor one that it asks and can reach
-    /// has had a log.
+    /// Returns whether the cluster appears to be new: neither this server nor any reachable server
+    /// that we ask has ever had a log.
     fn seems_new(&self) -> bool {
         let asked = self.node.asked_for_logs();
         let is_asked = |server: &u32| asked.contains(server) || *server == self.node.peer().server;
@@ -268,8 +275,8 @@ impl Driver {
         })
     }
 
-    /// Applies the committed entries of the log on disk. This happens before the server serves
-    /// clients, so that it rejects all fencing tokens that it had rejected before its restart.
+    /// Replays the committed entries from the log on disk. This must happen before we serve
+    /// clients, so that fencing tokens that were stale before the restart are still rejected.
     pub(super) fn begin(&mut self) -> Result<(), MetadataError> {
         self.node.set_time(boot_time_ms());
         self.version
@@ -280,7 +287,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Runs until it gets a stop event, or an error that a retry cannot fix.
+    /// Handles events until the server stops or an error occurs that retrying can't fix.
     pub(super) fn run(mut self, events: &Receiver<DriverEvent>) {
         while let Some(mut result) = self.step(events) {
             self.update_log_status(result.is_err());
@@ -308,8 +315,9 @@ impl Driver {
         }
     }
 
-    /// Repeats a failed write, because the disk may be full for a while. The server has promised
-    /// nothing that is not on disk. Returns `None` after a stop event.
+    /// Retries a failed log write until it succeeds, since the disk might be full only temporarily.
+    /// This is safe because we haven't acknowledged anything that isn't on disk. Meanwhile, clients
+    /// get an error. Returns `None` if the server stops.
     fn retry_write(&mut self, events: &Receiver<DriverEvent>) -> Option<Result<(), MetadataError>> {
         loop {
             let retry_at = Instant::now() + DISK_RETRY_DELAY;
@@ -334,7 +342,7 @@ impl Driver {
                     Ok(DriverEvent::Disconnected(address, peer)) => {
                         self.node.disconnected(&address, peer)
                     }
-                    // Other servers send their messages again, as to a server that is down.
+                    // Drop everything else. Peers will resend their messages, as if we were down.
                     Ok(_) => {}
                     Err(RecvTimeoutError::Timeout) => break,
                 }
@@ -350,7 +358,7 @@ impl Driver {
         }
     }
 
-    /// Handles the next events together. Returns `None` after a stop event.
+    /// Waits for events and handles them as one batch. Returns `None` if the server is stopping.
     fn step(&mut self, events: &Receiver<DriverEvent>) -> Option<Result<(), MetadataError>> {
         if self.status.is_stopping.load(Ordering::Relaxed) {
             return None;
@@ -379,7 +387,7 @@ impl Driver {
         Some(self.process_ready())
     }
 
-    /// Time until the node has to act by itself.
+    /// Returns how long we can sleep before the next tick, or before a lease or session expires.
     fn idle_time(&self) -> Duration {
         let now_ms = boot_time_ms();
         let wake_ms = self
@@ -410,7 +418,7 @@ impl Driver {
                 let part = u64::from(server) * k..(u64::from(server) + 1) * k;
                 let effects = self.node.state().new_owners_since(0).into_iter();
                 let ranges = effects.filter_map(|effect| NewOwner::of(effect, &part));
-                // This fails if the receiver has stopped waiting.
+                // This fails only if the caller has timed out.
                 let _ = sender.try_send(Ok(ranges.collect()));
             }
             DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
@@ -419,7 +427,8 @@ impl Driver {
                 let _ = sender.try_send(report);
             }
             DriverEvent::Heard { list, is_ready } => {
-                // The leader's messages may be unreadable for this server.
+                // If the cluster's version is too new for this build, we might be unable to decode
+                // the leader's messages, so this is our only chance to notice.
                 if list.version > self.version.versions.max {
                     self.version.follow(&self.path, list.version)?;
                 }
@@ -428,7 +437,8 @@ impl Driver {
             DriverEvent::Connected(address, peer) => {
                 self.node.connected(&address, peer);
                 if self.node.leader() == Some(peer) {
-                    // A learner hears a new leader before it has the connection for its requests.
+                    // A learner hears from a new leader before it has connected back to it, so
+                    // requests that we forwarded in between were lost.
                     self.must_resend = true;
                     self.next_describe_ms = 0;
                 }
@@ -448,7 +458,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Executes a step of a recovery, and returns its reply when the step is on disk.
+    /// Executes one step of `mcomp member recover`, and returns the reply once the step is durable.
+    /// The outer error is a failure of our own log, and the inner error rejects the step.
     fn recover(
         &mut self,
         step: RecoverStep,
@@ -521,13 +532,14 @@ impl Driver {
         }
     }
 
-    /// Whether the cluster has ever accepted this segment.
+    /// Returns whether the cluster has ever accepted this segment as the server's memory.
     fn has_memory(&self) -> bool {
         self.segment.life() != ReplicaState::Unknown
     }
 
-    /// Takes the list of another server. It may have new addresses, belong to a later log, or lack
-    /// this process.
+    /// Handles a server list that we polled from another server. From it we can learn new
+    /// addresses, that a recovery has started a newer log, or that this process has been removed or
+    /// replaced.
     fn hear(&mut self, list: &MembersReport, is_ready: bool) {
         self.transport.follow(list);
         if self.is_removed_in(list) || self.is_id_removed_in(list) {
@@ -538,7 +550,8 @@ impl Driver {
         }
         let own = self.node.peer().server;
         match list.address(own) {
-            // The source of a move still has stored replies.
+            // We have been replaced by a move, but don't exit yet: clients might still need our
+            // cached replies for their retries.
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
             Some(address) => {
                 if let Some(on_moved) = &self.on_moved {
@@ -559,8 +572,9 @@ impl Driver {
         )
     }
 
-    /// Whether the server of this process was removed since the end of its log. The list names only
-    /// the last process of it.
+    /// Returns whether our server ID was removed from the cluster after the last entry in our log.
+    /// `is_removed_in` can miss this, because the list names only the last process that ran under
+    /// that ID.
     fn is_id_removed_in(&self, list: &MembersReport) -> bool {
         let own = self.node.peer();
         let known = self.node.state().members();
@@ -575,12 +589,13 @@ impl Driver {
             && missed.any(|removed| removed.server == own.server)
     }
 
-    /// Closes the memory of this removed server, and gives up its files as soon as Raft does not
-    /// need it.
+    /// Closes the memory because this server has been removed. As soon as Raft no longer needs this
+    /// process, also calls `on_removed`, which stops the server and deletes its files.
     fn leave_removed(&self, list: &MembersReport, is_ready: bool) {
         self.segment.set_closed_for_removal(true);
         let own = self.node.peer();
-        // A cluster that waits for a new server at this address cannot become ready.
+        // If a new server is being added at our address, the cluster can't become ready until we
+        // make room, so we must not wait for that.
         let is_added_again = list.address(own.server) == Some(&self.node.location().address);
         let is_member = list.process(own.server, own.disk).is_some();
         if is_added_again || (is_ready && !is_member) {
@@ -591,8 +606,8 @@ impl Driver {
         }
     }
 
-    /// Whether the record of this process differs from mcomp.cfg, or from the versions of this
-    /// build.
+    /// Returns whether the metadata's record of this process disagrees with mcomp.cfg, or with the
+    /// cluster versions that this build supports.
     fn has_stale_record(&self) -> bool {
         let own = self.node.peer();
         let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else {
@@ -601,7 +616,8 @@ impl Driver {
         record.location != *self.node.location() || record.versions != Some(self.version.versions)
     }
 
-    /// Corrects a stale record of this process.
+    /// Submits a command that corrects the metadata's record of this process, if the record is
+    /// stale.
     fn describe(&mut self, now_ms: u64) {
         if self.has_stale_record()
             && self.node.leader().is_some()
@@ -622,14 +638,16 @@ impl Driver {
         }
     }
 
-    /// Replies to queries about this server at once. All others share one Raft read.
+    /// Answers queries about this server's local state immediately. All other queries share a
+    /// single linearizable Raft read.
     fn submit_queries(&mut self, queries: Vec<(Query, ResultSender<QueryResult>)>) {
         let is_local = |query: &Query| matches!(query, Query::Consensus | Query::LocalMembers);
         let (local, shared): (Vec<_>, Vec<_>) =
             queries.into_iter().partition(|(query, _)| is_local(query));
         for (query, sender) in local {
-            // A process without a leader may have heard a newer list than that of its log. That of
-            // an invitation is unconfirmed.
+            // Without a leader, our log might be behind a server list that we polled from another
+            // server, so we prefer that list. The exception is a list that came with an invitation
+            // to join another cluster, which nobody has confirmed.
             let may_be_invited = !self.node.has_log() && self.size.shape.servers() == 1;
             let is_behind =
                 query == Query::LocalMembers && self.node.leader().is_none() && !may_be_invited;
@@ -652,8 +670,10 @@ impl Driver {
         }
     }
 
-    /// Advances the node. After a delay of this thread, missed ticks are not made up for: the other
-    /// servers were not idle in that time.
+    /// Ticks the Raft node if a tick is due, publishes the status, and resubmits overdue requests.
+    ///
+    /// If this thread was delayed, we don't make up for the missed ticks. The delay was ours, so it
+    /// must not count as time in which the other servers were unresponsive.
     fn tick(&mut self) {
         let now_ms = boot_time_ms();
         if now_ms >= self.next_tick_ms {
@@ -736,15 +756,15 @@ impl Driver {
         }
     }
 
-    /// Submits a command, unless it already waits for a lock or at a barrier. Each copy would cost
-    /// an entry in the log.
+    /// Submits a command, unless it is already queued for a lock or waiting at a barrier. A
+    /// duplicate would only waste a log entry.
     fn submit(&mut self, request: CommandRequest) {
         if !self.node.state().is_waiting(CommandKey::of(&request)) {
             self.node.submit(request);
         }
     }
 
-    /// Processes the output of the node until it has none.
+    /// Sends, applies and persists the Raft node's output until there is none left.
     fn process_ready(&mut self) -> Result<(), MetadataError> {
         while !self.status.is_stopping.load(Ordering::Relaxed)
             && let Some(ready) = self.node.ready()
@@ -755,8 +775,9 @@ impl Driver {
             self.unsaved = Some(ready.persist);
             self.save()?;
         }
-        // The next start must find the new size on disk. Otherwise it would be followed by another
-        // one.
+        // A new cluster size requires a restart. We request it only now that the size is on disk,
+        // because otherwise the restarted server would come up with the old size and have to
+        // restart again.
         if cluster_size(self.node.state().members()) != self.size
             && let Some(on_grown) = &self.on_grown
         {
@@ -766,7 +787,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Makes the node's state durable, and lets the node continue.
+    /// Persists the pending Raft state, and then tells the node that it can advance.
     fn save(&mut self) -> Result<(), MetadataError> {
         let Some(unsaved) = &self.unsaved else {
             return Ok(());
@@ -784,9 +805,9 @@ impl Driver {
         self.accept(committed)
     }
 
-    /// Distributes the results of applied entries, unless they belong to a cluster version that
-    /// this server cannot run. Such entries may also be unreadable, so the version is checked
-    /// first.
+    /// Distributes the results of newly committed entries. Fails if the cluster has moved to a
+    /// version that this build doesn't support. We check that first, because such entries might be
+    /// undecodable and would look like corruption.
     fn accept(
         &mut self,
         committed: Result<CommittedBatch, CorruptState>,
@@ -797,18 +818,22 @@ impl Driver {
         Ok(())
     }
 
-    /// Sends messages, passes effects to the applier, and replies to commands and queries.
+    /// Sends Raft messages, passes memory effects to the applier, and replies to commands and
+    /// queries.
     fn distribute(&mut self, committed: CommittedBatch) {
         self.status
             .index
             .store(self.node.state().index(), Ordering::SeqCst);
-        // First, because the messages may contain a Raft snapshot without these allocations.
+        // Release the replies that wait for allocations which have been freed since. This must come
+        // before sending: the messages can include a Raft snapshot without those allocations, whose
+        // receiver would report the entry as applied without zeroing the memory.
         let ended = ended_generations(&committed.effects);
         self.applied
             .stop_waiting_for(|generation| committed.is_new_state || ended.contains(&generation));
         self.transport.send(committed.send);
         let prepared = ranges_to_prepare(&committed.effects);
-        // The effects come first, because the owners of new memory wait for them.
+        // Hand the effects to the applier before replying, because the owners of new memory are
+        // waiting for it to be zeroed.
         if committed.is_new_state {
             self.must_resend = true;
             self.apply(ApplyBatch::whole(self.node.state()));
@@ -833,9 +858,11 @@ impl Driver {
         self.node.leader() == Some(self.node.peer())
     }
 
-    /// Replies to a command. The reply waits until servers have applied it, for the allocations
-    /// that it has ended and for the memory that its entry prepares. This server learns of that for
-    /// its own memory, and as the leader for all memory.
+    /// Replies to a command, after the affected servers have applied its entry to their memory.
+    /// That concerns the servers of a new allocation and of any allocations that the command freed.
+    ///
+    /// We can only wait for servers whose progress we hear about: always our own, and all of them
+    /// if we are the leader. The client has to wait for the others itself.
     fn reply(
         &self,
         target: ReplyTarget,
@@ -866,8 +893,8 @@ impl Driver {
             .reply_when_applied(servers, reply, target, boot_time_ms());
     }
 
-    /// Passes a batch to the applier. After a change of the cluster's size, that is left to the
-    /// next start.
+    /// Passes a batch to the applier. If the cluster's size has changed, we drop the batch instead,
+    /// because the server is about to restart and will replay it then.
     fn apply(&mut self, mut batch: ApplyBatch) {
         batch.report = self
             .node
@@ -884,8 +911,8 @@ impl Driver {
             self.leave_removed(members, false);
         }
         if cluster_size(members) != self.size {
-            // The placement of the blocks has changed, and maybe this server's part of the memory.
-            // The next start takes both from the log.
+            // The placement of the blocks has changed, and possibly this server's address range
+            // too. Both are fixed while the server runs, and the restart reads them from the log.
             tracing::info!(
                 servers = members.shape.servers(),
                 step = members.shape.step,
@@ -894,11 +921,12 @@ impl Driver {
             return;
         }
         self.transport.follow(members);
-        // This must not wait for the applier, which may itself wait for replicas.
+        // We update the replicas' membership here rather than in the applier, which might itself be
+        // waiting for the replicas.
         if let Some(replicas) = &self.replicas {
             replicas.set_members(members);
         }
-        // This fails if the applier has ended, because the server is stopping.
+        // This fails only if the applier has exited because the server is stopping.
         let _ = self.batches.send(batch);
     }
 }
@@ -921,8 +949,8 @@ fn corrupt(path: &Path, source: CorruptState) -> MetadataError {
     }
 }
 
-/// Entries and first addresses of the ranges that got a new owner. Their servers report when the
-/// memory is ready.
+/// Returns the log index and start address of each range that gets a new owner. The servers of such
+/// a range report back when they have prepared it.
 fn ranges_to_prepare(effects: &[(u64, MemoryEffect)]) -> HashSet<(u64, u64)> {
     let range = |(index, effect): &(u64, MemoryEffect)| match effect {
         MemoryEffect::Zero { addr, .. } | MemoryEffect::Seal { addr, .. } => Some((*index, *addr)),
@@ -955,7 +983,7 @@ fn cluster_size(members: &MembersReport) -> SizeHistory {
     }
 }
 
-/// Milliseconds since the machine was started, including the time in which it was suspended.
+/// Returns the milliseconds since the machine booted, including any time spent suspended.
 fn boot_time_ms() -> u64 {
     mcomp_net::boot_time().as_millis() as u64
 }

@@ -1,14 +1,17 @@
-//! Generations of allocations, and fencing tokens of leases and locks. Both are checked before a
-//! request is executed.
+//! The table of live allocations and valid fencing tokens, against which we check each request
+//! before executing it. An allocation is identified by its *generation*, a number that is never
+//! reused. Fencing tokens belong to leases and locks.
 //!
-//! Example: a program is stopped between two frames of a write to generation 7. Another program
-//! frees that allocation, and a third one gets its memory. The entry that frees it removes 7 from
-//! this table before the memory is zeroed. So the second frame is rejected, however late it comes.
+//! For example, suppose a program is paused between two frames of a write to generation 7. A second
+//! program frees that allocation, and a third is given the same memory. The log entry that frees it
+//! removes 7 from this table before the memory is zeroed, so the second frame is rejected however
+//! late it arrives.
 //!
-//! The usual check costs one load: for a token if no memory is fenced, and for a generation if the
-//! connection has used it since the last entry. Otherwise it takes the read lock for a few map
-//! operations, and returns it before the memory is touched. After a change of the table, `apply`
-//! waits until all requests that were checked before have ended.
+//! The common case costs a single atomic load: there is nothing to check for tokens if no memory is
+//! leased, nor for a generation that the connection has already used since the last log entry.
+//! Otherwise we take a read lock for a few lookups, and release it before touching the memory. That
+//! is safe because the applier, after changing the table, waits for all requests that were checked
+//! against the old one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -33,22 +36,24 @@ pub(crate) enum MappingFenced {
     Leased { addr: u64, len: u64 },
 }
 
-/// Generations and fencing tokens that this server has applied.
+/// The live allocations and valid fencing tokens, as far as this server has applied the log.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable {
-    /// Number of fenced ranges. SeqCst: a request begins its activity and then loads this number. A
-    /// change of the table stores it and then loads the activities. So the request sees the change,
-    /// or the change waits for the request.
+    /// Number of leased ranges in `table`, so that requests can skip the lock if there are none.
+    ///
+    /// `SeqCst`: a request first marks its connection as active and then loads this count, while
+    /// the applier first stores the count and then looks for active connections. So either the
+    /// request sees the change, or the applier waits for the request.
     ranges: AtomicUsize,
-    /// Taken alone.
+    /// Leaf lock.
     table: RwLock<Fences>,
-    /// Highest generation or number of a token that may be used. Stored with Release after a change
-    /// of the table, and loaded with Acquire before the table is read.
+    /// The highest generation or token number that we accept so far. Stored with `Release` after
+    /// changing the table, and loaded with `Acquire` before reading it.
     serial: AtomicU64,
-    /// Last entry that the table contains. Stored after a change of the table, and loaded before
-    /// the table is read. SeqCst, for the same reason as `ranges`.
+    /// Index of the last log entry that the table reflects. Stored after changing the table and
+    /// loaded before reading it, with `SeqCst` for the same reason as `ranges`.
     known: AtomicU64,
-    /// Taken alone.
+    /// Leaf lock.
     progress: Mutex<AppliedProgress>,
     /// Signalled when `progress` changes.
     advanced: Condvar,
@@ -56,13 +61,13 @@ pub(crate) struct FenceTable {
 
 #[derive(Debug, Default)]
 struct Fences {
-    /// Generations of all allocations.
+    /// The generations (unique IDs) of all live allocations.
     generations: BTreeSet<u64>,
-    /// Fenced ranges by their first address.
+    /// Leased ranges by start address.
     ranges: BTreeMap<u64, GuardedRange>,
-    /// Number of the token of each lease.
+    /// The current token number of each lease, by lease ID.
     leases: HashMap<Uuid, u64>,
-    /// Tokens of the locks that are held.
+    /// The tokens of all locks that are currently held.
     locks: HashSet<Fence>,
 }
 
@@ -75,17 +80,18 @@ struct GuardedRange {
 
 #[derive(Debug, Default)]
 struct AppliedProgress {
-    /// Last entry that was applied to the memory.
+    /// Index of the last log entry that has been fully applied to the memory.
     index: u64,
-    /// Last entry whose fences were applied. They do not wait for memory that cannot be zeroed yet.
+    /// Index of the last log entry applied to the fence table. This runs ahead of `index` while we
+    /// are still zeroing memory.
     fences_index: u64,
-    /// Whether no further entry will be applied.
+    /// Whether the applier has exited, so that no more entries will be applied.
     is_closed: bool,
 }
 
 impl FenceTable {
-    /// Checks that the allocation of a request has not ended. The activity of its connection must
-    /// have begun before.
+    /// Checks that the allocation with this generation still exists. The caller must already have
+    /// marked the connection as active, so that a concurrent free waits for the request.
     #[inline]
     pub(crate) fn check_generation(
         &self,
@@ -117,13 +123,16 @@ impl FenceTable {
         Err(RequestError::new(Status::NotFound, message))
     }
 
-    /// Whether this server can judge the generation or the fencing token with this number.
+    /// Returns whether we have applied enough of the log to tell if the generation or fencing token
+    /// with this number is valid.
     #[inline]
     pub(crate) fn has_applied(&self, number: u64) -> bool {
         number <= self.serial.load(Ordering::Acquire)
     }
 
-    /// Checks whether a request may write to its ranges. Its activity must have begun before.
+    /// Checks that the request's fencing token, if any, is current, and that the request doesn't
+    /// write to memory leased by someone else. The caller must already have marked the connection
+    /// as active, so that a concurrent change of leases waits for the request.
     #[inline]
     pub(crate) fn check(
         &self,
@@ -169,26 +178,30 @@ impl FenceTable {
         Ok(())
     }
 
-    /// Whether the lease or lock of a token is known to have ended.
+    /// Returns whether we know for certain that the token's lease or lock has been released or has
+    /// expired.
     pub(crate) fn has_ended(&self, fence: Fence) -> bool {
         self.has_applied(fence.number) && !self.table.read().is_valid(fence)
     }
 
-    /// Returns the last entry whose fences a check from now on respects.
+    /// Returns the index of the last log entry that the table reflects. Any later check sees at
+    /// least this entry.
     #[inline]
     pub(crate) fn known(&self) -> u64 {
         self.known.load(Ordering::SeqCst)
     }
 
-    /// Checks whether a program may map these bytes, to which it can then write at any time.
+    /// Checks whether a program is allowed to map a range. A mapping can store at any time, so we
+    /// treat it like a write to the whole range.
     pub(crate) fn check_mapping(
         &self,
         addr: u64,
         len: u64,
         fence: Option<Fence>,
     ) -> Result<(), MappingFenced> {
-        // A server that has just started knows no fence yet. The mapping ends when it learns of
-        // another lease.
+        // We reject only tokens that are known to be stale, because a server that has just started
+        // doesn't know any tokens yet. If it later learns of a conflicting lease, it revokes the
+        // mapping.
         if fence.is_some_and(|fence| self.has_ended(fence)) {
             return Err(MappingFenced::StaleToken);
         }
@@ -202,18 +215,19 @@ impl FenceTable {
         }
     }
 
-    /// Waits for [`FenceTable::has_applied`]. Returns false after the timeout.
+    /// Waits until [`FenceTable::has_applied`] is true for `number`. Returns false on timeout.
     pub(crate) fn wait_for_serial(&self, number: u64, timeout: Duration) -> bool {
         self.wait_until(timeout, |_| self.has_applied(number))
     }
 
-    /// Waits until the entry at `index` was applied to the memory. Returns false after the timeout.
+    /// Waits until the log entry at `index` has been applied to the memory. Returns false on
+    /// timeout.
     pub(crate) fn wait_for_index(&self, index: u64, timeout: Duration) -> bool {
         self.wait_until(timeout, |progress| progress.index >= index)
     }
 
-    /// Waits until the fences of the entry at `index` were applied. Returns false after the
-    /// timeout.
+    /// Waits until the log entry at `index` has been applied to this table, though not necessarily
+    /// to the memory. Returns false on timeout.
     pub(super) fn wait_for_fences_of(&self, index: u64, timeout: Duration) -> bool {
         self.wait_until(timeout, |progress| progress.fences_index >= index)
     }
@@ -233,8 +247,8 @@ impl FenceTable {
         is_reached(&progress)
     }
 
-    /// Applies the effects of the entries up to `index` to the table. From now on, generations and
-    /// tokens that have ended are rejected. New ones are rejected until
+    /// Applies the effects of the log entries up to `index` to the table. Freed allocations and
+    /// stale tokens are rejected immediately, but new ones become usable only with
     /// [`FenceTable::accept_up_to`].
     pub(super) fn apply<'a>(&self, index: u64, effects: impl Iterator<Item = &'a MemoryEffect>) {
         let mut effects = effects.peekable();
@@ -248,14 +262,14 @@ impl FenceTable {
         self.known.store(index, Ordering::SeqCst);
     }
 
-    /// Accepts generations and tokens up to the number `serial`. All requests of earlier holders
-    /// must have ended, or will be rejected.
+    /// Starts accepting generations and tokens with numbers up to `serial`. The caller must ensure
+    /// that every request from a previous owner or holder has either finished or will be rejected.
     pub(super) fn accept_up_to(&self, serial: u64) {
         self.serial.store(serial, Ordering::Release);
     }
 
-    /// Publishes the last entry that was applied to the memory, and the last one whose fences were
-    /// applied.
+    /// Publishes how far the log has been applied to the memory (`index`) and to this table
+    /// (`fences_index`), and wakes waiting threads.
     pub(super) fn publish(&self, index: u64, fences_index: u64) {
         let mut progress = self.progress.lock();
         progress.index = index;
@@ -264,7 +278,7 @@ impl FenceTable {
         self.advanced.notify_all();
     }
 
-    /// Ends all waits, because no further entry will be applied.
+    /// Wakes all waiting threads for good, because no more entries will be applied.
     pub(super) fn close(&self) {
         self.progress.lock().is_closed = true;
         self.advanced.notify_all();
@@ -307,12 +321,13 @@ impl Fences {
         }
     }
 
-    /// Whether the token belongs to a present lease or a held lock.
+    /// Returns whether the token belongs to a current lease or to a lock that is still held.
     fn is_valid(&self, fence: Fence) -> bool {
         self.leases.get(&fence.id) == Some(&fence.number) || self.locks.contains(&fence)
     }
 
-    /// Returns a fenced range that overlaps with the given one and belongs to another token.
+    /// Finds an exclusively leased range that overlaps the given range and requires a token other
+    /// than `fence`.
     fn find_conflict(
         &self,
         addr: u64,

@@ -1,12 +1,16 @@
-//! Poisoned blocks in freed memory. No program wants their bytes, so the server zeroes them, which
-//! clears their marks.
+//! Cleans up poisoned blocks in freed memory.
 //!
-//! A pager may die just before the free, and its blocks get their marks a lease later. So a block
-//! that is away at the free is watched until it is back or poisoned.
+//! A block is *poisoned* (unreadable) when the pager that was caching it for writing on another
+//! machine stops responding, since its latest contents might be lost. Once the block's allocation
+//! is freed, nobody wants those contents, so we zero the block, which clears the poison.
 //!
-//! Leaves out all other blocks, because a program may use plain addresses in free memory. A block
-//! that it loses there must stay an error. So does a block that is still watched when the server
-//! stops, until it has a new owner.
+//! The pager might die just before the free, in which case its blocks are poisoned only when its
+//! lease expires. So we watch each block that a pager holds exclusively at the time of the free,
+//! until it is either returned or poisoned.
+//!
+//! We leave all other blocks alone. Programs can use unallocated memory by plain address, and data
+//! that they lose there must keep causing errors. The watch list is not persistent, so a block that
+//! is still on it at shutdown stays poisoned until it gets a new owner.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,17 +21,17 @@ use mcomp_pager::{Need, Pager};
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
 
-/// Time between two looks at the watched blocks.
+/// How often we check the watched blocks.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of blocks that are zeroed at a time, because log entries wait meanwhile.
+/// Maximum number of blocks that we zero in one go, since log entries have to wait meanwhile.
 const STEP_BLOCKS: usize = 4096;
 
-/// Freed blocks of a segment that have a mark, or may get one. All ranges are offsets in the
-/// segment.
+/// Tracks the freed blocks that are poisoned or might become poisoned. Byte ranges are offsets in
+/// the segment.
 pub(super) struct FreedBlocks {
     segment: Arc<Segment>,
     pager: Arc<Pager>,
-    /// No owner and no reference has a byte of these blocks.
+    /// The blocks that we are watching. No part of them is allocated or referenced by a mapping.
     watched: BTreeSet<u64>,
     next_look: Instant,
 }
@@ -42,7 +46,7 @@ impl FreedBlocks {
         }
     }
 
-    /// Notes that memory has lost its owner and its last reference.
+    /// Starts watching the at-risk blocks of a range that has been freed and is no longer mapped.
     pub(super) fn free(&mut self, bytes: Range<u64>) {
         if self.segment.torn_blocks() == 0 && !self.pager.has_pagers() {
             return;
@@ -54,8 +58,8 @@ impl FreedBlocks {
         }
     }
 
-    /// Notes that memory has a new owner. Returns `bytes` with the rest of each watched block,
-    /// which is zeroed with them.
+    /// Stops watching the blocks of a range that has a new owner. Returns `bytes` extended to cover
+    /// any partly included watched block, because only zeroing a whole block clears its poison.
     pub(super) fn allocate(&mut self, mut bytes: Range<u64>) -> Range<u64> {
         let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
         for block in self.watched.extract_if(blocks, |_| true) {
@@ -64,24 +68,26 @@ impl FreedBlocks {
         bytes
     }
 
-    /// Forgets all blocks, because any of them may have an owner now.
+    /// Stops watching all blocks. Used when we no longer know which of them are still free.
     pub(super) fn clear(&mut self) {
         self.watched.clear();
     }
 
-    /// Time at which [`FreedBlocks::zero_poisoned`] has work.
+    /// Returns when [`FreedBlocks::zero_poisoned`] should next run.
     pub(super) fn due(&self) -> Option<Instant> {
         (!self.watched.is_empty()).then_some(self.next_look)
     }
 
-    /// Zeroes watched blocks that have a mark, if that is due.
+    /// Zeroes the watched blocks that are poisoned by now. Does nothing if the next check isn't due
+    /// yet.
     pub(super) fn zero_poisoned(&mut self) {
         if self.due().is_none_or(|due| Instant::now() < due) {
             return;
         }
         self.next_look = Instant::now() + INTERVAL;
-        // A restore waits for this thread before its first write, and its allocation table clears
-        // the list.
+        // Don't zero blocks that a restore is writing. This check can't race, because a restore
+        // waits for this thread before its first write. Installing the restored allocations then
+        // clears the watch list.
         if self.segment.is_restoring() {
             return;
         }
@@ -95,7 +101,7 @@ impl FreedBlocks {
         if !self.end_mappings(&poisoned) {
             return;
         }
-        // A pager may have announced its mappings meanwhile.
+        // Check again, because a pager might have announced its mappings in the meantime.
         self.forget_others();
         poisoned.retain(|block| self.watched.contains(block));
         for range in poisoned.chunk_by(|block, next| block + 1 == *next) {
@@ -109,7 +115,8 @@ impl FreedBlocks {
         }
     }
 
-    /// Forgets the blocks that are back, and those that a program uses by plain addresses.
+    /// Stops watching the blocks that their pager has returned, and those that a program maps by
+    /// plain address.
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
         self.watched.retain(|block| {
@@ -117,9 +124,12 @@ impl FreedBlocks {
         });
     }
 
-    /// A program of an expired pager may return after its reference has expired, and must not load
-    /// the zeros. Returns `false` if there are no blocks, and while a pager has not announced its
-    /// mappings to this server. The blocks are in their order.
+    /// Revokes the mappings of freed allocations that cover any of `blocks`, which must be sorted.
+    /// A program behind an expired pager could otherwise resume later and read our zeros as if they
+    /// were its data.
+    ///
+    /// Returns `false` if `blocks` is empty, or if a pager has yet to tell this server what it
+    /// maps.
     fn end_mappings(&self, blocks: &[u64]) -> bool {
         let Some(first) = blocks.first() else {
             return false;

@@ -1,15 +1,18 @@
-//! The health of the other servers.
+//! Tracks the health of the other servers.
 //!
-//! A server reports its state over each of its Raft links. So the leader hears all servers, and the
-//! voters hear each other. The leader passes on the list of those that are gone or not whole. Any
-//! other knowledge of a server is from that list.
+//! Each server periodically reports its state to the servers that it has a Raft connection (a
+//! *link*) with. The leader is linked to everyone and the voters to each other, but learners are
+//! not linked among themselves. So the leader also broadcasts a list of the servers that are
+//! unresponsive or have incomplete memory or metadata. We rely on that list for every server that
+//! we don't hear from directly.
 
 use std::time::{Duration, Instant};
 
 use mcomp_consensus::{Links, PeerMessage, PeerState};
 use parking_lot::{Condvar, Mutex};
 
-/// Interval of reports over a link, and the silence after which their sender is gone.
+/// How often a server sends health reports, and how long we go without one before considering it
+/// gone.
 struct Pace {
     report: Duration,
     gone_after: Duration,
@@ -28,11 +31,11 @@ const WHOLE: PeerState = PeerState {
     has_memory: true,
 };
 
-/// The states of all servers.
+/// The last known health of every server in the cluster.
 #[derive(Debug)]
 pub(crate) struct PeerStates {
     own: u32,
-    /// Taken last.
+    /// Leaf lock.
     known: Mutex<PeerTable>,
     /// Signalled when [`PeerTable::has_changed`] is set.
     changed: Condvar,
@@ -40,23 +43,26 @@ pub(crate) struct PeerStates {
 
 #[derive(Debug, Default)]
 struct PeerTable {
-    /// By server id. The entry of this server has the state that it reports.
+    /// What we have heard directly, indexed by server ID. Our own entry holds the state that we
+    /// report.
     heard: Vec<LastHeard>,
-    /// The sender of the last list, and the state of each server according to it.
+    /// The last health list from a leader: that leader's ID, and the state of each server according
+    /// to it.
     list: Option<(u32, Vec<Option<PeerState>>)>,
-    /// Time at which it has arrived.
+    /// When `list` arrived.
     listed_at: Option<Instant>,
     links: Links,
-    /// Whether the health monitor has something new to look at.
+    /// Whether anything has changed since the health monitor thread last woke up.
     has_changed: bool,
 }
 
-/// Time of the last message of a server, and the last state that it has sent.
+/// When we last heard from a server, and the last state that it reported.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastHeard {
     at: Option<Instant>,
     state: Option<PeerState>,
-    /// Whether the last attempt to connect to it failed because of a secret or a certificate.
+    /// Whether our last attempt to connect to the server failed authentication (a wrong secret or
+    /// certificate).
     is_denied: bool,
 }
 
@@ -73,7 +79,8 @@ impl PeerStates {
         }
     }
 
-    /// State of each server. `None` for a server that is gone, or unknown.
+    /// Returns each server's state, or `None` for a server that is unresponsive or that we know
+    /// nothing about.
     pub(crate) fn all(&self) -> Vec<Option<PeerState>> {
         self.known
             .lock()
@@ -82,9 +89,12 @@ impl PeerStates {
             .collect()
     }
 
-    /// Like [`PeerStates::all`], without this server and the unknown ones. A server is unknown if
-    /// it has no link to this one, and no recent list has it. A list outlives its sender for the
-    /// time of an election, and until another leader is known.
+    /// Like [`PeerStates::all`], but omits this server and the servers that we know nothing about,
+    /// so `None` always means unresponsive.
+    ///
+    /// We know nothing about a server if we have neither a direct connection to it nor a recent
+    /// health list from the leader. A failed leader's list stays valid long enough to bridge an
+    /// election, but only until we learn of a new leader.
     pub(crate) fn known_others(&self) -> Vec<(u32, Option<PeerState>)> {
         let known = self.known.lock();
         let states = (0..)
@@ -95,7 +105,7 @@ impl PeerStates {
             .collect()
     }
 
-    /// Whether a server has ever sent a message to this one.
+    /// Returns whether we have ever received a health report directly from `server`.
     pub(crate) fn was_heard(&self, server: u32) -> bool {
         self.known
             .lock()
@@ -104,8 +114,7 @@ impl PeerStates {
             .is_some_and(|heard| heard.state.is_some())
     }
 
-    /// Number of servers to which the last attempt to connect failed because of a secret or a
-    /// certificate.
+    /// Returns the number of servers for which our last connection attempt failed authentication.
     pub(crate) fn denied(&self) -> usize {
         self.known
             .lock()
@@ -115,15 +124,15 @@ impl PeerStates {
             .count()
     }
 
-    /// Sets the state that this server reports.
+    /// Sets the state that this server reports to the others.
     pub(crate) fn set_own(&self, state: PeerState) {
         if let Some(own) = self.known.lock().heard.get_mut(self.own as usize) {
             own.state = Some(state);
         }
     }
 
-    /// The messages with which this server reports over each link: its state, and as the leader its
-    /// list.
+    /// Builds the health report that we send to each connected peer: our own state and, if we are
+    /// the leader, the list of unhealthy servers.
     pub(crate) fn report(&self) -> Vec<PeerMessage> {
         let known = self.known.lock();
         let own = known.heard.get(self.own as usize).and_then(|own| own.state);
@@ -140,12 +149,13 @@ impl PeerStates {
         messages
     }
 
-    /// Time between two reports to a server.
+    /// Returns how often we should send health reports to `server`.
     pub(super) fn interval(&self, server: u32) -> Duration {
         self.known.lock().pace(server).report
     }
 
-    /// Records a message of another server, with its state if the message has one.
+    /// Records that a message has arrived from `server`. `state` is set if the message was a health
+    /// report.
     pub(super) fn heard_from(&self, server: u32, state: Option<PeerState>) {
         if server == self.own {
             return;
@@ -162,8 +172,8 @@ impl PeerStates {
         }
     }
 
-    /// Takes the list of a leader that knows so many `servers`. An earlier leader cannot replace
-    /// that of the present one.
+    /// Stores a leader's list of unhealthy servers, out of `servers` in total. A list from a
+    /// deposed leader never replaces a recent one from the current leader.
     pub(super) fn receive_list(
         &self,
         from: u32,
@@ -194,8 +204,9 @@ impl PeerStates {
         }
     }
 
-    /// Follows the links of the Raft node. A living server with a new link counts as not whole
-    /// until its first report.
+    /// Updates the set of servers that Raft connects us to directly. If the leader's list says that
+    /// a newly connected server is alive, we treat it as alive but incomplete until its first
+    /// report arrives.
     pub(super) fn follow(&self, links: &Links) {
         let mut known = self.known.lock();
         let added: Vec<u32> = links
@@ -220,20 +231,21 @@ impl PeerStates {
         self.signal(&mut known);
     }
 
-    /// Records whether an attempt to connect to a server failed because of a secret or a
-    /// certificate.
+    /// Records whether an attempt to connect to `server` failed authentication.
     pub(super) fn set_denied(&self, server: u32, is_denied: bool) {
         if let Some(heard) = self.known.lock().heard.get_mut(server as usize) {
             heard.is_denied = is_denied;
         }
     }
 
-    /// Ends [`PeerStates::wait_for_change`], because the health of this server may have changed.
+    /// Wakes the thread in [`PeerStates::wait_for_change`], because this server's own health might
+    /// have changed.
     pub(crate) fn wake(&self) {
         self.signal(&mut self.known.lock());
     }
 
-    /// Waits until a state or a link has changed since the last call, at most for `timeout`.
+    /// Waits until a server's state or our set of connections has changed since the last call, or
+    /// until `timeout` has passed.
     pub(crate) fn wait_for_change(&self, timeout: Duration) {
         let mut known = self.known.lock();
         self.changed
@@ -248,8 +260,8 @@ impl PeerStates {
 }
 
 impl PeerTable {
-    /// For each server: `None` if it is unknown, `Some(None)` if it is gone, and otherwise its
-    /// state.
+    /// Yields each server's state: `None` if we know nothing about the server, and `Some(None)` if
+    /// it is unresponsive.
     fn states(&self, own: u32) -> impl Iterator<Item = Option<Option<PeerState>>> {
         let sender = self.recent_list().map(|(sender, _)| *sender);
         let has_list =
@@ -259,7 +271,8 @@ impl PeerTable {
             if server == own {
                 Some(heard)
             } else if self.links.leader == Some(server) && has_list && heard.is_none() {
-                // The first report of a leader may have come before this server knew its record.
+                // We might have discarded the leader's first report because we didn't recognize it
+                // as a cluster member yet, so fall back to its list.
                 Some(self.listed(server))
             } else if self.links.watched.contains(&server) || sender == Some(server) {
                 Some(self.first_hand(server))
@@ -271,7 +284,8 @@ impl PeerTable {
         })
     }
 
-    /// The state of a server whose messages arrive.
+    /// Returns the state that `server` itself last reported, unless it has been unresponsive for
+    /// too long.
     fn first_hand(&self, server: u32) -> Option<PeerState> {
         let heard = self.heard.get(server as usize)?;
         let is_recent = heard.at?.elapsed() < self.pace(server).gone_after;
@@ -283,7 +297,7 @@ impl PeerTable {
         if is_recent { self.list.as_ref() } else { None }
     }
 
-    /// The state of a server in the recent list.
+    /// Returns the state of `server` according to the leader's health list, if that list is recent.
     fn listed(&self, server: u32) -> Option<PeerState> {
         *self.recent_list()?.1.get(server as usize)?
     }

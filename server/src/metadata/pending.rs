@@ -1,13 +1,13 @@
-//! Commands and queries that wait for a reply.
+//! Tracks the metadata commands and queries that are waiting for a reply.
 //!
-//! The reply to an allocation waits until the memory is ready, because the owner must not use it
-//! before its servers have zeroed it. Otherwise each allocation would need one more request, AWAIT.
-//! A server delays such a reply if it will learn that the memory is ready: always for its own
-//! memory, and for all memory while it is the leader, because servers report to the leader. After
-//! [`READY_TIMEOUT_MS`] the reply is sent anyway, and the client must send AWAIT.
+//! A new allocation must not be used until its servers have zeroed it. To save the client an extra
+//! `AWAIT` request, we delay the reply until the memory is ready, provided that we will hear about
+//! it. That is always the case for our own memory, and for all memory while we are the leader,
+//! because the other servers report their progress to the leader. After [`READY_TIMEOUT_MS`] we
+//! reply anyway, and the client has to send `AWAIT`.
 //!
-//! A command that ends an allocation waits in the same way, so that old handles fail as soon as it
-//! has returned.
+//! The reply to a command that frees an allocation is delayed in the same way, so that old handles
+//! are already invalid when the call returns.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::SyncSender;
@@ -19,32 +19,32 @@ use parking_lot::Mutex;
 use crate::peers::backoff::interval_factor;
 use crate::session::deferred_reply::{DeferredReply, TIMEOUT};
 
-/// Time after which a command without a result is submitted again. In a large cluster, it doubles
-/// with each repetition.
+/// We resubmit a command that has no result after this long. In large clusters, the delay doubles
+/// with each attempt, up to a limit.
 const RESEND_COMMAND_MS: u64 = 500;
-/// The same for a query, which costs no entry in the log. A new leader drops queries that arrive
-/// too early.
+/// We resubmit a query that has no result after this long. The delay is short because queries cost
+/// no log entry, and a newly elected leader drops those that arrive too early.
 const RESEND_QUERY_MS: u64 = 100;
-/// Time for which a command or query is kept after the last client has asked for it.
+/// How long we keep retrying a command or query after a client last asked for it.
 const KEEP_MS: u64 = 4000;
-/// Time for which the reply to an allocation waits for the memory. Overdue replies are sent at the
-/// next tick.
+/// How long the reply to an allocation waits for the memory to be zeroed. Overdue replies are sent
+/// on the next Raft tick.
 const READY_TIMEOUT_MS: u64 = 20;
 
-/// Sender of the result to a waiting thread.
+/// The channel through which a waiting thread receives its result.
 pub(super) type ResultSender<T> = SyncSender<Result<T, CommandError>>;
 
-/// Receiver of a command's result.
+/// Where the result of a command should go.
 #[derive(Debug)]
 pub(crate) enum ReplyTarget {
-    /// A thread of this server.
+    /// A thread in this server that is blocked on the result.
     Thread(ResultSender<CommandReply>),
-    /// A client.
+    /// A client, to whose socket we write the reply directly.
     Client(DeferredReply),
 }
 
 impl ReplyTarget {
-    /// Sends the result. Has no effect if the receiver has stopped waiting.
+    /// Sends the result. Does nothing if the recipient has stopped waiting.
     pub(super) fn reply(self, result: Result<CommandReply, CommandError>) {
         match self {
             ReplyTarget::Thread(sender) => drop(sender.try_send(result)),
@@ -53,13 +53,13 @@ impl ReplyTarget {
     }
 }
 
-/// Commands and queries without a result.
+/// Commands and queries that have been submitted to Raft but have no result yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
-    /// Number of servers.
+    /// The cluster's size, which limits the retry backoff.
     servers: u32,
     commands: HashMap<CommandKey, PendingCommand>,
-    /// Queries by the number of their Raft read.
+    /// Queries by the ID of the linearizable Raft read that they wait for.
     queries: HashMap<u64, PendingQueries>,
     last_read: u64,
 }
@@ -67,14 +67,14 @@ pub(super) struct PendingRequests {
 #[derive(Debug)]
 struct PendingCommand {
     request: CommandRequest,
-    /// Receivers of the result, each with the time of its request.
+    /// Everyone who is waiting for the result, each with the time at which they asked.
     targets: Vec<(u64, ReplyTarget)>,
     submitted: Submitted,
-    /// Time of the last request.
+    /// When a client last asked for this command.
     requested_ms: u64,
 }
 
-/// Queries that share a Raft read.
+/// Queries that are answered together by one linearizable Raft read.
 #[derive(Debug)]
 struct PendingQueries {
     queries: Vec<(Query, ResultSender<QueryResult>)>,
@@ -82,11 +82,11 @@ struct PendingQueries {
     requested_ms: u64,
 }
 
-/// The last submission of a command or a Raft read.
+/// Retry state of a command or Raft read: when we last submitted it, and the current backoff.
 #[derive(Clone, Copy, Debug)]
 struct Submitted {
     at_ms: u64,
-    /// Factor for the time until the next one.
+    /// Multiplier for the delay before the next submission.
     factor: u32,
 }
 
@@ -98,7 +98,8 @@ impl Submitted {
         }
     }
 
-    /// Returns whether the next submission is due, and records it.
+    /// Returns whether it is time to submit again, and if so, records the submission and doubles
+    /// the backoff. `is_forced` submits immediately and resets the backoff.
     fn repeat(&mut self, now_ms: u64, delay_ms: u64, is_forced: bool, servers: u32) -> bool {
         let is_due = is_forced || now_ms >= self.at_ms + delay_ms * u64::from(self.factor);
         if is_due {
@@ -124,7 +125,8 @@ impl PendingRequests {
         }
     }
 
-    /// Adds a receiver for the result of a command. Returns whether the command must be submitted.
+    /// Registers `target` to receive the result of a command. Returns whether the caller should
+    /// submit the command now, which is unnecessary if the same command was submitted recently.
     pub(super) fn add_command(
         &mut self,
         request: &CommandRequest,
@@ -150,7 +152,7 @@ impl PendingRequests {
             .repeat(now_ms, RESEND_COMMAND_MS, is_first, self.servers)
     }
 
-    /// Removes a command that has a result, and returns the receivers.
+    /// Removes a completed command, and returns everyone who is waiting for its result.
     pub(super) fn take_command(
         &mut self,
         key: CommandKey,
@@ -159,7 +161,7 @@ impl PendingRequests {
         targets.into_iter().flatten().map(|(_, target)| target)
     }
 
-    /// Adds queries and returns the number of their Raft read.
+    /// Registers a group of queries, and returns the ID for the Raft read that will answer them.
     pub(super) fn add_queries(
         &mut self,
         queries: Vec<(Query, ResultSender<QueryResult>)>,
@@ -178,7 +180,7 @@ impl PendingRequests {
         self.last_read
     }
 
-    /// Replies to the queries of a Raft read that is complete.
+    /// Answers the queries that were waiting for the Raft read `read`, which has completed.
     pub(super) fn reply_to_queries(
         &mut self,
         read: u64,
@@ -192,7 +194,7 @@ impl PendingRequests {
         }
     }
 
-    /// Sends the timeout reply to all receivers, so that their clients ask another process.
+    /// Drops all pending requests. Their clients get a timeout reply and retry at another process.
     pub(super) fn time_out_all(&mut self) {
         *self = PendingRequests {
             last_read: self.last_read,
@@ -200,8 +202,9 @@ impl PendingRequests {
         };
     }
 
-    /// Returns the commands and Raft reads that must be submitted again: all of them after a change
-    /// of the leader, otherwise those that have waited too long.
+    /// Returns the commands and Raft reads to resubmit: all of them if the leader has changed,
+    /// otherwise just the overdue ones. Also forgets requests that no client has asked for
+    /// recently.
     pub(super) fn due_for_resend(
         &mut self,
         now_ms: u64,
@@ -214,7 +217,7 @@ impl PendingRequests {
         let timeout_ms = TIMEOUT.as_millis() as u64;
         let mut commands = Vec::new();
         for command in self.commands.values_mut() {
-            // A dropped target sends the timeout reply.
+            // Dropping a target sends the timeout reply to its client.
             command
                 .targets
                 .retain(|(since_ms, _)| now_ms < since_ms + timeout_ms);
@@ -238,26 +241,27 @@ impl PendingRequests {
     }
 }
 
-/// Last entry that each server has applied to its memory, and the replies that wait for it.
+/// Tracks how far each server has applied the log to its memory, and holds back replies until the
+/// relevant servers have caught up.
 #[derive(Debug, Default)]
 pub(super) struct AppliedTracker {
-    /// Taken last. Replies are sent without it.
+    /// Leaf lock. We release it before sending replies.
     state: Mutex<AppliedState>,
 }
 
 #[derive(Debug, Default)]
 struct AppliedState {
-    /// Last applied entry by server, as far as this server knows.
+    /// The last applied log index that we know of, by server ID.
     applied: BTreeMap<u32, u64>,
     waiting: Vec<WaitingReply>,
 }
 
-/// Servers that must apply the entry of a reply.
+/// The servers that must apply a command's log entry before we send the reply.
 #[derive(Debug)]
 pub(super) struct AwaitedServers {
-    /// Those of the allocation in the reply.
+    /// The servers that store the allocation which the reply returns.
     pub(super) memory: Option<Vec<u32>>,
-    /// Those of the allocations that the command has ended.
+    /// The servers that stored the allocations which the command has freed.
     pub(super) end: Vec<u32>,
 }
 
@@ -270,7 +274,7 @@ struct WaitingReply {
 }
 
 impl AppliedTracker {
-    /// Sends `reply` as soon as all `servers` have applied its entry to their memory.
+    /// Sends `reply` as soon as all `servers` have applied its log entry to their memory.
     pub(super) fn reply_when_applied(
         &self,
         servers: AwaitedServers,
@@ -293,7 +297,8 @@ impl AppliedTracker {
         waiting.send_ready();
     }
 
-    /// Records that a server has applied the entry at `index`.
+    /// Records that `server` has applied the log up to `index`, and sends the replies that were
+    /// waiting for this.
     pub(super) fn set_applied(&self, server: u32, index: u64) {
         let ready = {
             let mut state = self.state.lock();
@@ -306,9 +311,10 @@ impl AppliedTracker {
         }
     }
 
-    /// Sends the replies whose allocation may have ended, without the claim that its memory is
-    /// ready. A server that starts from a Raft snapshot does not zero such memory, and still
-    /// reports the entry as applied.
+    /// Immediately sends the waiting replies whose allocation might have been freed again, without
+    /// claiming that the memory is ready. We can't trust progress reports for those: a server that
+    /// catches up from a Raft snapshot never zeroes such an allocation, but still reports its entry
+    /// as applied.
     pub(super) fn stop_waiting_for(&self, has_ended: impl Fn(u64) -> bool) {
         let ended = self
             .state
@@ -322,7 +328,8 @@ impl AppliedTracker {
         }
     }
 
-    /// Sends the replies that have waited too long. They are unchanged, so the client sends AWAIT.
+    /// Sends the replies that have waited too long. They still say that the memory isn't ready, so
+    /// the client follows up with `AWAIT`.
     pub(super) fn send_late_replies(&self, now_ms: u64) {
         let late = self
             .state
@@ -345,7 +352,7 @@ impl AppliedState {
         memory.iter().flatten().chain(end).copied().all(has_applied)
     }
 
-    /// Removes and returns the replies for which `is_over` holds.
+    /// Removes and returns the waiting replies for which `is_over` returns true.
     fn take(
         &mut self,
         is_over: impl Fn(&AppliedState, &WaitingReply) -> bool,
@@ -359,7 +366,8 @@ impl AppliedState {
 }
 
 impl WaitingReply {
-    /// Sends the reply, and tells the client what it need not wait for.
+    /// Sends the reply, amended so that the client doesn't wait again for the servers that we have
+    /// already waited for.
     fn send_ready(self) {
         let WaitingReply {
             servers,

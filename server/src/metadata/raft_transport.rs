@@ -1,10 +1,13 @@
-//! Sends Raft messages to the processes with which the node wants a link. Each has a thread and a
-//! connection of its own. A message is for one disk, and takes the connection whose reply has named
-//! that disk.
+//! Sends Raft messages to other servers. Each peer that the Raft node wants to talk to gets its own
+//! sender thread and connection.
 //!
-//! A message that cannot be sent soon is dropped, and the node is told, because Raft repeats what
-//! it needs. After a broken connection the thread connects again. Messages for the old connection
-//! are dropped with it.
+//! Messages are addressed to a disk ID (the identity of a peer's log file) rather than to an
+//! address. A peer states its disk ID when we connect, and we use the connection only for messages
+//! to that disk.
+//!
+//! Delivery is best effort, since Raft resends whatever it needs. We drop a message if there is no
+//! connection or the queue is full, and tell the node if it was a Raft snapshot. When a connection
+//! breaks, we drop its queued messages and reconnect.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,17 +26,17 @@ use super::peers::PeerStates;
 use crate::peers::peer_connect::{PeerConnector, PeerError};
 use crate::threads::SpawnThread;
 
-/// Maximum number of messages that wait for one server.
+/// Maximum number of queued messages per peer.
 const QUEUE: usize = 1024;
-/// Waiting messages are sent together, in about this many bytes.
+/// We coalesce queued messages into writes of about this many bytes.
 const GROUP_BYTES: usize = 64 << 10;
-/// First and longest delay before the next attempt to connect. It doubles each time, because
-/// servers are often started together.
+/// Initial and maximum delay between connection attempts. The delay starts short and doubles,
+/// because servers are often started at nearly the same time.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(200)];
-/// Timeout for a connection, and for a peer that does not accept bytes.
+/// Timeout for connecting, and for sending to a peer that has stopped reading.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Senders to the linked processes.
+/// The set of senders for all Raft peers that we currently talk to.
 #[derive(Clone, Debug)]
 pub(super) struct RaftTransport {
     context: Arc<TransportContext>,
@@ -41,7 +44,7 @@ pub(super) struct RaftTransport {
     spawn: SpawnThread,
 }
 
-/// Values that all senders use.
+/// State shared by all senders.
 #[derive(Debug)]
 struct TransportContext {
     own: u32,
@@ -50,37 +53,39 @@ struct TransportContext {
     states: Arc<PeerStates>,
 }
 
-/// The senders. The lock is taken before that of a queue.
+/// The running senders. Lock order: the mutex around this struct comes before any sender's `queue`.
 #[derive(Debug, Default)]
 struct PeerSenders {
     senders: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
-    /// Stopped senders whose threads may still run. Their successors wait, so the node gets the
-    /// events of an address in order.
+    /// Senders that we have told to stop, but whose threads might still be running. We start no new
+    /// sender for the same address until then, so that the Raft node sees connects and disconnects
+    /// in order.
     ending: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
     links: Links,
-    /// Whether all senders for `links` and the newest list run.
+    /// Whether the running senders match `links` and the newest server list exactly.
     is_complete: bool,
     is_stopped: bool,
 }
 
-/// Sends messages to the process at one address.
+/// Sends Raft messages to the process at one address.
 #[derive(Debug)]
 struct PeerSender {
     server: u32,
     address: String,
     context: Arc<TransportContext>,
-    /// Taken after the lock of [`PeerSenders`].
+    /// Lock order: acquired after the mutex around [`PeerSenders`].
     queue: Mutex<PeerQueue>,
-    /// Signalled for a new message and at the stop.
+    /// Signalled when there is something to send, or when the sender is stopped.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct PeerQueue {
     messages: VecDeque<PeerMessage>,
-    /// The disk at the other end. Without a connection there is none, and no message waits.
+    /// The disk ID of the connected peer. `None` while we are disconnected, in which case
+    /// `messages` is empty.
     disk: Option<u64>,
-    /// Whether the next report of health must not wait for its interval.
+    /// Whether to send a health report right away instead of at the next interval.
     has_news: bool,
     is_stopped: bool,
 }
@@ -106,7 +111,8 @@ impl RaftTransport {
         }
     }
 
-    /// Takes a list of servers if it is newer than the last one. The links follow its addresses.
+    /// Adopts a server list if it is newer than the one we have, and reconnects to any peers whose
+    /// addresses have changed.
     pub(super) fn follow(&self, list: &MembersReport) {
         let mut state = self.state.lock();
         if self.context.connector.book.learn(list) {
@@ -114,7 +120,7 @@ impl RaftTransport {
         }
     }
 
-    /// Starts senders for these links, and stops all others.
+    /// Starts senders for the peers in `links`, and stops all others.
     pub(super) fn link(&self, links: &Links) {
         let mut state = self.state.lock();
         if state.links != *links {
@@ -170,14 +176,14 @@ impl RaftTransport {
         let run = Arc::clone(&sender);
         match (self.spawn)(&format!("raft-send-{server}"), Box::new(move || run.run())) {
             Ok(thread) => state.senders.push((sender, thread)),
-            // The next step of the driver causes another attempt.
+            // We'll try again on the driver's next iteration.
             Err(error) => {
                 tracing::error!(%error, peer = server, "cannot start a Raft sender thread")
             }
         }
     }
 
-    /// Sends the report of health over all links now.
+    /// Sends this server's health report to all connected peers immediately.
     pub(super) fn report_health(&self) {
         for (sender, _) in &self.state.lock().senders {
             let mut queue = sender.queue.lock();
@@ -188,7 +194,7 @@ impl RaftTransport {
         }
     }
 
-    /// Queues messages.
+    /// Queues messages for sending without blocking. Messages that can't be queued are dropped.
     pub(super) fn send(&self, messages: Vec<(RaftPeer, PeerMessage)>) {
         let state = self.state.lock();
         for (to, message) in messages {
@@ -197,13 +203,14 @@ impl RaftTransport {
                 .sender_to(to)
                 .is_some_and(|sender| sender.push(to.disk, message));
             if has_snapshot && !is_queued {
-                // With a full queue, the node repeats the snapshot after a timeout.
+                // If the driver's queue is full too, the node resends the snapshot after a timeout.
                 let _ = self.context.driver.try_send(DriverEvent::Unreachable(to));
             }
         }
     }
 
-    /// Whether a process is the server itself, and neither the target of its move nor leaving.
+    /// Returns whether `peer` is the process that currently acts as its server. During a move, the
+    /// incoming or the outgoing process has the same server ID but doesn't count.
     pub(super) fn is_present(&self, peer: RaftPeer) -> bool {
         let book = &self.context.connector.book;
         book.has_disk(peer.server, peer.disk)
@@ -222,7 +229,7 @@ impl RaftTransport {
         &self.context.connector
     }
 
-    /// Stops all senders and waits for their threads.
+    /// Stops all senders and joins their threads.
     pub(super) fn stop(&self) {
         let mut state = self.state.lock();
         state.is_stopped = true;
@@ -233,7 +240,7 @@ impl RaftTransport {
             sender.stop();
         }
         for (_, thread) in all {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed the reason.
             let _ = thread.join();
         }
     }
@@ -258,7 +265,8 @@ impl PeerSender {
         self.changed.notify_all();
     }
 
-    /// Queues a message for this disk. Returns false if it is dropped.
+    /// Queues a message for the peer with this disk ID. Returns false and drops the message if we
+    /// aren't connected to that peer or the queue is full.
     fn push(&self, disk: u64, message: PeerMessage) -> bool {
         let mut queue = self.queue.lock();
         let has_room = queue.disk == Some(disk) && queue.messages.len() < QUEUE;
@@ -307,15 +315,15 @@ impl PeerSender {
         states.set_denied(self.server, false);
     }
 
-    /// Sends messages until the connection breaks, the sender is stopped, or this server has
-    /// another disk than `own_disk`.
+    /// Sends messages until the connection breaks, the sender is stopped, or our disk ID changes
+    /// from `own_disk`, which we announced on this connection.
     fn serve(&self, mut connection: Connection, own_disk: u64, peer: RaftPeer) {
         if !peer.is_valid() {
             return;
         }
         self.queue.lock().disk = Some(peer.disk);
-        // These events wait for room, because the node must know each connection. They fail if the
-        // driver has ended.
+        // Unlike messages, connection events must not be dropped, so we block if the driver's queue
+        // is full. Sending fails only if the driver has exited.
         let _ = self
             .context
             .driver
@@ -340,7 +348,8 @@ impl PeerSender {
             .send(DriverEvent::Disconnected(self.address.clone(), peer));
     }
 
-    /// Waits for messages and takes all of them. Adds the report of health when it is due.
+    /// Waits for messages and dequeues all of them, adding a health report if one is due. Returns
+    /// `None` once the sender is stopped.
     fn next(&self, next_alive: &mut Instant) -> Option<VecDeque<PeerMessage>> {
         let mut queue = self.queue.lock();
         while queue.messages.is_empty() && !queue.has_news && !queue.is_stopped {
@@ -361,7 +370,7 @@ impl PeerSender {
         Some(messages)
     }
 
-    /// Sends messages, with one system call for each [`GROUP_BYTES`].
+    /// Splits messages into frames and sends them, with one system call per [`GROUP_BYTES`].
     fn send(
         &self,
         connection: &mut Connection,
@@ -380,7 +389,7 @@ impl PeerSender {
                     bytes: part,
                 }
                 .emit(frames);
-                // The request id is 0, because there are no replies.
+                // These frames get no reply, so they need no request ID.
                 let header = connection.header(Kind::Peer, 0);
                 connection.finish_frame(frames, at, header);
                 if frames.len() >= GROUP_BYTES {

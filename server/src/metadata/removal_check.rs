@@ -1,10 +1,11 @@
-//! This server's part in the check before a removal: it closes the memory of the last server, looks
-//! for a written block, and reports the result. `crates/meta/src/removal.rs` has the whole
-//! procedure.
+//! Checks that a server holds no data before it is removed from the cluster. We close the server's
+//! memory to requests, scan it for a block that a program has written, and report the result to the
+//! log. `crates/meta/src/removal.rs` describes the whole procedure.
 //!
-//! The memory opens again only when the log has ended the check, and never after a timeout or a
-//! restart. Without replicas, the gate of the segment closes it. Replicas stop voting on these
-//! blocks when they get the entry (`Replicas::set_members`).
+//! Only a log entry that ends the check reopens the memory; a timeout or restart never does.
+//! Without replicas, we close the memory with a flag in the segment. With replicas, every replica
+//! stops voting on the affected blocks as soon as it sees the entry that starts the check
+//! (`Replicas::set_members`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,15 +23,16 @@ use super::{DriverEvent, MetadataContext};
 use crate::connections::Connections;
 use crate::replica::Replicas;
 
-/// Blocks that are searched at a time, because log entries wait meanwhile.
+/// Number of blocks that we scan in one go, since log entries have to wait meanwhile.
 const STEP_BLOCKS: u64 = 1 << 16;
-/// Time after which a report is sent again, and after which incomplete memory is looked at again.
+/// Delay before we resend the result, or check again whether the memory has become complete.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Runs the checks on the thread of the applier.
+/// Runs removal checks in small steps on the applier thread.
 pub(super) struct RemovalChecker {
     id: u32,
-    /// Whether the log had removed this server at its start. Its gate stays closed.
+    /// Whether this server had already been removed when it started. If so, its memory stays
+    /// closed.
     is_removed: bool,
     segment: Arc<Segment>,
     connections: Arc<Connections>,
@@ -40,13 +42,13 @@ pub(super) struct RemovalChecker {
     search: Option<WrittenBlockSearch>,
 }
 
-/// The search for a written block.
+/// The progress of a scan for a block that contains data.
 struct WrittenBlockSearch {
-    /// Membership epoch of the check.
+    /// The membership epoch in which the check was started, which identifies it.
     epoch: u64,
-    /// Blocks of the address space that are not searched yet.
+    /// The cluster-wide block numbers that remain to be scanned.
     left: Range<u64>,
-    /// The first written block, if one was found.
+    /// The first block found to contain data.
     found: Option<u64>,
     due: Instant,
 }
@@ -73,7 +75,9 @@ impl RemovalChecker {
         }
     }
 
-    /// Takes the open check as of the entry at `index`, whose frees are applied.
+    /// Starts, continues or cancels the scan according to `check`, the removal check that is
+    /// pending as of log entry `index`. The caller must already have applied all frees up to that
+    /// entry.
     pub(super) fn follow(&mut self, check: Option<&RemovalCheck>, log_id: u64, index: u64) {
         if self.is_removed {
             return;
@@ -87,7 +91,8 @@ impl RemovalChecker {
         });
         let Some(check) = check else {
             self.search = None;
-            // A restarted server may be at an earlier entry than the one that has closed the gate.
+            // Reopen the memory, unless we are still replaying the log after a restart and haven't
+            // yet reached the entry that closed it.
             if self.segment.is_closed_for_removal()
                 && log_id != 0
                 && index >= self.segment.ended_index(log_id)
@@ -105,7 +110,8 @@ impl RemovalChecker {
         {
             let blocks = self.segment.blocks() / u64::from(check.replicas);
             let left = u64::from(check.server) * blocks..u64::from(check.server + 1) * blocks;
-            // Programs that map the memory would lose their mappings at a closed gate.
+            // Look for mappings first. They fail the check anyway, and closing the memory would
+            // needlessly revoke them.
             let found = self.first_mapped();
             if self.replicas.is_none() && found.is_none() {
                 self.close_gate(log_id, index);
@@ -126,12 +132,13 @@ impl RemovalChecker {
         self.connections.wait_for_requests(0);
     }
 
-    /// Time at which [`RemovalChecker::step`] has work.
+    /// Returns when [`RemovalChecker::step`] should next run.
     pub(super) fn due(&self) -> Option<Instant> {
         self.search.as_ref().map(|search| search.due)
     }
 
-    /// Searches the next blocks or sends the report, if that is due.
+    /// Scans the next blocks, or reports the result once the scan is done. Does nothing if no step
+    /// is due.
     pub(super) fn step(&mut self) {
         let Some(mut search) = self.search.take_if(|search| search.due <= Instant::now()) else {
             return;
@@ -149,7 +156,8 @@ impl RemovalChecker {
         self.search = Some(search);
     }
 
-    /// Whether the segment has all that was written. New memory is empty for another reason.
+    /// Returns whether the segment contains everything that was written to it. Scanning lost or
+    /// half-rebuilt memory would wrongly find it empty.
     fn has_memory(&self) -> bool {
         let is_whole = self
             .replicas
@@ -167,7 +175,8 @@ impl RemovalChecker {
         }
     }
 
-    /// The first block that a program maps by plain addresses. It may store there at any time.
+    /// Returns the first block that a program maps by plain address. It counts as written, because
+    /// the program can store to it at any time.
     fn first_mapped(&self) -> Option<u64> {
         let mapped = self.pager.as_ref()?.mapped_by_address();
         let first = mapped.iter().map(|blocks| blocks.start).min()?;
@@ -185,7 +194,7 @@ impl RemovalChecker {
             CommandRequest::without_session(command),
             ReplyTarget::Thread(sync_channel(1).0),
         );
-        // The report is repeated until the log has it.
+        // Best effort: we keep resending the result until it appears in the log.
         let _ = self.events.try_send(event);
     }
 }

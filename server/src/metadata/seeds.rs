@@ -1,9 +1,9 @@
-//! The thread that asks other servers for the list of servers.
+//! The thread that polls other known servers (the *seeds*) for the current server list.
 //!
-//! No leader sends messages to a process that was replaced or removed, or does not know the
-//! leader's address. Voters that have missed a recovery may even elect a leader of their own. So a
-//! server asks at its start, while it has no leader or is not a server itself, and as the leader of
-//! a cluster that is not ready.
+//! Raft alone can't bring every process up to date. The leader sends nothing to a process that has
+//! been replaced or removed, and a process might not know the leader's address. Voters that missed
+//! an `mcomp member recover` can even elect their own leader on the old log. So we poll at startup,
+//! while we have no leader or aren't a member, and while we lead a cluster that isn't ready.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
@@ -19,18 +19,19 @@ use super::driver::{DriverStatus, MetadataSummary};
 use crate::peers::backoff::interval_factor;
 use crate::peers::peer_connect::PeerConnector;
 
-/// Delay after the start, in which most servers find their leader.
+/// Delay between the startup poll and the first regular round. Most servers find their leader
+/// within this time.
 const FIRST_DELAY: Duration = Duration::from_millis(500);
-/// Delay between two rounds.
+/// Delay between polling rounds.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for a connection, and for each reply.
+/// Timeout for connecting, and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of servers that are asked in one round of a small cluster. The next round
-/// continues with the others.
+/// Maximum number of servers that we poll per round; in large clusters we poll fewer. The next
+/// round continues with the remaining servers.
 const MAX_ASKED: usize = 8;
 
-/// Runs until the sender of `wakes` is dropped. `has_log` says whether this server has started with
-/// a log.
+/// Polls until the sending end of `wakes` is dropped. `has_log` says whether this server had a
+/// metadata log when it started.
 pub(super) fn run(
     connector: &PeerConnector,
     status: &Arc<DriverStatus>,
@@ -42,7 +43,7 @@ pub(super) fn run(
         let Some((list, is_ready)) = ask(connector, *server, address) else {
             return false;
         };
-        // With a full queue, the next round asks again.
+        // If the driver's queue is full, we'll ask again in the next round.
         let _ = driver.try_send(DriverEvent::Heard {
             list: Box::new(list),
             is_ready,
@@ -51,7 +52,8 @@ pub(super) fn run(
     };
     let is_stopping = || wakes.try_recv() == Err(TryRecvError::Disconnected);
     if has_log {
-        // More servers than there are voters, because all of those may have an old log.
+        // Poll more servers than there are voters, because all the voters might be stuck on an
+        // obsolete log.
         let seeds = connector.book.seeds(connector.disk());
         for seed in seeds.iter().take(MAX_ASKED) {
             if is_stopping() {
@@ -82,12 +84,14 @@ pub(super) fn run(
             }
             next += 1;
             let has_replied = hear(seed);
-            // Most servers that a leader asks first may be its own followers in an old log.
+            // One reply is normally enough. A leader keeps asking, because the first servers to
+            // reply might be its own followers on an obsolete log.
             if has_replied && !summary.leads {
                 break;
             }
         }
-        // After a recovery, this is the founder. All other seeds may have an old list.
+        // After a recovery, the first address saved in our segment is the server that bootstrapped
+        // the new log. All other servers might still have the old list.
         if !summary.has_log
             && let Some(seed) = connector.book.kept().first()
             && !is_stopping()
@@ -98,9 +102,11 @@ pub(super) fn run(
     }
 }
 
-/// Invites server 0 back after it has founded another cluster. It does that after the loss of its
-/// disk and its memory, if its mcomp.cfg is from the time when it was the only server. It gives
-/// that cluster up, and takes the addresses of the next invitation.
+/// Invites server 0 to rejoin our cluster after it has bootstrapped a separate one by mistake.
+///
+/// This happens if server 0 loses both its disk and its memory while its mcomp.cfg still lists it
+/// as the only server. The first invitation makes it abandon its new cluster, and the next one
+/// gives it our addresses.
 fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
     if let Some(address) = list.address(0)
         && let Err(error) = connector.invite(address, 0, list)
@@ -117,7 +123,8 @@ fn needs_list(summary: &MetadataSummary) -> bool {
     summary.leader.is_none() || !is_member || (summary.leads && !summary.is_ready)
 }
 
-/// The list of a server that has one, and whether the cluster is ready according to that server.
+/// Asks a server for its server list, and whether it considers the cluster ready. Returns `None` if
+/// the server is unreachable or has no valid list.
 fn ask(connector: &PeerConnector, server: u32, address: &str) -> Option<(MembersReport, bool)> {
     let mut connection = connector.open(address, server, TIMEOUT).ok()?;
     let mut query = |query: Query| connection.call(Kind::Query, &query).ok();

@@ -1,9 +1,9 @@
-//! The Raft log, the votes and the last Raft snapshot on disk: a redb database, with a write-ahead
-//! log for new batches.
+//! Persistent storage for the Raft log, the vote and the latest Raft snapshot. They live in a redb
+//! database, with a write-ahead log (`wal`) in front of it to make appends fast.
 //!
-//! redb checks most of what it reads, but not everything: about one damaged byte in fifty causes a
-//! panic instead of an error. While the file is opened or closed, such a panic is treated as an
-//! error. In between, a panic is a bug.
+//! redb validates most of what it reads, but about one corrupted byte in fifty makes it panic
+//! instead of returning an error. We catch such panics while opening or closing the file and report
+//! the file as damaged. At any other time, a panic is a bug.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -30,26 +30,27 @@ use rustix::fs::OFlags;
 use super::wal::WriteAheadLog;
 use crate::error::MetadataError;
 
-/// Entries of the log by index.
+/// Raft log entries by index.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The last Raft snapshot, under key 0. It has a table of its own, because redb writes the
-/// neighbours of a changed value again, and the hard state changes with each batch.
+/// The latest Raft snapshot, under key 0. It has its own table because redb rewrites the values
+/// next to a changed one, and the hard state changes with every batch.
 const SNAPSHOTS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("image");
-/// All other values by name.
+/// All other values, by name.
 const REST: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
 
 const FORMAT: &str = "format";
 const HARD_STATE: &str = "hard_state";
 const DISK: &str = "disk";
-/// Lap of the write-ahead log with the records that the database does not have yet.
+/// Key for the ID of the write-ahead log's current lap (one pass through that file). Records with
+/// this ID are not in the database yet.
 const LAP: &str = "lap";
-/// Format that this version reads and writes.
+/// The file format that this build reads and writes.
 const FORMAT_VERSION: &[u8] = &[Formats::NEWEST.log];
-/// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read
-/// again to be deleted.
+/// Size of redb's cache. It fits the log between two Raft snapshots, so that compaction doesn't
+/// have to read entries from disk just to delete them.
 const CACHE_BYTES: usize = 8 << 20;
 
-/// An open log.
+/// The open database and write-ahead log.
 #[derive(Debug)]
 pub(crate) struct LogStore {
     path: PathBuf,
@@ -57,8 +58,8 @@ pub(crate) struct LogStore {
     wal: WriteAheadLog,
 }
 
-/// A database whose close cannot panic. redb writes when it closes, and may only then meet damage.
-/// `None` during the drop.
+/// A database that doesn't panic when dropped. redb writes to the file on close, and might only
+/// then run into corruption. The option is `None` only during `drop`.
 #[derive(Debug)]
 struct OpenDatabase(Option<Database>);
 
@@ -83,7 +84,7 @@ impl Drop for OpenDatabase {
 }
 
 impl LogStore {
-    /// Opens the file or creates it, and reads its contents.
+    /// Opens or creates the log at `path`, and reads its contents.
     pub(crate) fn open(path: &Path) -> Result<(LogStore, Recovered), MetadataError> {
         let folder = path.parent().unwrap_or(Path::new("."));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
@@ -91,8 +92,8 @@ impl LogStore {
             path: folder.to_owned(),
             source,
         })?;
-        // A new file gets its name when it is complete. So a server that is killed before begins
-        // again.
+        // We create a new database under a temporary name and rename it once it is initialized, so
+        // that a crash can't leave a half-initialized file behind.
         let is_new = match path.metadata() {
             Ok(file) => file.len() == 0,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -146,7 +147,7 @@ impl LogStore {
         Ok((store, recovered))
     }
 
-    /// Deletes the files of a log that is not open.
+    /// Deletes the database and its write-ahead log. They must not be open.
     pub(crate) fn delete(path: &Path) -> Result<(), MetadataError> {
         for path in [path.with_extension("journal"), path.to_owned()] {
             match std::fs::remove_file(&path) {
@@ -159,13 +160,14 @@ impl LogStore {
         Ok(())
     }
 
-    /// Prepares the tables, and adds the records that only the write-ahead log has.
+    /// Creates missing tables, checks the format, and replays the write-ahead log into the
+    /// database.
     fn begin(&mut self) -> Result<Result<(), CorruptState>, redb::Error> {
         let records = self.wal.read()?;
         let transaction = self.database.begin_write()?;
         let lap = {
-            // This creates missing tables. A file with an unknown format is not changed, because
-            // nothing is committed.
+            // Opening creates any missing tables. A file with an unknown format stays untouched,
+            // because we return without committing.
             let mut tables = Tables::open(&transaction)?;
             let found = tables.rest.get(FORMAT)?.map(|found| found.value().to_vec());
             match found {
@@ -232,7 +234,7 @@ impl LogStore {
         Ok(Ok(recovered))
     }
 
-    /// Stores the address of the server beside the log.
+    /// Records the server's address in the header of the write-ahead log.
     pub(crate) fn set_address(&self, address: &str) -> Result<(), MetadataError> {
         self.wal
             .set_address(address)
@@ -243,7 +245,7 @@ impl LogStore {
         &self.path
     }
 
-    /// Makes an error about the contents of this file.
+    /// Builds the error that reports this file's contents as corrupt.
     pub(crate) fn corrupt(&self, source: CorruptState) -> MetadataError {
         MetadataError::Corrupt {
             path: self.path.clone(),
@@ -251,7 +253,7 @@ impl LogStore {
         }
     }
 
-    /// Makes a batch durable, as a whole or not at all.
+    /// Persists a batch atomically and durably.
     pub(crate) fn write(&mut self, persist: &PersistBatch) -> Result<(), MetadataError> {
         if persist.is_empty() {
             return Ok(());
@@ -268,8 +270,8 @@ impl LogStore {
         }
     }
 
-    /// Adds the records of the write-ahead log to the database, and then the batch `last`, which is
-    /// in no record.
+    /// Moves all records from the write-ahead log into the database. `last` is an additional batch
+    /// that bypassed the write-ahead log, and is stored after them in the same transaction.
     fn checkpoint(&mut self, last: Option<&PersistBatch>) -> Result<(), redb::Error> {
         let (records, written) = self.wal.read_lap()?;
         let transaction = self.database.begin_write()?;
@@ -292,7 +294,7 @@ impl LogStore {
 }
 
 impl Drop for LogStore {
-    /// After a clean stop, the database alone contains the whole log.
+    /// Checkpoints, so that after a clean shutdown the database alone contains the whole log.
     fn drop(&mut self) {
         if !self.wal.is_empty()
             && let Err(error) = self.checkpoint(None)
@@ -305,7 +307,7 @@ impl Drop for LogStore {
     }
 }
 
-/// The tables of one transaction.
+/// The tables, opened within one write transaction.
 struct Tables<'a> {
     log: Table<'a, u64, &'static [u8]>,
     snapshots: Table<'a, u64, &'static [u8]>,
@@ -323,9 +325,11 @@ impl<'a> Tables<'a> {
         })
     }
 
-    /// Adds the batches of a write-ahead log, none of which has a Raft snapshot, and then `last`.
-    /// Skips the entries that `last` deletes, which are most of them. Returns the number of batches
-    /// in the write-ahead log.
+    /// Stores the batches from the write-ahead log, which never contain a Raft snapshot, followed
+    /// by `last`. Returns the number of batches that came from the write-ahead log.
+    ///
+    /// If `last` contains a snapshot, we skip the entries that it would delete right away, which is
+    /// usually most of them.
     fn add_all(
         &mut self,
         records: impl Iterator<Item = PersistBatch>,
@@ -351,7 +355,8 @@ impl<'a> Tables<'a> {
         Ok(count)
     }
 
-    /// Adds a batch, except its hard state and the entries up to `dropped_up_to`.
+    /// Stores a batch, except for its hard state and any entries with an index up to
+    /// `dropped_up_to`.
     fn add(&mut self, persist: &PersistBatch, dropped_up_to: u64) -> Result<(), redb::Error> {
         if let Some(snapshot) = &persist.snapshot {
             self.snapshots
@@ -379,7 +384,8 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Begins a new lap: after this transaction, the database has all records of the previous one.
+    /// Picks a new ID for the write-ahead log's next lap (pass through the file). Committing it
+    /// invalidates the existing records, which the database contains by then.
     fn begin_lap(&mut self) -> Result<u64, redb::Error> {
         let lap = getrandom::u64().expect("the operating system has random numbers");
         self.rest.insert(LAP, control::encode(&lap).as_slice())?;
@@ -387,11 +393,11 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Checks whether the log in this file can be opened. Opening may repair the file, so this opens a
-/// copy in memory. The result means nothing while a server uses the file.
+/// Checks whether the metadata log at `path` can be opened. We open an in-memory copy, because redb
+/// might otherwise repair the file. The result is meaningless while a server is using the file.
 ///
 /// # Errors
-/// The error that the server would report.
+/// The error that a server would report when starting with this file.
 pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
     let bytes = std::fs::read(path).map_err(|source| MetadataError::Folder {
         path: path.to_owned(),
@@ -403,7 +409,7 @@ pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
         .and_then(|()| copy.write(0, &bytes));
     copied.map_err(|error| failed(path, error.into()))?;
     let open = || {
-        // Closing it may panic too.
+        // Drop the database in here, because closing it can panic too.
         drop(
             Database::builder()
                 .set_cache_size(CACHE_BYTES)
@@ -429,18 +435,19 @@ thread_local! {
     static IS_READING_DAMAGE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic of the calling thread would be treated as a damaged file. A panic hook should
-/// then print nothing, because an error follows.
+/// Returns whether a panic on the calling thread would be caught and reported as a damaged metadata
+/// file. If so, a panic hook should print nothing, because a proper error follows.
 pub fn is_reading_damage() -> bool {
     IS_READING_DAMAGE.get()
 }
 
-/// Calls `read`, and converts a panic into the error that the file is damaged.
+/// Calls `read`, and converts any panic into an error saying that the file is corrupted.
 pub(super) fn catch_panic<T>(
     read: impl FnOnce() -> Result<T, redb::Error>,
 ) -> Result<T, redb::Error> {
     IS_READING_DAMAGE.set(true);
-    // Unwind safe, because the panic drops everything that was made from the file.
+    // This is unwind safe because, after a panic, the caller drops everything that was derived from
+    // the file.
     let result = catch_unwind(AssertUnwindSafe(read));
     IS_READING_DAMAGE.set(false);
     result.unwrap_or_else(|panic| {

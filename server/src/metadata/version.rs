@@ -1,8 +1,10 @@
-//! The check that this server can run the active cluster version.
+//! Checks that this build supports the active *cluster version*, which determines the data formats
+//! that all servers use.
 //!
-//! A server notes that version at a fixed place of its write-ahead log. So a start can read it
-//! without a lock, before it changes a file, and whatever the format of the log is. A running
-//! server that finds a version outside its range notes it too, and restarts. That start fails.
+//! We record the active version at a fixed offset in the write-ahead log. At startup, we can then
+//! read it without taking a lock, before modifying any file, and regardless of the log's format. A
+//! running server that sees an unsupported version records it too and restarts, and that restart
+//! fails with a clear error.
 
 use std::path::Path;
 
@@ -11,26 +13,26 @@ use mcomp_wire::versions::VersionRange;
 use super::wal;
 use crate::error::MetadataError;
 
-/// The active cluster version that the server with the log at `path` has last seen, if it has seen
-/// one.
+/// Returns the active cluster version that was last recorded by the server whose log is at `path`,
+/// if any.
 pub fn noted_version(path: &Path) -> Option<u16> {
     wal::version_in(&path.with_extension("journal"))
 }
 
-/// Checks that a server with these `versions` can run the one that is noted beside the log at
-/// `path`.
+/// Checks that `versions` includes the cluster version recorded for the log at `path`.
 ///
 /// # Errors
-/// [`MetadataError::Version`].
+/// [`MetadataError::Version`] if it doesn't.
 pub fn check_noted_version(path: &Path, versions: VersionRange) -> Result<(), MetadataError> {
     noted_version(path).map_or(Ok(()), |active| check(active, versions))
 }
 
-/// The versions of a running server, and the one that it has noted.
+/// Tracks the active cluster version while the server runs, and checks it against the supported
+/// versions.
 #[derive(Debug)]
 pub(super) struct VersionWatch {
     pub(super) versions: VersionRange,
-    /// 0 before the first note of this start.
+    /// The version that we last recorded on disk, or 0 if we haven't recorded one since startup.
     noted: u16,
 }
 
@@ -39,8 +41,8 @@ impl VersionWatch {
         VersionWatch { versions, noted: 0 }
     }
 
-    /// Notes the `active` version beside the log at `path`, and checks it. A server without a log
-    /// has the version 0.
+    /// Records the `active` cluster version for the log at `path`, and fails if this build doesn't
+    /// support it. `active` is 0 while the server has no log, in which case we do nothing.
     pub(super) fn follow(&mut self, path: &Path, active: u16) -> Result<(), MetadataError> {
         if active == 0 {
             return Ok(());

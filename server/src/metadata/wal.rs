@@ -1,14 +1,14 @@
-//! Write-ahead log: the file that has new batches until the database has them.
+//! A write-ahead log that holds new Raft batches until they are moved into the database.
 //!
-//! A transaction of redb needs a third of a millisecond of processor time, and changes seven places
-//! of its file. Syncing these takes a disk two or three times as long as syncing one place, and
-//! each allocation waits for it. So a batch is first written here as one record. The database takes
-//! over thousands of them at once (`store`). Most records never get there, because a Raft snapshot
-//! has replaced their entries by then.
+//! A redb transaction takes a third of a millisecond of CPU time and modifies seven places in its
+//! file. Syncing those takes two or three times as long as syncing one, and every allocation would
+//! have to wait for it. So we first append each batch here as a single record, and later checkpoint
+//! thousands of them into the database at once (see `store`). Most entries never reach the
+//! database, because a Raft snapshot has replaced them by then.
 //!
-//! The format of a record is in `mcomp_consensus::wal`. The records follow a page with the address
-//! of the server. So a server that has got another id in mcomp.cfg finds out that its memory has
-//! the old one. The page ends with the cluster version.
+//! `mcomp_consensus::wal` defines the record format. The records follow a header page, which starts
+//! with the server's address and ends with the cluster version. The address lets us detect that a
+//! server has been given a different ID in mcomp.cfg.
 
 use std::fs::File;
 use std::io;
@@ -20,35 +20,36 @@ use mcomp_consensus::wal::encode_record;
 use mcomp_net::private::open_own;
 use rustix::fs::{Mode, OFlags};
 
-/// Size of the page with the address.
+/// Size of the header page.
 const HEADER_BYTES: u64 = 4096;
-/// Offset of the active cluster version, a `u16`. It is the same in all versions.
+/// File offset of the active cluster version, a `u16`. It must never change, because every release
+/// has to find it.
 const VERSION_AT: u64 = HEADER_BYTES - 2;
 /// Initial size of the file.
 const MIN_BYTES: u64 = 1 << 20;
-/// Maximum size of the file. Even with busy clients, the log is long enough for a Raft snapshot
-/// before this is reached. If a record does not fit, the database takes over all records, and the
-/// metadata cannot change in that time.
+/// Maximum size of the file. Even under heavy load, a Raft snapshot normally empties the file
+/// before it gets this large. If a record doesn't fit, we checkpoint into the database, which
+/// blocks all metadata changes until it is done.
 const MAX_BYTES: u64 = 32 << 20;
 
-/// An open write-ahead log. It is used in *laps*: each begins at the start of the file, after the
-/// database has taken over the records of the previous one.
+/// An open write-ahead log. We reuse the file in *laps*: once the database has absorbed all
+/// records, the next lap overwrites them from the start.
 #[derive(Debug)]
 pub(super) struct WriteAheadLog {
-    /// Opened with `O_DSYNC`: written bytes are on disk when the call returns.
+    /// Opened with `O_DSYNC`, so data is durable when a write returns.
     file: File,
-    /// Random id of the lap. It tells the database which records it does not have yet.
+    /// Random ID of the current lap, which distinguishes its records from leftovers of earlier
+    /// laps.
     lap: u64,
-    /// Number of the next record in the lap, and its offset in the file.
+    /// The sequence number of the next record in this lap. `offset` is where that record will go.
     number: u64,
     offset: u64,
-    /// Size of the file. Writes beyond it take longer.
+    /// Current size of the file. We preallocate it, because writes that extend a file are slower.
     length: u64,
 }
 
 impl WriteAheadLog {
-    /// Opens the file or creates it. [`WriteAheadLog::begin_lap`] must follow before the first
-    /// write.
+    /// Opens or creates the file. Call [`WriteAheadLog::begin_lap`] before the first write.
     pub(super) fn open(path: &Path) -> io::Result<WriteAheadLog> {
         let file = open_own(path, OFlags::DSYNC)?;
         let mut log = WriteAheadLog {
@@ -60,17 +61,17 @@ impl WriteAheadLog {
         };
         log.length = log.file.metadata()?.len();
         log.grow(MIN_BYTES)?;
-        // The name of a new file is durable once its folder is synced.
+        // Sync the directory, so that a newly created file survives a crash.
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
         Ok(log)
     }
 
-    /// Reads the whole file, with records of any lap.
+    /// Reads everything after the header, including stale records from earlier laps.
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
         self.read_up_to(self.length.min(MAX_BYTES))
     }
 
-    /// Reads the records of this lap, and returns their number.
+    /// Returns the bytes of the current lap's records, and how many records there are.
     pub(super) fn read_lap(&self) -> io::Result<(Vec<u8>, u64)> {
         Ok((self.read_up_to(self.offset)?, self.number))
     }
@@ -79,28 +80,35 @@ impl WriteAheadLog {
         self.lap
     }
 
-    /// Whether the lap has no record yet.
+    /// Returns whether the current lap has no records yet.
     pub(super) fn is_empty(&self) -> bool {
         self.number == 0
     }
 
-    /// Begins a new lap. The records of the previous one are no longer needed.
+    /// Starts overwriting the file from the beginning. The existing records must already be in the
+    /// database.
     pub(super) fn begin_lap(&mut self, lap: u64) {
         self.lap = lap;
         self.number = 0;
         self.offset = HEADER_BYTES;
     }
 
-    /// Makes a batch durable. Returns false if the database must take it instead: a Raft snapshot
-    /// is long, and dropped entries make room only there. A new disk id is no record either,
-    /// because records show that the server has had a log.
+    /// Durably appends a batch. Returns false if the caller must write it to the database instead,
+    /// which is the case if the batch:
+    ///
+    /// - doesn't fit into the file;
+    /// - contains a Raft snapshot, which is too large;
+    /// - compacts the log, which frees space only in the database;
+    /// - sets a new disk ID, because any record here is taken as proof that the server has had a
+    ///   log.
     pub(super) fn write(&mut self, persist: &PersistBatch) -> io::Result<bool> {
         if persist.snapshot.is_some() || persist.forget_up_to.is_some() || persist.disk.is_some() {
             return Ok(false);
         }
         let bytes = encode_record(self.lap, self.number, persist);
         let end = self.offset + bytes.len() as u64;
-        // If the disk has no room for a longer file, the database may still have some in its own.
+        // If the disk is too full to grow this file, the database might still have free space
+        // inside its own.
         if end > MAX_BYTES || self.grow(end).is_err() {
             return Ok(false);
         }
@@ -110,8 +118,8 @@ impl WriteAheadLog {
         Ok(true)
     }
 
-    /// Doubles the file until it has `needed` bytes. This is rare, because a write that extends the
-    /// file must also sync the metadata of the file system.
+    /// Doubles the file's size until it is at least `needed` bytes. We grow in large steps, because
+    /// a write that extends the file must also sync file system metadata.
     fn grow(&mut self, needed: u64) -> io::Result<()> {
         while self.length < needed {
             let longer = (2 * self.length).clamp(MIN_BYTES, MAX_BYTES);
@@ -128,7 +136,7 @@ impl WriteAheadLog {
         Ok(bytes)
     }
 
-    /// Stores the address of the server.
+    /// Records the server's address in the header.
     pub(super) fn set_address(&self, address: &str) -> io::Result<()> {
         let mut page = address.as_bytes().to_vec();
         page.resize(VERSION_AT as usize, 0);
@@ -136,7 +144,7 @@ impl WriteAheadLog {
     }
 }
 
-/// Address of the server to which this file belongs, if there is one.
+/// Returns the server address recorded in the write-ahead log at `path`, if it can be read.
 pub(super) fn address_in(path: &Path) -> Option<String> {
     let mut page = vec![0; HEADER_BYTES as usize];
     File::open(path).ok()?.read_exact_at(&mut page, 0).ok()?;
@@ -144,11 +152,11 @@ pub(super) fn address_in(path: &Path) -> Option<String> {
     String::from_utf8(page).ok()
 }
 
-/// The cluster version in this file, if it has one. An error of the file is reported when it is
-/// opened.
+/// Returns the cluster version recorded in the write-ahead log at `path`, if any. We ignore IO
+/// errors here, since they are reported when the log is opened.
 pub(super) fn version_in(path: &Path) -> Option<u16> {
     let mut bytes = [0; 2];
-    // A named pipe must not block the start.
+    // `NONBLOCK` keeps startup from hanging if the path is a named pipe.
     let file = rustix::fs::open(
         path,
         OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC,
@@ -161,7 +169,7 @@ pub(super) fn version_in(path: &Path) -> Option<u16> {
     Some(u16::from_le_bytes(bytes)).filter(|version| *version != 0)
 }
 
-/// Stores the cluster version in this file, unless it is there.
+/// Records the cluster version in the write-ahead log at `path`, unless it is already there.
 pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
     if version_in(path) == Some(version) {
         return Ok(());
@@ -169,7 +177,7 @@ pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
     open_own(path, OFlags::DSYNC)?.write_all_at(&version.to_le_bytes(), VERSION_AT)
 }
 
-/// Whether a record was ever written to this file.
+/// Returns whether a record was ever written to the write-ahead log at `path`.
 pub(super) fn has_records(path: &Path) -> bool {
     let mut head = [0; 16];
     let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES));

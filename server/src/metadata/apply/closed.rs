@@ -1,8 +1,9 @@
-//! Entries that arrive while a move keeps the memory closed, and the entry that opens it.
+//! Handles log entries while the memory is closed because the server is moving to another process.
 //!
-//! Closed memory gets no entry applied, and reports none. The applier follows only the fences and
-//! the move. Afterwards it continues from the whole state, as after a Raft snapshot: the applied
-//! index in the segment tells the missing work.
+//! We apply nothing to closed memory, and don't advance its applied index. The applier only keeps
+//! the fencing tokens and the state of the move up to date. When the memory reopens, it asks for
+//! the whole metadata state, as after a Raft snapshot, and uses the applied index in the segment to
+//! find the work that it has skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,21 +13,22 @@ use mcomp_moves::Step;
 use super::{Applier, ApplyBatch};
 use crate::metadata::DriverEvent;
 
-/// Time after which the applier asks for the whole state again. A driver with a full queue or a
-/// full disk drops the request.
+/// How long the applier waits for the whole state before asking again. The Raft driver drops the
+/// request if its queue or its disk is full.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Whether the memory has all batches.
+/// Whether the applier is applying batches to the memory, or has skipped some and needs the whole
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ApplyMode {
     Applying,
     Skipping,
-    /// The applier has asked for the whole state at this time.
+    /// The applier has skipped batches, and asked for the whole state at this time.
     Asked(Instant),
 }
 
 impl ApplyMode {
-    /// Time at which the applier asks again.
+    /// Returns when the applier should repeat its request for the whole state.
     pub(super) fn due(self) -> Option<Instant> {
         if let ApplyMode::Asked(at) = self {
             Some(at + ASK_AGAIN)
@@ -37,7 +39,8 @@ impl ApplyMode {
 }
 
 impl Applier {
-    /// Sets the gate as the batch demands, and applies the batch if the gate allows that.
+    /// Opens or closes the memory if the batch has decided a move, and then applies the batch if
+    /// the memory is open.
     pub(super) fn handle_batch(&mut self, mut batch: ApplyBatch) {
         let moves = Arc::clone(&self.moves);
         let turn = moves.turn();
@@ -48,7 +51,8 @@ impl Applier {
         match moves.next_step() {
             Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&turn, gate),
             Some(Step::Set(gate)) if has_all => {
-                // Requests and readers must meet all leases and ends from the first instant.
+                // Bring the fences and the `ended` index up to date before we open the memory, so
+                // that the very first request or direct read respects all leases and frees.
                 self.apply_fences(&batch);
                 self.segment.raise_ended_index(batch.log_id, batch.index);
                 moves.set_gate(&turn, gate);
@@ -65,7 +69,7 @@ impl Applier {
         self.skip();
     }
 
-    /// Continues the work of earlier batches, if the gate allows that.
+    /// Resumes the work left over from earlier batches, unless a move has closed the memory.
     pub(super) fn continue_work(&mut self) {
         let moves = Arc::clone(&self.moves);
         let _turn = moves.turn();
@@ -85,7 +89,8 @@ impl Applier {
         }
     }
 
-    /// Drops all work. Asks for the whole state if the memory can continue with it.
+    /// Discards all pending work, which we can later derive from the whole state. Asks for that
+    /// state if the memory is open or about to open.
     fn skip(&mut self) {
         self.pending.clear();
         if let Some(freed) = &mut self.freed {

@@ -1,28 +1,34 @@
-//! Replicated blocks.
+//! Replicated memory. Each 4 KiB block is stored on 3 or 5 servers and runs its own instance of
+//! Paxos. The `quorum` crate implements the algorithm; this module connects it to the segment, the
+//! network and timers.
 //!
-//! Path of a write: `execute` splits the request into blocks, `operations` runs each one on its
-//! coordinator (crate `quorum`), `replica_transport` sends the messages, and `receive` handles
-//! those of other servers. The thread that learns the last result wakes the connection, or sends
-//! the reply itself.
+//! A block's *home* is the server whose address range contains it. The replicas live on the home
+//! and the servers that follow it ([`ReplicaPlacement`]). A segment is therefore divided into equal
+//! *parts*, one for the server's own blocks and one for each preceding server that it replicates
+//! ([`ReplicaLayout`]).
 //!
-//! A block's home server is the one in whose part of the address space it lies. Its replicas are on
-//! the home server and on the servers after it ([`ReplicaPlacement`]). A segment first has the
-//! blocks of the server's own part, and then those of the parts before it ([`ReplicaLayout`]). Any
-//! replica can coordinate a request. All blocks of a request go through the same rounds together.
+//! Any replica can *coordinate* a request, that is, act as the Paxos proposer. For a write,
+//! `execute` splits the request into one operation per block, `operations` passes each to the
+//! block's coordinator, `replica_transport` sends the messages, and `receive` handles the replies.
+//! The rounds for all blocks of a request run concurrently and share network frames. The thread
+//! that receives the last result either wakes the client's connection thread or sends the reply
+//! itself.
 //!
-//! All state of a block is guarded by the lock of its shard: both this server's vote and its
-//! coordinator. Sending under this lock never blocks, because the sender's own thread sends what a
-//! socket does not take at once.
+//! # Locks
 //!
-//! | lock | guards | taken before |
+//! Blocks are grouped into shards. A shard's lock guards all state of its blocks, both as acceptor
+//! and as coordinator. Sending never blocks while we hold it, because a sender thread takes over
+//! whatever the socket doesn't accept immediately.
+//!
+//! | lock | guards | acquired before |
 //! |---|---|---|
 //! | `Replicas::membership` | the current set of replicas | all others |
-//! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
-//! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; frames to send; results | nothing |
-//! | `Replicas::progress`, locks of `QuiesceGate`, `LocalPeers::segments` | progress of a rebuild; state of a cut; mapped segments | nothing |
+//! | `Shard` | a shard's blocks and their operations | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
+//! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; outgoing frames; results | nothing |
+//! | `Replicas::progress`, the locks in `QuiesceGate`, `LocalPeers::segments` | rebuild progress; snapshot cut state; mapped segments | nothing |
 //! | `Replicas::allocated` | which blocks are allocated | nothing |
-//! | `Throttle::blocks` | the number of blocks of scattered requests | nothing |
-//! | `FreeList::items`, `FullPages` | unused memory; the history of all shards | nothing |
+//! | `Throttle::blocks` | the number of blocks that scattered requests are working on | nothing |
+//! | `FreeList::items`, `FullPages` | reusable buffers; the operation history of all shards | nothing |
 
 mod block_buffer;
 mod block_contents;
@@ -88,32 +94,36 @@ use throttle::Throttle;
 use timer::Timer;
 use written::AllocatedBlocks;
 
-/// Maximum time of an operation here. Afterwards the client may send it to another replica.
+/// How long this server works on an operation before giving up. The client can then retry at
+/// another replica.
 const OP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Time after which a message without a reply is sent again.
+/// We resend a message that has had no reply for this long.
 const RESEND_AFTER: Duration = Duration::from_millis(40);
-/// Random delay after a round that another coordinator has won, in microseconds.
+/// Range of the random backoff after losing a Paxos round to another coordinator, in microseconds.
 const BACK_OFF_US: std::ops::Range<u64> = 1000..5000;
-/// The same for the home server. It continues first, because it has most of the operations.
+/// The shorter backoff range for a block's home server. It coordinates most of the block's
+/// operations, so we let it retry first.
 const HOME_BACK_OFF_US: std::ops::Range<u64> = 300..1000;
-/// Maximum size of a frame. Its receiver begins while the next one is made, but each frame wakes a
-/// thread there, and its reply wakes one here. With the header and MAC it fits into a buffer of 256
-/// KiB.
+/// Maximum size of a frame to another replica. Smaller frames let the receiver start work while we
+/// build the next one, but each frame costs a thread wakeup on both sides. This size fits into a
+/// 256 KiB buffer together with the header and MAC.
 const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN - MAC_LEN;
 const _: () = assert!(FRAME_BYTES <= limits::MAX_PAYLOAD);
-/// From this number of blocks on, their contents are sent from where they are. Fewer are copied,
-/// which costs less than separate slices.
+/// If a request has at least this many blocks, we send their contents with vectored IO instead of
+/// copying them into the frame. For fewer blocks, copying is cheaper.
 const SHARED_BLOCKS: usize = 16;
-/// Bytes of a frame beside its messages.
+/// The bytes that a frame needs in addition to its messages.
 const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + MAC_LEN;
-/// Number of shards, each with a lock.
+/// Number of shards. Each has its own lock.
 const SHARDS: u64 = 64;
-/// Adjacent blocks in one shard. The state of the next block is then near that of the last one.
+/// Number of consecutive blocks that map to the same shard, which improves locality for sequential
+/// access.
 const SHARD_STRIPE_BLOCKS: u64 = 8;
-/// Maximum number of idle coordinators that a shard keeps for reuse, with their allocations.
+/// Maximum number of idle coordinators that a shard keeps, so that it can reuse their heap
+/// allocations.
 const IDLE_COORDINATORS: usize = 16;
 
-/// Replicated blocks of a server.
+/// This server's replicas of blocks, and everything needed to coordinate operations on them.
 #[derive(Debug)]
 pub(crate) struct Replicas {
     id: u32,
@@ -121,105 +131,114 @@ pub(crate) struct Replicas {
     placement: ReplicaPlacement,
     /// Number of replicas of each block.
     replicas: u32,
-    /// Number of blocks in each server's part of the address space.
+    /// Number of blocks in each server's address range.
     part: u64,
-    /// Part of the segment for each replica number.
+    /// For each replica index (0 for our own blocks), the part of the segment that stores those
+    /// blocks.
     segment_parts: [u8; 5],
     segment: Arc<Segment>,
-    /// Taken last.
+    /// Leaf lock.
     allocated: RwLock<AllocatedBlocks>,
-    /// Whether the blocks of the last server are closed for its removal. Relaxed: it changes under
-    /// the lock `membership`, which each vote holds.
+    /// Whether the last server's blocks are closed because that server is about to be removed.
+    /// `Relaxed` suffices, because this changes only under the `membership` lock, which we hold for
+    /// every vote.
     is_last_closed: AtomicBool,
-    /// Each stored value wakes them, whichever server coordinates the change.
+    /// Clients that are waiting for a word to change. We check them whenever this replica stores a
+    /// value, no matter which server coordinated the write.
     pub(crate) waiters: Arc<Waiters>,
     membership: RwLock<Membership>,
     shards: Vec<Mutex<Shard>>,
     full_pages: Arc<FullPages>,
-    /// File with the history while the server is stopped.
+    /// The file in which the history of recent operations is kept across a restart.
     history_path: PathBuf,
     prepared: PreparedBlocks,
     transport: ReplicaTransport,
     local_peers: LocalPeers,
     timer: Timer,
     throttle: Throttle,
-    /// Id of the next operation in this process. Relaxed: it only has to be unique.
+    /// The next operation ID, local to this process. `Relaxed`, since IDs only have to be unique.
     next_op: AtomicU64,
-    /// First attempt number of the next coordinator. Relaxed: it only has to be unique.
+    /// The attempt number that the next coordinator starts from. Attempt numbers match replies to
+    /// their requests. `Relaxed`, since they only have to be unique.
     next_attempt: AtomicU64,
-    /// Session of the retry ids that this server makes, and their last number. Relaxed: the number
-    /// only grows.
+    /// This server generates retry IDs (deduplication keys) for requests that lack one. They
+    /// consist of `session` and a number from `clock`, which only grows and can therefore be
+    /// `Relaxed`.
     session: u64,
     clock: AtomicU64,
-    /// Id of the Raft log. Relaxed: it is set before a client can have a fencing token of this log.
+    /// The ID of the Raft log. `Relaxed` suffices, because it is set before any client can hold a
+    /// fencing token from that log.
     log_id: AtomicU64,
-    /// Taken alone.
+    /// Leaf lock.
     progress: Mutex<RebuildProgress>,
-    /// Signalled when `progress` changes, and at the stop.
+    /// Signalled when `progress` changes, and on shutdown.
     progressed: Condvar,
-    /// Number of rebuilt blocks. Relaxed: it is a count.
+    /// Number of blocks rebuilt so far. `Relaxed`, since it is only used for reporting.
     rebuilt: AtomicU64,
     /// See [`Replicas::abandon_lost_blocks`]. Relaxed: requests for blocks are repeated.
     has_abandoned_lost_blocks: AtomicBool,
     gate: quiesce::QuiesceGate,
-    /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in
-    /// [`crate::connections::Activity`].
+    /// See [`Replicas::begin_drain`]. `SeqCst`, to pair with the start of a request in
+    /// [`crate::connections::Activity`]: either a request sees this flag, or the shutdown waits for
+    /// it.
     is_draining: AtomicBool,
-    /// Relaxed: a flag that is read again soon.
+    /// Set on shutdown. `Relaxed` suffices, because threads poll it.
     stopping: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// State for which the membership thread waits.
+/// The rebuild progress that the membership thread waits on.
 #[derive(Debug, Default)]
 struct RebuildProgress {
     /// Number of blocks rebuilt by this process.
     blocks: u64,
 }
 
-/// The current set of replicas.
+/// This server's view of the current set of replicas.
 #[derive(Debug, Default)]
 struct Membership {
     epoch: u64,
-    /// Incarnation of this server's memory, which is part of its ballots. `None` before it has
-    /// joined.
+    /// The incarnation of this server's memory, which changes whenever the memory is lost and is
+    /// part of our ballots. `None` until we have joined the replica set.
     own: Option<Incarnation>,
-    /// Epoch of the cut that quiesces this server.
+    /// While a snapshot has paused all new operations on this server, the epoch of that snapshot's
+    /// cut.
     held: Option<u64>,
     members: MembersReport,
 }
 
-/// Operation on one block.
+/// An operation on a single block.
 #[derive(Debug)]
 enum BlockOp {
     Read,
     Write(OpId, FencedOp),
 }
 
-/// Messages and results that gather while the locks of shards are held. They leave without these
-/// locks, at the latest when the batch is dropped.
+/// Collects the messages and results that are produced under shard locks, so that we can deliver
+/// them after releasing those locks. Dropping the batch delivers whatever is left.
 struct OutgoingBatch<'a> {
     replicas: &'a Replicas,
     began: Instant,
     envelope: Envelope,
-    /// Suspected replicas of the blocks of the last home server.
+    /// Caches the last answer of `suspected`: a home server, and those replicas of its blocks that
+    /// seem to be down.
     suspected: Option<(u32, ReplicaSet)>,
-    /// Expected number of blocks in the messages to each server. Buffers are allocated for it.
+    /// The expected number of blocks per destination, used to size the buffers.
     blocks: usize,
     frames: FramesByServer,
-    /// Messages that may wait a little.
+    /// Replies that aren't urgent and can wait briefly to be sent with others.
     lazy_frames: FramesByServer,
-    /// Complete frames that refer to contents in the segment. They are short, and leave as soon as
-    /// no lock is held.
+    /// Full frames whose receiver reads the block contents directly from our segment. They are
+    /// small, so we send them ourselves as soon as we hold no shard lock.
     full_frames: Vec<(u32, OutgoingFrame)>,
-    /// Segment of the server whose messages were handled last.
+    /// Caches the mapped segment, if any, of the server whose message we handled last.
     local_segment: Option<(u32, Option<Arc<SegmentReader>>)>,
     results: Vec<(PendingOp, BlockOpResult)>,
 }
 
 impl Replicas {
-    /// Starts the threads. The server takes no part until [`Replicas::set_members`] and
-    /// [`Replicas::run_membership`].
+    /// Starts the sender and timer threads. This server doesn't vote until
+    /// [`Replicas::set_members`] and [`Replicas::run_membership`] have made it a member.
     pub(crate) fn start(
         config: &Config,
         options: &ServerOptions,
@@ -231,7 +250,8 @@ impl Replicas {
     ) -> Result<Arc<Replicas>, StartError> {
         let id = options.id;
         let part = config.k() / BLOCK_SIZE;
-        // Before the first entry of the log, the number of servers is only that of mcomp.cfg.
+        // Adapt the segment to the cluster's current size. We skip this before the first log entry,
+        // when the size is just what mcomp.cfg says.
         if members.epoch > 0 && id < placement.shape().servers() {
             relocate::relocate_copies(&segment, id, placement.replicas(), members);
         }
@@ -286,7 +306,7 @@ impl Replicas {
             threads: Mutex::default(),
         });
         replicas.load_history();
-        // A weak reference, because the transport belongs to `replicas`.
+        // The transport is owned by `replicas`, so we use a weak reference to avoid a cycle.
         let weak = Arc::downgrade(&replicas);
         let heartbeat = move |to| {
             weak.upgrade()
@@ -305,8 +325,8 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Rejects further requests of clients. Those in progress continue, and the server still votes.
-    /// Returns false if this was done before.
+    /// Starts rejecting new client requests in preparation for shutdown. Requests in progress
+    /// continue, and this server keeps voting. Returns false if we were already draining.
     pub(crate) fn begin_drain(&self) -> bool {
         !self.is_draining.swap(true, Ordering::SeqCst)
     }
@@ -315,13 +335,14 @@ impl Replicas {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// Whether so few neighbours are disconnected that each block has a majority, wherever its
-    /// replicas are.
+    /// Returns whether we are connected to enough other servers that every block has a quorum, no
+    /// matter where its replicas are.
     pub(crate) fn reaches_majority(&self) -> bool {
         self.transport.disconnected() <= self.replicas as usize / 2
     }
 
-    /// Ends the threads. Waiting operations end with what is known of them.
+    /// Stops and joins the threads. Pending operations are cancelled, and complete as either not
+    /// applied or unknown.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.transport.stop();
@@ -341,7 +362,7 @@ impl Replicas {
             }
         }
         for thread in self.threads.lock().drain(..) {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed the reason.
             let _ = thread.join();
         }
     }
@@ -350,7 +371,8 @@ impl Replicas {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Applies a new set of replicas. Votes of the previous one no longer count.
+    /// Adopts a new server list from the metadata log. If the membership epoch has changed, all
+    /// votes from the previous epoch are discarded.
     pub(crate) fn set_members(&self, members: &MembersReport) {
         if self.membership.read().members == *members {
             return;
@@ -371,14 +393,15 @@ impl Replicas {
             .store(members.open_removal().is_some(), Ordering::Relaxed);
         let layout = relocate::layout_of(members, self.segment_parts);
         if membership.own.is_some() && self.segment.arrangement(self.replicas).is_none() {
-            // The server was started before the first entry of the log.
+            // We started before the log had any entries, so `start` couldn't record the layout.
             self.segment.set_arrangement(layout);
         }
         let has_layout = self
             .segment
             .arrangement(self.replicas)
             .is_none_or(|known| known == layout);
-        // While a lost log is received again, its entries are older than what this memory has seen.
+        // If we lost our log and are receiving it again, its entries can be older than what this
+        // memory has already seen. We must not vote until it has caught up.
         if members.epoch < self.segment.replica_epoch() || !has_layout {
             membership.own = None;
         } else if membership.own.is_some() {
@@ -388,7 +411,7 @@ impl Replicas {
         let is_same_epoch = membership.epoch == members.epoch;
         membership.epoch = members.epoch;
         if is_same_epoch && membership.own == own_before {
-            // Only a record has changed.
+            // Only details such as an address have changed, so existing votes remain valid.
             return;
         }
         let mut out = self.outgoing(&membership);
@@ -416,27 +439,27 @@ impl Replicas {
         self.replicas
     }
 
-    /// Whether this server is one of the replicas, and knows whether its memory is complete.
+    /// Returns whether this server has joined the replica set and knows whether its memory needs a
+    /// rebuild.
     pub(crate) fn is_member(&self) -> bool {
         self.segment.life() != ReplicaState::Unknown && self.membership.read().own.is_some()
     }
 
-    /// Server with replica number `replica` of the blocks of `home`.
+    /// Returns the server that stores the replica with index `replica` of `home`'s blocks.
     fn server(&self, home: u32, replica: u8) -> u32 {
         self.placement.server(home, replica.into())
     }
 
-    /// Number of servers.
     fn servers(&self) -> u32 {
         self.placement.shape().servers()
     }
 
-    /// Whether a server is being added.
+    /// Returns whether a server is currently being added to the cluster.
     pub(crate) fn is_growing(&self) -> bool {
         self.placement.receiver().is_some()
     }
 
-    /// Number of the replica of `block` that `server` has, if any.
+    /// Returns the index of the replica of `block` that `server` stores, if it stores one.
     fn replica_of(&self, server: u32, block: u64) -> Option<u8> {
         self.placement
             .replica_of(server, self.home(block)?)
@@ -449,29 +472,32 @@ impl Replicas {
             .filter(|home| *home < self.placement.shape().n)
     }
 
-    /// This server's replica of a block, which has number `replica`.
+    /// Returns this server's replica of `block`. `replica` is our index among the block's replicas.
     fn local_replica(&self, membership: &Membership, replica: u8, block: u64) -> LocalReplica<'_> {
         let is_member = membership.own.is_some() && !self.is_closed(block);
         LocalReplica::new(&self.segment, self.segment_block(replica, block), is_member)
             .with_waiters(&self.waiters, block)
     }
 
-    /// Number in the segment of a block whose replica has number `replica`.
+    /// Converts a cluster-wide block number to its position in our segment. `replica` is our index
+    /// among the block's replicas.
     fn segment_block(&self, replica: u8, block: u64) -> u64 {
         u64::from(self.segment_parts[usize::from(replica)]) * self.part + block % self.part
     }
 
-    /// Whether a block is closed because its home server is about to be removed.
+    /// Returns whether a block is unavailable because its home server is about to be removed.
     fn is_closed(&self, block: u64) -> bool {
         self.is_closed_for_removal() && block / self.part + 1 == u64::from(self.placement.shape().n)
     }
 
-    /// Whether the blocks of the last server are closed.
+    /// Returns whether the last server's blocks are unavailable because that server is about to be
+    /// removed.
     pub(crate) fn is_closed_for_removal(&self) -> bool {
         self.is_last_closed.load(Ordering::Relaxed)
     }
 
-    /// Generation of a block as this server's replica has it.
+    /// Returns the log entry for which the block was last handed to a new owner, according to our
+    /// own replica.
     fn generation(&self, replica: u8, block: u64) -> u64 {
         self.segment.register_word(
             self.segment_block(replica, block),
@@ -525,7 +551,8 @@ impl Replicas {
 }
 
 impl OutgoingBatch<'_> {
-    /// Suspected replicas of the blocks of `home`, except this server's, which has number `me`.
+    /// Returns the replicas of `home`'s blocks that seem to be down. `me` is our own replica index,
+    /// which is never included.
     fn suspected(&mut self, home: u32, me: u8) -> ReplicaSet {
         if let Some((cached_home, suspected)) = self.suspected
             && cached_home == home
@@ -548,8 +575,8 @@ impl OutgoingBatch<'_> {
         self.push_with_contents(to, message, None);
     }
 
-    /// Adds a message for a server. `contents` are those in the message. If there are many blocks,
-    /// they are not copied.
+    /// Adds a message for server `to`. If the message carries a block's contents, pass them as
+    /// `contents` too, so that large requests can share the buffer instead of copying it.
     fn push_with_contents(
         &mut self,
         to: u32,
@@ -557,7 +584,8 @@ impl OutgoingBatch<'_> {
         contents: Option<&BlockBuffer>,
     ) {
         let frame = self.frames.to(to);
-        // The caller holds the lock of a shard, so it must not send a long frame itself.
+        // Start a new frame if this one is full. The caller holds a shard lock, so we must not send
+        // the full frame from here.
         if frame.weight() + BlockMessage::MAX > FRAME_BYTES {
             let full = std::mem::take(frame);
             if full.refers_to_segment() {
@@ -596,7 +624,7 @@ impl OutgoingBatch<'_> {
         }
     }
 
-    /// Sends complete frames. The caller must hold no lock of a shard.
+    /// Sends the frames that have filled up. The caller must not hold a shard lock.
     fn send_full_frames(&mut self) {
         for (to, frame) in self.full_frames.drain(..) {
             self.replicas.transport.send(to, frame);
@@ -605,7 +633,7 @@ impl OutgoingBatch<'_> {
 }
 
 impl Drop for OutgoingBatch<'_> {
-    /// Sends everything and delivers the results.
+    /// Sends all remaining frames and delivers the results.
     fn drop(&mut self) {
         self.send_full_frames();
         for (op, result) in self.results.drain(..) {

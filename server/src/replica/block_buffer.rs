@@ -1,4 +1,4 @@
-//! Contents of a block in memory, shared until a thread changes them.
+//! Copy-on-write buffers for the contents of a block, and a free list to recycle them.
 
 use std::hash::{Hash, Hasher};
 use std::ops::{Deref, DerefMut};
@@ -7,16 +7,16 @@ use std::sync::Arc;
 use mcomp_wire::replica::BLOCK_LEN;
 use parking_lot::Mutex;
 
-/// Unused blocks, at most 4 MiB.
+/// Recycled block buffers, at most 4 MiB in total.
 static FREE: FreeList<Arc<AlignedBlock>> = FreeList::new(1024);
 
-/// Aligned, because processors copy faster between aligned addresses. Blocks of a segment have a
-/// larger alignment.
+/// A block's bytes, aligned to a cache line because copies between aligned addresses are faster.
+/// Blocks in a segment are aligned too.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[repr(align(64))]
 struct AlignedBlock([u8; BLOCK_LEN]);
 
-/// Contents of a block. Clones share them.
+/// The contents of a block. Clones share the bytes until one of them is modified.
 #[derive(Clone, Debug)]
 pub(super) struct BlockBuffer {
     source: Source,
@@ -25,14 +25,15 @@ pub(super) struct BlockBuffer {
 #[derive(Clone, Debug)]
 enum Source {
     Own(Arc<AlignedBlock>),
-    /// In the buffer of a received request, from this byte on.
+    /// The contents are borrowed from a request's receive buffer, starting at this offset.
     Received(Arc<Vec<u8>>, u32),
-    /// No contents: they were dropped, or left out.
+    /// There are no contents, because they were omitted or the buffer is being dropped.
     None,
 }
 
 impl BlockBuffer {
-    /// Makes contents with `fill`, which must write all bytes. Before, they have any values.
+    /// Creates a buffer and initializes it with `fill`, which must overwrite every byte because
+    /// recycled buffers contain old data.
     pub(super) fn new(fill: impl FnOnce(&mut [u8; BLOCK_LEN])) -> BlockBuffer {
         let mut bytes = FREE
             .take()
@@ -47,7 +48,7 @@ impl BlockBuffer {
         }
     }
 
-    /// The block in a received request that begins at `at`. Nothing is copied.
+    /// Refers to the block at offset `at` in a request's receive buffer, without copying it.
     pub(super) fn received(request: &Arc<Vec<u8>>, at: usize) -> BlockBuffer {
         assert!(
             at + BLOCK_LEN <= request.len(),
@@ -59,7 +60,7 @@ impl BlockBuffer {
         }
     }
 
-    /// Placeholder for contents that will be replaced. Reading them panics.
+    /// Returns a placeholder for contents that are about to be overwritten. Reading from it panics.
     pub(super) fn left_out() -> BlockBuffer {
         BlockBuffer {
             source: Source::None,
@@ -87,7 +88,7 @@ impl Deref for BlockBuffer {
 }
 
 impl DerefMut for BlockBuffer {
-    /// Copies shared contents first, so the other owners see no change.
+    /// Copies the contents first if they are shared, so that other clones don't see the change.
     fn deref_mut(&mut self) -> &mut [u8; BLOCK_LEN] {
         let own = if let Source::Own(bytes) = &mut self.source {
             Arc::get_mut(bytes)
@@ -127,13 +128,13 @@ impl Drop for BlockBuffer {
     }
 }
 
-/// Up to `max` unused values for reuse.
+/// A pool of up to `max` reusable values.
 ///
-/// A large write allocates memory on one thread and frees it on another, thousands of times.
-/// Allocators are slow at this, because their threads wait for each other.
+/// A large write allocates thousands of buffers on one thread and frees them on another. That
+/// pattern is slow with general-purpose allocators, because the threads contend with each other.
 #[derive(Debug)]
 pub(super) struct FreeList<T> {
-    /// Taken last.
+    /// Leaf lock.
     items: Mutex<Vec<T>>,
     max: usize,
 }
@@ -146,12 +147,12 @@ impl<T> FreeList<T> {
         }
     }
 
-    /// Returns the value that was added last.
+    /// Removes and returns the most recently added value.
     pub(super) fn take(&self) -> Option<T> {
         self.items.lock().pop()
     }
 
-    /// Adds a value, or drops it if there are enough.
+    /// Adds a value, or drops it if the pool is full.
     fn put(&self, item: T) {
         let mut items = self.items.lock();
         if items.len() < self.max {
@@ -164,8 +165,8 @@ impl<T> FreeList<T> {
 }
 
 impl<T> FreeList<Arc<T>> {
-    /// Adds a value if it is not shared. If the last two owners call this at the same time, both
-    /// may find it shared. It is then freed, which does no harm.
+    /// Adds a value if the caller is its last owner. If the last two owners race, both might see it
+    /// as shared, in which case it is simply freed.
     pub(super) fn put_unshared(&self, mut shared: Arc<T>) {
         if Arc::get_mut(&mut shared).is_some() {
             self.put(shared);

@@ -1,5 +1,8 @@
-//! Contents of a replicated block, the operations on them, and their bytes in a segment and in a
-//! frame.
+//! The value that the replicas of a block agree on, the operations that change it, and its
+//! encodings in the segment and on the wire.
+//!
+//! Paxos replicates a *register*, which consists of the block's contents and the results of its
+//! most recent operations. Those results let any replica deduplicate a retry.
 
 use std::sync::Arc;
 
@@ -12,18 +15,20 @@ use mcomp_wire::{Accumulation, AtomicOp};
 
 use super::block_buffer::{BlockBuffer, FreeList};
 
-/// The contents of a block.
+/// A replicated block's data, together with the ownership and fencing state that is replicated with
+/// it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct BlockContents {
     pub(super) bytes: BlockBuffer,
-    /// Entry of the Raft log for which the block was zeroed last. Like the numbers of `fences`, it
-    /// is made by [`log_number`].
+    /// The Raft log entry for which the block was last handed to a new owner. Like the token
+    /// numbers in `fences`, it is tagged with the log's ID by [`log_number`].
     pub(super) generation: u64,
-    /// Whether the last write was to allocated memory. After the free, no program misses such
-    /// bytes.
+    /// Whether the block was part of an allocation when it was last written. If so, its bytes are
+    /// just leftovers once the allocation is freed, and don't prevent removing the server.
     pub(super) was_allocated: bool,
-    /// Last fencing tokens that were used here, the newest first. An operation with a lower token
-    /// of the same lock or lease is rejected, even if a server has accepted it.
+    /// The fencing tokens most recently used on this block, newest first. We reject an operation
+    /// with a lower token for the same lock or lease, even if an out-of-date server has admitted
+    /// it.
     pub(super) fences: [BlockFence; MAX_FENCES],
 }
 
@@ -35,22 +40,26 @@ impl std::fmt::Debug for BlockContents {
     }
 }
 
-/// Operation on a block. The number of the fencing token is 0 if there is none.
+/// An operation on a block, along with what we need to check that it is still allowed.
+/// `fence.number` is 0 if the request has no fencing token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FencedOp {
     pub(super) op: Op,
     pub(super) fence: BlockFence,
-    /// Last entry whose fences the server knew when it checked the request, as [`log_number`] makes
-    /// it. `None` for operations that no fence forbids: those of the servers themselves and of a
-    /// restore.
+    /// The last log entry that the coordinating server had applied when it admitted the request,
+    /// tagged by [`log_number`]. `None` for operations that are exempt from ownership checks,
+    /// namely the servers' own and those of a restore.
     pub(super) known: Option<u64>,
-    /// Whether an allocation has a byte of the block. The coordinator sets this.
+    /// Whether any part of the block is allocated. The coordinator fills this in.
     pub(super) is_allocated: bool,
 }
 
-/// Whether a request was checked against the present owner of a block with this generation; `known`
-/// is as in [`FencedOp`]. Numbers of another log are older: a new log begins only when the earlier
-/// one is lost. A server without a log knows no owner.
+/// Returns whether the server that admitted a request already knew about the block's current owner.
+/// `known` is the last log entry that the server had applied (see [`FencedOp`]), and `generation`
+/// is the entry that assigned the owner.
+///
+/// A `generation` from a different log counts as older, because a new log starts only when the
+/// previous one is lost. A server without a log (`known` is 0) knows of no owner.
 pub(super) fn is_known(known: Option<u64>, generation: u64) -> bool {
     let Some(known) = known else {
         return true;
@@ -59,16 +68,16 @@ pub(super) fn is_known(known: Option<u64>, generation: u64) -> bool {
     generation == 0 || (known > 0 && !has_newer_owner)
 }
 
-/// Operation inside one block.
+/// A modification within a single block. `within` is always a byte offset in the block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Op {
-    /// Writes the whole block.
+    /// Overwrites the whole block.
     Whole(BlockBuffer),
     Patch {
         within: usize,
         bytes: Box<[u8]>,
     },
-    /// Writes several patches in order.
+    /// Writes several byte ranges in order.
     Patches(Vec<(usize, Box<[u8]>)>),
     Accumulate(Box<AccumulatedParts>),
     Fill {
@@ -87,10 +96,12 @@ pub(super) enum Op {
         expected: u128,
         new: u128,
     },
-    /// Changes no bytes, but stores the fencing token. So no earlier holder can write any more.
+    /// Changes no bytes, but records the request's fencing token so that earlier holders can no
+    /// longer write.
     Touch,
-    /// Zeroes bytes that have a new owner since the entry `generation`, or none if the owner gets
-    /// them as they are. Has no effect if this was done before.
+    /// Prepares bytes for the owner that log entry `generation` assigned, by zeroing them. `len` is
+    /// 0 if the owner keeps the existing contents. Idempotent: does nothing if the block was
+    /// already prepared for this entry or a later one.
     Zero {
         within: usize,
         len: usize,
@@ -98,14 +109,14 @@ pub(super) enum Op {
     },
 }
 
-/// All parts of an accumulation that lie in one block, in the order of the request. They may
-/// overlap.
+/// The pieces of an accumulation (an element-wise sum, minimum or maximum) that fall into one
+/// block, in request order. They can overlap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct AccumulatedParts {
     accumulation: Accumulation,
-    /// Offset in the block and length of each part.
+    /// Each piece's offset in the block and its length.
     parts: Vec<(usize, usize)>,
-    /// The operands of all parts in sequence.
+    /// The operands of all pieces, concatenated.
     operands: Vec<u8>,
 }
 
@@ -133,12 +144,13 @@ impl AccumulatedParts {
     }
 }
 
-/// Result of an operation.
+/// The result of applying an operation to a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct BlockOpReply {
     pub(super) previous: u128,
     pub(super) applied: bool,
-    /// The operation was rejected, because a newer fencing token was used here.
+    /// Whether the operation was rejected because a newer fencing token has been used on this
+    /// block.
     pub(super) is_fenced: bool,
 }
 
@@ -152,22 +164,24 @@ impl BlockOpReply {
     }
 }
 
-/// Each new Raft log numbers its entries and fencing tokens from 1. So blocks store these numbers
-/// with the id of the log in the upper 16 bits.
+/// Every new Raft log numbers its entries and fencing tokens from 1 again. To keep them apart,
+/// blocks store these numbers with the log's ID in the upper 16 bits.
 const LOG_SHIFT: u32 = 48;
 
-/// Number of an entry or a fencing token as blocks store it.
+/// Tags a log index or fencing token number with the ID of its log, which is the form that blocks
+/// store.
 pub(super) fn log_number(number: u64, log_id: u64) -> u64 {
     number | (log_id << LOG_SHIFT)
 }
 
-/// Whether a stored number is at least as high as another one of the same log.
+/// Returns whether two tagged numbers belong to the same log and `number` is at least `other`.
 pub(super) fn has_reached(number: u64, other: u64) -> bool {
     (number >> LOG_SHIFT) == (other >> LOG_SHIFT) && number >= other
 }
 
 impl BlockContents {
-    /// Stores a fencing token. Returns false if a newer one of the same lock or lease is stored.
+    /// Records a fencing token. Returns false if the block has already seen a newer token for the
+    /// same lock or lease.
     fn accept_fence(&mut self, new: BlockFence) -> bool {
         if new.number == 0 {
             return true;
@@ -190,7 +204,7 @@ impl BlockContents {
     }
 }
 
-/// Parts of a block that contain a range: a bit for each 64 bytes.
+/// Returns a bitmap of the 64-byte parts of a block that a byte range touches.
 fn parts_of(within: usize, len: usize) -> u64 {
     const PART_LEN: usize = BLOCK_LEN / u64::BITS as usize;
     let from = |part: usize| u64::MAX.unbounded_shl(part as u32);
@@ -202,27 +216,30 @@ impl Object for BlockContents {
     type Output = BlockOpReply;
     type ResultWindow = PackedResults;
 
-    /// An operation with a fencing token may be rejected, and then the previous contents remain.
+    /// Returns whether the operation makes the old contents irrelevant. A write with a fencing
+    /// token doesn't, because it might be rejected.
     fn replaces(FencedOp { op, fence, .. }: &FencedOp) -> bool {
         matches!(op, Op::Whole(_)) && fence.number == 0
     }
 
-    /// A server that is behind would let an earlier owner write.
+    /// Rejects operations from a server that doesn't know the block's current owner yet, since it
+    /// might have admitted a write from the previous owner.
     fn admits(&self, op: &FencedOp) -> bool {
         is_known(op.known, self.generation)
     }
 
-    /// Memory with a new owner accepts no older operation. One of the previous owner may still
-    /// arrive from a frozen server.
+    /// Handing memory to a new owner expires all older operations. Otherwise, a write from the
+    /// previous owner could still arrive from a server that was frozen.
     fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
         matches!(op, Op::Zero { .. }) && reply.applied
     }
 
-    /// Small allocations share a block, and one with a new owner must not expire the operations on
-    /// the others.
+    /// Returns the parts of the block that an operation touches. Small allocations can share a
+    /// block, and reassigning one of them must not expire operations on the others.
     fn parts(FencedOp { op, .. }: &FencedOp) -> u64 {
         match op {
-            // An owner that keeps the contents zeroes nothing, so its range is unknown.
+            // `Zero` has length 0 if the new owner keeps the contents. We don't know its range
+            // then, so we assume the whole block.
             Op::Whole(_) | Op::Touch | Op::Zero { len: 0, .. } => u64::MAX,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
             Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| {
@@ -318,8 +335,8 @@ impl Object for BlockContents {
     }
 }
 
-/// Offsets in the register of a block. Docs: `docs/internals/segment.md`. The two ballots come
-/// first.
+/// Byte offsets in the register that the segment stores for each block, as documented in
+/// `docs/internals/segment.md`. The first 16 bytes hold the promised and the accepted ballot.
 pub(super) const CLOCK: usize = 16;
 pub(super) const EXPIRED_UP_TO: usize = 24;
 pub(super) const GENERATION: usize = 32;
@@ -333,7 +350,8 @@ const EXPIRED_PARTS: usize = ADDED + 8;
 const _: () = assert!(EXPIRED_PARTS + 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
 
-/// Makes the register that a segment stores beside the contents.
+/// Encodes the ballots and everything in `value` except the block's data, as the segment stores
+/// them.
 pub(super) fn to_segment(
     promised: Ballot,
     accepted: Ballot,
@@ -359,8 +377,8 @@ pub(super) fn to_segment(
     bytes
 }
 
-/// Reads the register of [`to_segment`], without the contents. Numbers of results above the maximum
-/// are reduced to it.
+/// Decodes the output of [`to_segment`], which doesn't include the block's data. Out-of-range
+/// result counts are clamped.
 fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
     let number =
         |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
@@ -383,12 +401,12 @@ fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
     }
 }
 
-/// See [`BlockContents::was_allocated`].
+/// Reads [`BlockContents::was_allocated`] from an encoded register.
 pub(super) fn was_allocated(register: &[u8; REGISTER_BYTES]) -> bool {
     register[WAS_ALLOCATED] == 1
 }
 
-/// Makes a register from the bytes of a segment.
+/// Builds a Paxos register from a block's data and its encoded register in the segment.
 pub(super) fn from_segment(
     bytes: BlockBuffer,
     register: &[u8; REGISTER_BYTES],
@@ -396,7 +414,7 @@ pub(super) fn from_segment(
     with_contents(bytes, &parse_register(register))
 }
 
-/// Calls `visit` with a register in the form of a frame.
+/// Calls `visit` with the wire representation of `register`.
 pub(super) fn with_value<T>(
     register: &Register<BlockContents>,
     visit: impl FnOnce(BlockValue<'_>) -> T,
@@ -407,7 +425,7 @@ pub(super) fn with_value<T>(
         fences,
         ..
     } = *register.object();
-    // The contents of an unused block are left out. In a new cluster this is true of most blocks.
+    // We omit the data of a block that was never written, which is most blocks in a new cluster.
     let is_new = register.clock() == 0 && generation == 0;
     visit(BlockValue {
         clock: register.clock(),
@@ -423,7 +441,7 @@ pub(super) fn with_value<T>(
     })
 }
 
-/// Makes a register from the form of a frame.
+/// Builds a Paxos register from its wire representation.
 pub(super) fn from_value(value: &BlockValue<'_>) -> Register<BlockContents> {
     with_contents(
         BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN])),
@@ -461,7 +479,8 @@ fn origin_of(value: &BlockValue<'_>) -> Origin {
     }
 }
 
-/// The parts that the history records of a value with this ballot.
+/// Extracts what the operation history needs to record about a value that was proposed with
+/// `ballot`.
 pub(super) fn proposal_of<'a>(
     ballot: Ballot,
     value: &BlockValue<'a>,
@@ -475,7 +494,8 @@ pub(super) fn proposal_of<'a>(
     }
 }
 
-/// The step of a value with this ballot, in the form of a frame.
+/// Returns the wire representation of the history record (the *step*) for a value that was proposed
+/// with `ballot`. It includes only the results that this value added.
 pub(super) fn to_step<'a>(ballot: Ballot, value: &BlockValue<'a>) -> BlockStep<'a> {
     let new = proposal_of(ballot, value).with_new_results();
     let older_len = value.results.len() - new.results.len() * OpResult::LEN;
@@ -487,7 +507,7 @@ pub(super) fn to_step<'a>(ballot: Ballot, value: &BlockValue<'a>) -> BlockStep<'
     }
 }
 
-/// Makes a proposal from the form of [`to_step`].
+/// Converts the output of [`to_step`] back to a proposal.
 pub(super) fn from_step<'a>(
     ballot: Ballot,
     step: &BlockStep<'a>,
@@ -506,16 +526,17 @@ pub(super) fn from_step<'a>(
     }
 }
 
-/// Unused memory for results, at most half a MiB.
+/// Recycled result buffers, at most half a MiB in total.
 static FREE: FreeList<Arc<ResultBytes>> = FreeList::new(1024);
 
-/// Results of the last operations on a block, the oldest first, in the bytes that segments and
-/// frames contain. So a write only compares ids, and converts nothing. Clones share the bytes until
-/// one of them changes. `None` if there are no results.
+/// The results of a block's most recent operations, oldest first, or `None` if there are none.
+///
+/// We keep them in the encoding that the segment and the wire use, so a write only has to compare
+/// IDs and never converts them. Clones share the bytes until one of them is modified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PackedResults(Option<Arc<ResultBytes>>);
 
-/// Invariant: `len` is a positive multiple of [`OpResult::LEN`], and all bytes after it are 0.
+/// Invariant: `len` is a positive multiple of [`OpResult::LEN`], and the rest of `all` is zero.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct ResultBytes {
     len: usize,
@@ -523,7 +544,8 @@ struct ResultBytes {
 }
 
 impl PackedResults {
-    /// Copies results from the bytes of [`PackedResults::bytes`], or from checked bytes of a frame.
+    /// Copies encoded results, which must come from [`PackedResults::bytes`] or from a validated
+    /// frame.
     pub(super) fn copied(bytes: &[u8]) -> PackedResults {
         let mut copied = PackedResults::default();
         if !bytes.is_empty() {
@@ -538,7 +560,7 @@ impl PackedResults {
         self.0.as_ref().map_or(&[], |bytes| &bytes.all[..bytes.len])
     }
 
-    /// Returns the results in unshared memory.
+    /// Returns the results for modification, copying them first if they are shared.
     fn make_own(&mut self) -> &mut ResultBytes {
         if self
             .0
@@ -574,7 +596,7 @@ impl Drop for PackedResults {
     }
 }
 
-/// Encodes a result as segments and frames contain it.
+/// Encodes an operation's result for the segment or the wire.
 pub(super) fn packed(id: OpId, reply: BlockOpReply) -> [u8; OpResult::LEN] {
     let BlockOpReply {
         previous,
@@ -591,7 +613,7 @@ pub(super) fn packed(id: OpId, reply: BlockOpReply) -> [u8; OpResult::LEN] {
     .emit()
 }
 
-/// Decodes the results of [`packed`].
+/// Decodes a sequence of results that were encoded by [`packed`].
 pub(super) fn unpacked_results(
     bytes: &[u8],
 ) -> impl ExactSizeIterator<Item = (OpId, BlockOpReply)> {
@@ -626,7 +648,7 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
         let session = id.session.to_le_bytes();
         let number = id.number.to_le_bytes();
         let (kept, _) = self.bytes().as_chunks::<{ OpResult::LEN }>();
-        // The number is compared first, because it differs more often.
+        // Compare the number first, because it is more likely to differ than the session.
         let found = kept
             .iter()
             .find(|bytes| bytes[8..16] == number && bytes[..8] == session)?;

@@ -1,7 +1,7 @@
-//! Data requests on replicated blocks, split into one operation for each block.
+//! Executes data requests on replicated memory by splitting them into one operation per block.
 //!
-//! Each block of a request is changed atomically, and independently of the others, as without
-//! replicas. Operations that do not depend on each other go through the same rounds.
+//! As without replicas, each block changes atomically but independently of the others. Operations
+//! that don't depend on each other run their Paxos rounds concurrently.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -26,28 +26,29 @@ use super::throttle::{Admitted, FEW};
 use super::{BlockOp, OP_TIMEOUT, Replicas};
 use crate::memory::{self, CheckItem, RequestError};
 
-/// Maximum number of blocks in one group of rounds: those of a request with the longest payload.
+/// Maximum number of blocks whose operations we run concurrently for one request. This is as many
+/// as the largest payload can touch.
 pub(super) const MAX_BLOCKS: usize = limits::MAX_PAYLOAD / BLOCK_LEN + 1;
 
-/// The part of a range that lies in one block.
+/// The part of an address range that falls into one block.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockPart {
     pub(super) block: u64,
-    /// Offset in the block.
+    /// The part's offset in the block.
     pub(super) within: usize,
     pub(super) len: usize,
-    /// Offset in the range.
+    /// The part's offset in the address range.
     skip: usize,
 }
 
-/// Operations of a write that was checked, and has not begun.
+/// A write that has been validated and split into block operations, but not yet started.
 #[derive(Debug)]
 pub(crate) struct PreparedWrite {
     kind: Kind,
     ops: Vec<(u64, BlockOp)>,
 }
 
-/// Results of a write.
+/// The per-block results of a write.
 #[derive(Debug)]
 pub(crate) struct WriteResult {
     kind: Kind,
@@ -55,15 +56,15 @@ pub(crate) struct WriteResult {
 }
 
 impl WriteResult {
-    /// Appends the body of the reply.
+    /// Appends the reply body to `out`, or returns the error if the write failed.
     pub(crate) fn emit(&self, out: &mut Vec<u8>) -> Result<(), RequestError> {
         emit_write_result(self.kind, &self.results, out)
     }
 }
 
-/// Whether all operations of a request can go through the same rounds. In the other kinds, later
-/// parts depend on earlier ones, or the reply is not made from single blocks, or the request may
-/// have to wait before it begins.
+/// Returns whether we can start all block operations of a request at once and build the reply
+/// directly from their results. Other requests have steps that depend on each other, need
+/// post-processing, or might be throttled before they start.
 pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     match request {
         Request::WriteV(ranges, _) => ranges.iter().len() <= FEW,
@@ -84,8 +85,8 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
 }
 
 impl Replicas {
-    /// Executes a request and appends the body of its reply. After an error `out` may contain a
-    /// part of a reply.
+    /// Executes a request and appends the reply body to `out`. On error, `out` can be left with a
+    /// partial reply.
     pub(crate) fn execute(
         &self,
         request: &Request<'_>,
@@ -169,14 +170,16 @@ impl Replicas {
         }
     }
 
-    /// Waits until a request with so many ranges or items, and blocks, may begin.
+    /// Throttles a request that is scattered over many ranges (or batch items) and blocks. Fails if
+    /// it can't start in time.
     fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
         self.throttle
             .admit(ranges, blocks, Instant::now() + OP_TIMEOUT)
             .ok_or_else(unavailable)
     }
 
-    /// Begins a write of received bytes. Whole blocks stay in the buffer until they are stored.
+    /// Starts writing the bytes at `received[data]` to `addr`. Whole blocks aren't copied; they
+    /// keep the receive buffer alive until they are stored.
     pub(crate) fn begin_write(
         &self,
         addr: u64,
@@ -202,12 +205,13 @@ impl Replicas {
         Ok(self.start_ops(membership, ops, deadline))
     }
 
-    /// Waits for the end of a write.
+    /// Waits for a write started by [`Replicas::begin_write`] to finish.
     pub(crate) fn end_write(&self, started: StartedOps) -> Result<(), RequestError> {
         write_result(&self.wait(started)).map(drop)
     }
 
-    /// Checks a write and makes its operations. [`is_one_round`] must hold.
+    /// Validates a write and splits it into block operations. The request must satisfy
+    /// [`is_one_round`].
     pub(crate) fn prepare(
         &self,
         request: &Request<'_>,
@@ -220,8 +224,8 @@ impl Replicas {
         })
     }
 
-    /// Begins a prepared write. The thread that learns the last result calls `then`, which must not
-    /// block.
+    /// Starts a prepared write without waiting for it. The thread that receives the last result
+    /// calls `then`, which must not block.
     pub(crate) fn begin(
         &self,
         write: PreparedWrite,
@@ -233,9 +237,10 @@ impl Replicas {
         });
     }
 
-    /// Stores the fencing token of a request in all blocks that it reads. Afterwards, an earlier
-    /// holder cannot write to them, even through a server that has not applied the new token.
-    /// Written blocks get the token with the write.
+    /// Records the request's fencing token in every block that it reads. After that, an earlier
+    /// holder of the lock or lease can't write to those blocks, even through a server that hasn't
+    /// heard of the new token yet. Blocks that the request writes get the token with the write
+    /// itself.
     fn store_fence(&self, request: &Request<'_>, requester: Requester) -> Result<(), RequestError> {
         let mut blocks = Vec::new();
         for (addr, len) in request.access().reads.iter() {
@@ -253,7 +258,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Makes the operations of a vectored write, or of a request for which [`is_one_round`] holds.
+    /// Splits a request into block operations. It must be a vectored write or satisfy
+    /// [`is_one_round`].
     fn block_ops(
         &self,
         request: &Request<'_>,
@@ -266,7 +272,8 @@ impl Replicas {
                 .map(|part| (part.block, BlockOp::Read))
                 .collect()),
             Request::WriteV(ranges, data) => {
-                // All writes to one block are one operation, because they share a retry id.
+                // We must merge all writes to the same block into one operation. They share a retry
+                // ID, so separate operations would be discarded as duplicates.
                 let mut ops = Vec::new();
                 let mut places = HashMap::new();
                 let mut rest = data;
@@ -307,8 +314,8 @@ impl Replicas {
         }
     }
 
-    /// Sorts the parts of an accumulation by block. Those of one block are one operation, because
-    /// they share a retry id.
+    /// Groups the pieces of an accumulation by block. Each block must get a single operation,
+    /// because the pieces share a retry ID and would otherwise be discarded as duplicates.
     fn accumulated_parts(
         &self,
         accumulation: Accumulation,
@@ -339,7 +346,7 @@ impl Replicas {
         Ok(blocks)
     }
 
-    /// Appends the bytes of some parts.
+    /// Reads `parts` and appends their bytes to `out`.
     fn append(
         &self,
         parts: &[BlockPart],
@@ -352,8 +359,8 @@ impl Replicas {
         })
     }
 
-    /// Reads parts and passes their bytes to `visit` in order, until it returns false. Consecutive
-    /// parts of one block share a read.
+    /// Reads `parts` and passes their bytes to `visit` in order, stopping early if it returns
+    /// false. Consecutive parts of the same block share one read.
     fn for_each_part(
         &self,
         parts: &[BlockPart],
@@ -398,8 +405,11 @@ impl Replicas {
         Ok(())
     }
 
-    /// Copies in steps of a megabyte. Towards higher addresses it begins at the end, as `memmove`
-    /// does. No two steps write to one block, because there they would be one operation.
+    /// Copies a range in steps of one megabyte. Like `memmove`, we go backwards if the destination
+    /// is above the source, so the ranges can overlap.
+    ///
+    /// Steps are aligned to the destination's blocks. If two steps wrote to the same block, the
+    /// second would be discarded as a retry of the first.
     fn copy(&self, from: u64, to: u64, len: u64, requester: Requester) -> Result<(), RequestError> {
         self.parts(from, len)?;
         self.parts(to, len)?;
@@ -424,7 +434,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Splits a range into blocks. Fails unless this server has a replica of each.
+    /// Splits an address range at block boundaries. Fails unless this server has a replica of every
+    /// block.
     pub(super) fn parts(&self, addr: u64, len: u64) -> Result<Vec<BlockPart>, RequestError> {
         let space = Space::new(self.part * BLOCK_SIZE, self.servers())
             .expect("a checked config has a space");
@@ -458,8 +469,8 @@ impl Replicas {
         Ok(parts)
     }
 
-    /// Executes the items of a batch in order. Consecutive items go through the same rounds, unless
-    /// one reads a block that another writes.
+    /// Executes the items of a batch in order. We run consecutive items concurrently, unless one of
+    /// them reads a block that another writes.
     fn batch(
         &self,
         batch: BatchItems<'_>,
@@ -494,7 +505,8 @@ impl Replicas {
         self.run_group(&mut group, requester, &mut message_bytes, out);
     }
 
-    /// Runs the operations of a group and appends the replies to its items.
+    /// Runs the operations of `group` concurrently, appends a reply for each item, and empties the
+    /// group.
     fn run_group(
         &self,
         group: &mut ItemGroup<'_>,
@@ -532,8 +544,9 @@ impl Replicas {
         }
     }
 
-    /// Appends the ballots of this server's replicas of a range, and their bytes if the client
-    /// wants them. The client reads from a majority itself: see [`mcomp_quorum::is_chosen`].
+    /// Replies with the accepted ballots of our own replicas of a range, and optionally their
+    /// bytes. This is for clients that do a quorum read themselves; see
+    /// [`mcomp_quorum::is_chosen`].
     fn read_replica(
         &self,
         addr: u64,
@@ -554,7 +567,7 @@ impl Replicas {
                 return Err(unavailable());
             };
             let replica = self.local_replica(&membership, me, block);
-            // The ballot must belong to the bytes.
+            // Lock the shard, so that the ballot and the bytes belong to the same value.
             let _shard = self.shard(block).lock();
             if !replica.votes() {
                 return Err(unavailable());
@@ -578,22 +591,22 @@ impl Replicas {
     }
 }
 
-/// Items of a batch that go through the same rounds.
+/// Consecutive items of a batch whose operations run concurrently.
 #[derive(Default)]
 struct ItemGroup<'a> {
-    /// Each with its operations, or the error that prevents them.
+    /// Each item, with either its range in `ops` or the error that keeps it from running.
     items: Vec<(Request<'a>, Result<Range<usize>, RequestError>)>,
     ops: Vec<(u64, BlockOp)>,
-    /// Blocks of the operations, and whether they are written.
+    /// The blocks that `ops` touches, and whether each one is written.
     blocks: HashMap<u64, bool>,
-    /// Whether the client must resend an item of an earlier group. No later item may overtake it,
-    /// so all are rejected.
+    /// Whether an item of an earlier group failed and has to be resent by the client. We then
+    /// reject all later items too, to preserve their order.
     is_rejected: bool,
 }
 
 impl<'a> ItemGroup<'a> {
-    /// Whether the next item must wait for the group: the group would be too large, or one of them
-    /// reads a block that the other writes.
+    /// Returns whether an item with these operations must wait for the next group, either because
+    /// this group would get too large or because one side reads a block that the other writes.
     fn conflicts_with(&self, ops: &[(u64, BlockOp)]) -> bool {
         let is_conflict = |(block, op): &(u64, BlockOp)| {
             self.blocks
@@ -625,7 +638,7 @@ fn is_same_block(a: &BlockPart, b: &BlockPart) -> bool {
     a.block == b.block
 }
 
-/// Makes the operation with which a request changes one of its blocks.
+/// Builds the operation that applies a write request to one of its blocks.
 fn write_op(request: &Request<'_>, part: &BlockPart, requester: Requester) -> (u64, BlockOp) {
     let BlockPart {
         block,
@@ -665,8 +678,7 @@ fn write_op(request: &Request<'_>, part: &BlockPart, requester: Requester) -> (u
     (block, requester.write(op))
 }
 
-/// Adds bytes to an operation that writes to a block. They are written after those that it has
-/// already.
+/// Adds another byte range to a block's write operation. It is applied after the existing ones.
 fn add_patch(op: &mut BlockOp, within: usize, patch: Box<[u8]>) {
     let BlockOp::Write(_, FencedOp { op, .. }) = op else {
         unreachable!("a vectored write only writes")
@@ -687,7 +699,7 @@ fn add_patch(op: &mut BlockOp, within: usize, patch: Box<[u8]>) {
     }
 }
 
-/// Appends the reply to an item of a batch. `execute` appends its body.
+/// Appends the reply for one batch item, whose body is produced by `execute`.
 fn emit_item(
     request: &Request<'_>,
     message_bytes: &mut usize,
@@ -701,7 +713,7 @@ fn emit_item(
     });
 }
 
-/// Appends the body of the reply to a request for which [`is_one_round`] holds.
+/// Appends the reply body for a request that satisfies [`is_one_round`].
 fn emit_result(
     request: &Request<'_>,
     requester: Requester,
@@ -722,7 +734,7 @@ fn emit_result(
     Ok(())
 }
 
-/// Appends the body of the reply to a write.
+/// Appends the reply body for a write. Only atomic operations have one.
 fn emit_write_result(
     kind: Kind,
     results: &[BlockOpResult],
@@ -765,8 +777,9 @@ fn contents_of(
     }
 }
 
-/// Combines the results of a write. If all blocks were written, returns the last reply. If none
-/// was, the write had no effect. Otherwise the outcome is unknown.
+/// Combines the per-block results of a write. If every block was written, returns the last block's
+/// reply. If none was, the error says that the write had no effect. In all other cases, the error
+/// says that the outcome is unknown.
 fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, RequestError> {
     let mut last = None;
     let mut is_written = false;
@@ -774,7 +787,8 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
     let mut is_missing = false;
     let mut is_fenced = false;
     let mut is_behind = false;
-    // Set if a retry id has expired.
+    // Set to the highest block clock if the request's retry ID has expired, so that the client can
+    // pick a newer ID.
     let mut clock = None;
     for result in results {
         match result {
@@ -821,7 +835,8 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
     }
 }
 
-/// Error of a server that has not applied the entry by which the memory got its present owner.
+/// Returns the error for when this server hasn't yet applied the log entry that gave the memory its
+/// current owner.
 fn behind() -> RequestError {
     let message = "this server does not know the newest owner of this memory yet, and has done \
                    nothing: try another replica";
@@ -835,7 +850,8 @@ pub(super) fn unavailable() -> RequestError {
     )
 }
 
-/// Converts the error of a later part of a request, whose earlier parts were executed.
+/// Changes an error's status to "outcome unknown", because earlier parts of the request have
+/// already been executed.
 fn partly_done(error: RequestError) -> RequestError {
     let message = format!(
         "{}; an earlier part of the request was executed",

@@ -1,7 +1,7 @@
-//! A frame for another replica, until it is sent.
+//! Builds the network frames that carry messages to other replicas.
 //!
-//! The contents of many blocks are not copied into the frame. They stay where they are, shared with
-//! frames for other servers, and the kernel takes them from there.
+//! For large requests, we don't copy block contents into the frame. The frames for all replicas
+//! share the same buffers, and we pass those to the kernel with vectored IO.
 
 use std::io::IoSlice;
 
@@ -14,26 +14,29 @@ use super::FRAME_OVERHEAD;
 use super::block_buffer::BlockBuffer;
 use super::block_contents::to_step;
 
-/// A frame that may still grow.
+/// A frame under construction.
 #[derive(Debug, Default)]
 pub(super) struct OutgoingFrame {
-    /// Room for the header, the envelope, the messages, and at last the MAC.
+    /// The frame's own bytes: space for the header, then the envelope, the messages, and finally
+    /// the MAC.
     bytes: Vec<u8>,
-    /// Shared contents, each with the offset in `bytes` before which it belongs. The offsets rise.
+    /// Block contents that aren't copied into `bytes`, each with the offset in `bytes` at which it
+    /// is inserted when sending. Sorted by offset.
     shared: Vec<(usize, BlockBuffer)>,
-    /// Whether messages refer to contents in this server's segment, where the receiver reads them.
+    /// Whether the messages omit block contents, because the receiver is on this machine and reads
+    /// them directly from our segment.
     refers_to_segment: bool,
-    /// Number of such contents.
+    /// Number of blocks that the receiver will read from our segment.
     referred: usize,
 }
 
-/// The frames that grow for the receivers of a batch. These are a few neighbours, so a list is the
-/// fastest map.
+/// The frame under construction for each destination server. There are only a few destinations, so
+/// a linear search is faster than a map.
 #[derive(Debug, Default)]
 pub(super) struct FramesByServer(Vec<(u32, OutgoingFrame)>);
 
 impl FramesByServer {
-    /// The frame for a server. It is empty at first.
+    /// Returns the frame for `server`, adding an empty one if necessary.
     pub(super) fn to(&mut self, server: u32) -> &mut OutgoingFrame {
         let at = self
             .0
@@ -46,14 +49,14 @@ impl FramesByServer {
         &mut self.0[at].1
     }
 
-    /// Takes all frames that were begun.
+    /// Removes all frames, and yields those that aren't empty.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = (u32, OutgoingFrame)> {
         self.0.drain(..).filter(|(_, frame)| !frame.is_empty())
     }
 }
 
 impl OutgoingFrame {
-    /// Makes a frame with room for `room` bytes of messages.
+    /// Starts a frame, reserving `room` bytes for messages.
     pub(super) fn new(envelope: &Envelope, room: usize) -> OutgoingFrame {
         let mut bytes = Vec::with_capacity(FRAME_OVERHEAD + room);
         begin_frame(&mut bytes);
@@ -64,8 +67,8 @@ impl OutgoingFrame {
         }
     }
 
-    /// Makes a frame with room for the messages of `count` blocks, whose contents are shared, or
-    /// read from the segment.
+    /// Starts a frame for `count` blocks whose contents won't be copied into it, because they are
+    /// either shared or read from our segment by the receiver.
     pub(super) fn for_blocks(
         envelope: &Envelope,
         count: usize,
@@ -80,7 +83,7 @@ impl OutgoingFrame {
         }
     }
 
-    /// Whether the frame was not begun.
+    /// Returns whether this is still a default value, without even a header.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -93,8 +96,8 @@ impl OutgoingFrame {
         self.bytes.len() + self.shared.len() * BLOCK_LEN
     }
 
-    /// Length of the frame with the contents that the receiver reads from the segment. They are
-    /// work for it as well.
+    /// Returns the frame's length plus the block contents that the receiver reads from our segment,
+    /// as a measure of how much work the frame causes.
     pub(super) fn weight(&self) -> usize {
         self.len() + self.referred * BLOCK_LEN
     }
@@ -103,7 +106,7 @@ impl OutgoingFrame {
         message.emit(&mut self.bytes);
     }
 
-    /// Adds a message without copying `contents`, which are those of the message.
+    /// Adds a message without copying its block contents, which the caller passes as `contents`.
     pub(super) fn push_sharing(&mut self, message: &BlockMessage<'_>, contents: &BlockBuffer) {
         if self.refers_to_segment {
             self.referred += 1;
@@ -114,8 +117,8 @@ impl OutgoingFrame {
         }
     }
 
-    /// Adds the header and the MAC. The frame must be the next one that is sent over the
-    /// connection.
+    /// Fills in the header and appends the MAC. This frame must be the next one sent on
+    /// `connection`.
     pub(super) fn finish(&mut self, connection: &mut Connection, number: u64) {
         let header = connection.header(Kind::Replicas, number);
         if self.shared.is_empty() {
@@ -129,7 +132,7 @@ impl OutgoingFrame {
         self.bytes.extend(mac.iter().flatten());
     }
 
-    /// All bytes in order.
+    /// Calls `visit` with each slice of the frame, in the order in which they are sent.
     fn for_each_part<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         let mut from = 0;
         for (at, contents) in &self.shared {
@@ -141,7 +144,8 @@ impl OutgoingFrame {
     }
 }
 
-/// Converts a message with a value into one that refers to the value in this server's segment.
+/// Converts an `Accept` message into one that tells the receiver to read the value from our
+/// segment. Other messages are unchanged.
 fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
     let word = match message.word {
         ReplicaMessage::Accept(ballot, value) => {
@@ -156,7 +160,8 @@ fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
     BlockMessage { word, ..message }
 }
 
-/// Calls `send` with the bytes of frames. Usually there is one frame in one piece.
+/// Calls `send` with the bytes of `frames` as IO slices. The common case of a single contiguous
+/// frame needs no allocation.
 pub(super) fn with_slices<T>(
     frames: &[OutgoingFrame],
     send: impl FnOnce(&mut [IoSlice<'_>]) -> T,

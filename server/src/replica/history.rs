@@ -1,12 +1,17 @@
-//! Steps of the last operations on all blocks, by which a coordinator recognizes a repeated
-//! operation.
+//! The history of recent operations, which lets a coordinator deduplicate a retry even after the
+//! block itself has dropped the result.
 //!
-//! Each shard fills a page of steps under its own lock. Full pages belong to one queue for the
-//! whole server, which drops the oldest. So the memory is bounded, and one busy block can use all
-//! of it. `mcomp_quorum::Steps` has the rules.
+//! For every value that we propose or receive, we record a *step*: its ballot, the ballot of the
+//! value that it was derived from, and the new results. A search follows these steps back through a
+//! value's ancestors; see `mcomp_quorum::Steps`.
 //!
-//! A history has gaps, for example from the time of a restart. Shortcuts of other replicas lead
-//! across them.
+//! Each shard fills a page of steps under its own lock. Full pages go into a single server-wide
+//! queue, which evicts the oldest. This bounds the total memory while allowing one hot block to use
+//! all of it.
+//!
+//! A history can have *gaps*, for example where the server was down. Another replica that has the
+//! missing steps can send us a *shortcut*, which summarizes them for one operation (see
+//! `shortcut`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -16,30 +21,32 @@ use parking_lot::Mutex;
 
 use super::block_contents::BlockOpReply;
 
-/// Maximum number of steps and of results in a page. It then has 26 KiB.
+/// Maximum number of steps, and of results, in a history page. A full page takes 26 KiB.
 pub(super) const PAGE_SIZE: usize = 256;
-/// Number of full pages of a server: 26 MiB, for about 250,000 operations.
+/// Maximum number of full history pages per server. They take 26 MiB and cover about 250,000
+/// operations.
 pub(super) const MAX_PAGES: usize = 1024;
-/// Full pages of a shard that are searched for the first attempt of a request. A client with a slow
-/// clock would otherwise cause a long search with each request.
+/// For a request's first attempt, we search only this many of the shard's full pages. Otherwise, a
+/// client whose clock is behind would cause a long search with every request.
 pub(super) const RECENT_PAGES: usize = 8;
-/// Maximum number of shortcuts of a shard: about 256 KiB. All are dropped at once, because each is
-/// needed only for a moment.
+/// Maximum number of shortcuts per shard, about 256 KiB. At the limit we simply drop them all,
+/// since each is needed only briefly.
 const MAX_SHORTCUTS: usize = 2048;
 
 pub(super) type Page = Steps<BlockOpReply>;
 
-/// Full pages of all shards, the oldest first. The lock is taken last.
+/// The full history pages of all shards, oldest first. Leaf lock.
 pub(super) type FullPages = Mutex<VecDeque<Arc<Page>>>;
 
-/// Steps of the blocks of one shard.
+/// The history of recent operations on one shard's blocks.
 #[derive(Debug, Default)]
 pub(super) struct History {
     open: Page,
-    /// Full pages of this shard, the oldest first. The first ones may have been dropped.
+    /// This shard's full pages, oldest first. The server-wide queue owns them, and might already
+    /// have evicted the oldest.
     full: VecDeque<Weak<Page>>,
     all: Arc<FullPages>,
-    /// Shortcuts of other replicas, by block and gap.
+    /// Other replicas' summaries of steps that are missing from our history, by block and gap.
     shortcuts: BTreeMap<(u64, Gap), Shortcut<BlockOpReply>>,
 }
 
@@ -51,7 +58,7 @@ impl History {
         }
     }
 
-    /// Records the step of a proposal.
+    /// Records a proposed value in the history.
     #[inline]
     pub(super) fn record(
         &mut self,
@@ -64,8 +71,9 @@ impl History {
         }
     }
 
-    /// Keeps the shortcut of another replica, unless it leads less far than a known one. It must
-    /// lead to a lower ballot, so that each search ends.
+    /// Stores another replica's shortcut across a gap in our history, unless we already have one
+    /// that reaches at least as far back. A shortcut must lead to a lower ballot, which guarantees
+    /// that searches terminate.
     pub(super) fn add_shortcut(&mut self, block: u64, gap: Gap, shortcut: Shortcut<BlockOpReply>) {
         let reached = self
             .shortcuts
@@ -80,7 +88,8 @@ impl History {
         self.shortcuts.insert((block, gap), shortcut);
     }
 
-    /// Searches all pages, and takes the shortcuts across their gaps.
+    /// Searches the whole history for an operation, using other replicas' shortcuts to cross any
+    /// gaps.
     pub(super) fn search(
         &self,
         block: u64,
@@ -90,7 +99,8 @@ impl History {
         loop {
             let recalled = self.search_pages(block, search, usize::MAX);
             let gap = search.gap();
-            // A forged step may lead back to a gap.
+            // A forged step could lead us in a circle, so continue only if this gap is older than
+            // the previous one.
             let is_earlier = last_gap.is_none_or(|last| gap < last);
             last_gap = Some(gap);
             if recalled != Recalled::Unknown || !is_earlier {
@@ -105,7 +115,8 @@ impl History {
         }
     }
 
-    /// Searches the open page, and at most `pages` full ones.
+    /// Searches the page that is currently being filled, and then at most `pages` full pages,
+    /// newest first.
     pub(super) fn search_pages(
         &self,
         block: u64,
@@ -118,8 +129,8 @@ impl History {
         found.unwrap_or(Recalled::Unknown)
     }
 
-    /// Adds the open page to the full ones. The next page reuses the memory of the one that is
-    /// dropped.
+    /// Moves the current page to the queue of full pages. If that evicts the oldest page, we reuse
+    /// its memory for the next one.
     #[cold]
     pub(super) fn close_page(&mut self) {
         if self.open.size() == 0 {

@@ -1,9 +1,9 @@
-//! File that takes the history of the blocks from a stopped server to the next one with the same
-//! memory.
+//! Saves the history of recent operations at shutdown, and loads it when a server restarts on the
+//! same segment.
 //!
-//! Without it, no server would know the last results after a restart of all of them. The file is
-//! not synced, because the memory does not survive a power loss either. A missing or damaged file
-//! only shortens the history. `docs/internals/segment.md` describes the bytes.
+//! Without this, restarting all servers would leave none of them able to deduplicate older retries.
+//! We don't sync the file, because the memory wouldn't survive a power loss either. A missing or
+//! damaged file merely shortens the history. `docs/internals/segment.md` describes the format.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
@@ -19,13 +19,13 @@ use super::block_contents::{BlockOpReply, from_step, packed};
 use super::history::{MAX_PAGES, PAGE_SIZE, Page};
 
 const MAGIC: &[u8; 8] = b"MCOMPHI1";
-/// Bytes of a step before its results.
+/// Encoded size of one history record, excluding its results.
 const STEP_LEN: usize = 5 * 8 + 1;
 /// Maximum size of the file.
 const MAX_BYTES: usize = MAX_PAGES * PAGE_SIZE * (STEP_LEN + OpResult::LEN);
 
 impl Replicas {
-    /// Writes the history to its file. The server must have stopped.
+    /// Writes the history to its file. Call this only after the server has stopped.
     pub(crate) fn save_history(&self) {
         for shard in &self.shards {
             shard.lock().history.close_page();
@@ -43,7 +43,7 @@ impl Replicas {
         }
     }
 
-    /// Reads the history of the previous server, and removes its file.
+    /// Loads the history that was saved at the last shutdown, and deletes the file.
     pub(super) fn load_history(&self) {
         let path = &self.history_path;
         if path.symlink_metadata().is_err() {
@@ -51,13 +51,14 @@ impl Replicas {
         }
         match read(path) {
             Ok(bytes) => {
-                // The file of another memory has other ballots.
+                // Ignore a file that was saved for a different segment, since its ballots refer to
+                // other values.
                 let mut steps = bytes
                     .strip_prefix(&self.head_of_history()[..])
                     .unwrap_or_default();
                 while let Some((block, proposal)) = parse_step(&mut steps) {
-                    // The address of a removed server may return, with the same ballots for other
-                    // values.
+                    // Skip the blocks of a removed server. If a new server takes over those
+                    // addresses, it will reuse the same ballots for different values.
                     if self.home(block).is_some() {
                         self.shard(block).lock().history.record(block, proposal);
                     }
@@ -71,7 +72,7 @@ impl Replicas {
                 );
             }
         }
-        // A file that remains does no harm, because its steps stay true.
+        // Failing to delete the file is harmless, because its records never become wrong.
         let _ = std::fs::remove_file(path);
     }
 
@@ -96,7 +97,7 @@ fn write(path: &Path, head: &[u8], pages: &[Arc<Page>]) -> io::Result<()> {
     file.flush()
 }
 
-/// Returns the bytes before the checksum.
+/// Reads the file, verifies the trailing checksum, and returns the bytes before it.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open_own(path, OFlags::empty())?
@@ -137,7 +138,8 @@ fn emit_step(block: u64, proposal: &Proposal<&[(OpId, BlockOpReply)]>, out: &mut
     }
 }
 
-/// Takes the first step from `bytes`. Returns `None` unless there is a valid one.
+/// Parses one history record and advances `bytes` past it. Returns `None` if there is no valid
+/// record.
 fn parse_step<'a>(
     bytes: &mut &'a [u8],
 ) -> Option<(

@@ -1,14 +1,16 @@
-//! The failure detector of the replicas, and the pace of its heartbeats.
+//! The failure detector for replicas, which also decides how often we send heartbeats.
 //!
-//! Two neighbours exchange heartbeats slowly while they are idle, and quickly during rounds. A
-//! neighbour is suspected after a silence of several heartbeats. Suspicion only decides which
-//! replicas are asked first, so all accesses are Relaxed.
+//! Two servers that share blocks (*neighbours*) exchange heartbeats slowly while idle, and quickly
+//! while they run Paxos rounds. We suspect a neighbour after it has missed several heartbeats.
+//! Suspicion only affects which replicas we prefer to ask, never correctness, so all atomics are
+//! `Relaxed`.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-/// Interval of heartbeats, and the silence after which a neighbour is suspected.
+/// How often we send heartbeats, and how long we go without hearing from a server before suspecting
+/// that it is down.
 struct Pace {
     heartbeat: Duration,
     suspect_after: Duration,
@@ -22,22 +24,23 @@ const IN_ROUNDS: Pace = Pace {
     heartbeat: Duration::from_millis(50),
     suspect_after: Duration::from_millis(300),
 };
-/// Heartbeats without another message after which two neighbours are idle.
+/// After this many heartbeats without any other message, we switch to the idle pace.
 const QUIET_HEARTBEATS: u64 = 10;
 
-/// State of one neighbour.
+/// The failure detector's state for one other server.
 #[derive(Debug)]
 pub(super) struct Liveness {
     began: Instant,
-    /// Time from which the neighbour is suspected, in microseconds since `began`.
+    /// When we start suspecting the server unless we hear from it again, in microseconds since
+    /// `began`.
     overdue_at_us: AtomicU64,
     is_in_rounds: AtomicBool,
-    /// Heartbeats that were sent since the last other message.
+    /// Number of heartbeats that we have sent since our last real message.
     quiet_heartbeats: AtomicU64,
 }
 
 impl Liveness {
-    /// An idle neighbour that has just been heard.
+    /// Starts out idle, as if we had just heard from the server.
     pub(super) fn new(now: Instant) -> Liveness {
         let overdue_at_us = AtomicU64::new(IDLE.suspect_after.as_micros() as u64);
         Liveness {
@@ -48,28 +51,29 @@ impl Liveness {
         }
     }
 
-    /// Whether the neighbour seems to be down.
+    /// Returns whether the server seems to be down.
     pub(super) fn is_suspected(&self, now: Instant) -> bool {
         self.micros(now) > self.overdue_at_us.load(Relaxed)
     }
 
-    /// Time from one heartbeat to the next.
+    /// Returns the current interval between heartbeats.
     pub(super) fn heartbeat_interval(&self) -> Duration {
         self.pace().heartbeat
     }
 
-    /// Records a frame of the neighbour.
+    /// Records that we have received a frame from the server.
     pub(super) fn heard(&self, now: Instant) {
         self.overdue_at_us
             .store(self.micros(now + self.pace().suspect_after), Relaxed);
     }
 
-    /// Records that the connection to the neighbour has failed.
+    /// Records that the connection has failed, which makes the server suspect immediately.
     pub(super) fn lost(&self) {
         self.overdue_at_us.store(0, Relaxed);
     }
 
-    /// Records a message to the neighbour. Returns true if it ends an idle time.
+    /// Records that we have sent the server a real message. Returns true if this switches from the
+    /// idle pace to the fast one.
     pub(super) fn sent_message(&self, now: impl FnOnce() -> Instant) -> bool {
         self.quiet_heartbeats.store(0, Relaxed);
         if self.is_in_rounds.load(Relaxed) {
@@ -81,7 +85,7 @@ impl Liveness {
         true
     }
 
-    /// Records a heartbeat to the neighbour.
+    /// Records that we have sent the server a heartbeat.
     pub(super) fn sent_heartbeat(&self) {
         if self.quiet_heartbeats.fetch_add(1, Relaxed) >= QUIET_HEARTBEATS {
             self.is_in_rounds.store(false, Relaxed);

@@ -1,9 +1,10 @@
-//! Replicas on the same machine. For large writes they copy the blocks from the segment of the
-//! sender.
+//! An optimization for replicas on the same machine: in large writes, the receiver copies blocks
+//! directly from the sender's segment instead of receiving them over the socket.
 //!
-//! The message then has only the ballot. No two values of a block have the same ballot, so a block
-//! with this ballot has the right value. If the segment has another value by now, the message
-//! counts as lost. When it is sent again, it contains the value.
+//! The message then identifies the value by its ballot. A ballot determines a block's value
+//! uniquely, so if the sender's block still has that ballot, it has the right bytes. If the block
+//! has changed since, the receiver treats the message as lost, and the sender retries with the
+//! value included.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use mcomp_shm::{Segment, SegmentReader, SegmentState};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::RwLock;
 
-/// Other servers on this machine.
+/// The other servers on this machine whose segments we read, or that read ours.
 #[derive(Debug)]
 pub(super) struct LocalPeers {
-    /// Mapped segments by server. Taken last.
+    /// The segments that we have mapped, by server ID. Leaf lock.
     segments: RwLock<BTreeMap<u32, Arc<SegmentReader>>>,
-    /// Whether each server reads the segment of this one. Relaxed: a message that the server cannot
-    /// use is sent again.
+    /// For each server, whether it can read our segment. `Relaxed` suffices: a stale value at worst
+    /// causes a message to be resent.
     readers: Vec<AtomicBool>,
 }
 
@@ -31,8 +32,9 @@ impl LocalPeers {
         }
     }
 
-    /// Maps the segments of the members on this machine for which `is_wanted` holds, and closes all
-    /// others. A mapped segment occupies memory, which a dead server may need for its new one.
+    /// Maps the segments of the members on this machine that satisfy `is_wanted`, and unmaps all
+    /// others. Unmapping matters because our mapping keeps a dead server's memory allocated, and
+    /// that server might need the space for its new segment.
     pub(super) fn follow(
         &self,
         cluster: &str,
@@ -46,7 +48,8 @@ impl LocalPeers {
             if segment_id == &own.segment_id() || !is_wanted(server) {
                 continue;
             }
-            // The memory of a retired file may continue in a new one.
+            // Keep an existing mapping unless its file has been retired. The same memory can live
+            // on in a new file, so we then open it again.
             if let Some(known) = self.segment(server)
                 && known.state() != SegmentState::Retired
                 && &known.segment_id() == segment_id
@@ -64,12 +67,12 @@ impl LocalPeers {
         drop(closed_without_the_lock);
     }
 
-    /// Returns the segment of a server, if it is mapped.
+    /// Returns the segment of `server` if we have mapped it.
     pub(super) fn segment(&self, server: u32) -> Option<Arc<SegmentReader>> {
         self.segments.read().get(&server).map(Arc::clone)
     }
 
-    /// Records whether a server reads the segment of this one, as it says in its messages.
+    /// Records whether `server` can read our segment, which it tells us in every frame.
     pub(super) fn set_reader(&self, server: u32, reads: bool) {
         if let Some(reader) = self.readers.get(server as usize) {
             reader.store(reads, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! This server's replica of one block, in its segment.
+//! The Paxos acceptor state of a single block, stored in this server's segment.
 
 use mcomp_quorum::{Ballot, Gap, OpId, Proposal, Recalled, Register, Replica, Search};
 use mcomp_shm::{Accepted, REGISTER_BYTES, ReplicaState, Segment, SegmentReader};
@@ -11,23 +11,26 @@ use super::history::History;
 use crate::memory::word_of;
 use crate::session::waiters::Waiters;
 
-/// A replica. The caller holds the lock of the block's shard.
+/// This server's replica of one block. The caller must hold the lock of the block's shard.
 pub(super) struct LocalReplica<'a> {
     pub(super) segment: &'a Segment,
-    /// Number of the block in the segment.
+    /// The block's position in the segment.
     pub(super) block: u64,
-    /// Whether this server has joined the replicas. Otherwise it has no vote.
+    /// Whether this server has joined the replica set. It doesn't vote until then.
     pub(super) is_member: bool,
-    /// History of the shard, with the number of the block in the address space.
+    /// The shard's operation history, and the cluster-wide block number under which to record and
+    /// search.
     history: Option<(&'a mut History, u64)>,
-    /// Connections that a stored value may wake, with the number of the block in the address space.
+    /// The clients that might be waiting for a word to change, and the block's cluster-wide number.
     waiters: Option<(&'a Waiters, u64)>,
-    /// Places at which searches in the history have ended without an outcome.
+    /// The gaps in our operation history that searches have run into. The caller asks the other
+    /// replicas to fill them.
     pub(super) gaps: Vec<Gap>,
 }
 
 impl<'a> LocalReplica<'a> {
-    /// A replica without a history. `block` is its number in the segment.
+    /// Creates a replica that neither records history nor wakes waiting clients. `block` is its
+    /// position in the segment.
     pub(super) fn new(segment: &'a Segment, block: u64, is_member: bool) -> LocalReplica<'a> {
         LocalReplica {
             segment,
@@ -39,7 +42,7 @@ impl<'a> LocalReplica<'a> {
         }
     }
 
-    /// The same replica with the history of its shard. `block` is its number in the address space.
+    /// Attaches the shard's operation history. `block` is the cluster-wide block number.
     pub(super) fn with_history(self, history: &'a mut History, block: u64) -> LocalReplica<'a> {
         LocalReplica {
             history: Some((history, block)),
@@ -47,8 +50,8 @@ impl<'a> LocalReplica<'a> {
         }
     }
 
-    /// The same replica, whose stored values wake connections. `block` is its number in the address
-    /// space.
+    /// Makes the replica wake waiting clients whenever it stores a value. `block` is the
+    /// cluster-wide block number.
     pub(super) fn with_waiters(self, waiters: &'a Waiters, block: u64) -> LocalReplica<'a> {
         LocalReplica {
             waiters: Some((waiters, block)),
@@ -56,7 +59,7 @@ impl<'a> LocalReplica<'a> {
         }
     }
 
-    /// Stores a value from a frame: see [`Replica::accept`].
+    /// Like [`Replica::accept`], but stores a value directly from its wire representation.
     pub(super) fn store(&mut self, ballot: Ballot, promised: Ballot, value: &BlockValue<'_>) {
         let register = block_contents::to_segment(promised, ballot, value);
         self.segment
@@ -64,7 +67,8 @@ impl<'a> LocalReplica<'a> {
         self.wake_waiters();
     }
 
-    /// Copies a value from another segment. Returns false if that one has another value by now.
+    /// Stores a value by copying it from another server's segment. Returns false if that segment no
+    /// longer has the wanted value.
     pub(super) fn copy_from(
         &mut self,
         segment: &SegmentReader,
@@ -78,8 +82,9 @@ impl<'a> LocalReplica<'a> {
         is_taken
     }
 
-    /// The value may not be final yet. The read of a woken connection includes this replica, and so
-    /// completes the round.
+    /// Wakes the clients that are waiting for a word in this block. The value might not be chosen
+    /// by a majority yet, but that is fine: a woken client does a quorum read that includes this
+    /// replica, which completes the round.
     fn wake_waiters(&self) {
         let Some((waiters, block)) = self.waiters.filter(|(waiters, _)| waiters.has_any()) else {
             return;
@@ -127,7 +132,8 @@ impl Replica for LocalReplica<'_> {
     }
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Register<BlockContents>) {
-        // The place may still have a block of a server that was removed.
+        // We can skip storing a block that was never written, but only if our own slot is unused
+        // too. It might still contain a block from a server that has been removed.
         let ballots = [accepted, promised, self.promised(), self.accepted()];
         if ballots.iter().any(|ballot| *ballot > Ballot::ZERO) {
             self.accept(accepted, promised, &value);

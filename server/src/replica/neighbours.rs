@@ -1,13 +1,14 @@
-//! The neighbours of a server: those that have a replica of one of its blocks.
+//! Computes a server's *neighbours*: the servers that store replicas of some of the same blocks.
 //!
-//! Only neighbours exchange messages about blocks. A server with R replicas has 2(R - 1) of them in
-//! a cluster of any size, and one more at most while a server is added.
+//! Only neighbours exchange messages about blocks. With R replicas per block, a server has at most
+//! 2(R - 1) neighbours however large the cluster is, and at most one more while a server is being
+//! added.
 
 use std::collections::BTreeSet;
 
 use mcomp_wire::ReplicaPlacement;
 
-/// The neighbours of `server`.
+/// Returns the servers that share at least one block with `server`.
 pub(super) fn neighbours(placement: ReplicaPlacement, server: u32) -> BTreeSet<u32> {
     let replicas = || 0..placement.replicas();
     let homes = replicas().filter_map(|replica| placement.home(server, replica));
@@ -16,8 +17,10 @@ pub(super) fn neighbours(placement: ReplicaPlacement, server: u32) -> BTreeSet<u
     holders.filter(|holder| *holder != server).collect()
 }
 
-/// The neighbours of `server`, and their neighbours. For the server that receives replicas in a
-/// step, they include all servers with a replica of a block that moves in the next step.
+/// Returns the neighbours of `server` and their neighbours.
+///
+/// A server is added in steps, in each of which one server receives replicas. That server's
+/// vicinity includes every server that stores a block which moves in the next step.
 pub(super) fn vicinity(placement: ReplicaPlacement, server: u32) -> BTreeSet<u32> {
     let near = neighbours(placement, server);
     let further = near

@@ -1,4 +1,5 @@
-//! Prepares replicated memory for a new owner, once for each owner. Any replica can do this.
+//! Prepares replicated memory for a new owner, usually by zeroing it. This is idempotent, so any
+//! replica can do it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,26 +13,27 @@ use super::execute::{BlockPart, MAX_BLOCKS};
 use super::operations::BlockOpResult;
 use super::{BlockOp, Replicas, Requester};
 
-/// Bytes that are prepared in one step.
+/// Maximum number of bytes that we prepare in one step.
 const STEP_BYTES: u64 = 1 << 20;
 const _: () =
     assert!(STEP_BYTES.is_multiple_of(BLOCK_SIZE) && STEP_BYTES as usize / BLOCK_LEN <= MAX_BLOCKS);
-/// Timeout of one step.
+/// Timeout for one step.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A range that has a new owner since the entry at `index`, and must be prepared for it.
+/// An address range that the log entry at `index` assigned to a new owner, and that must be
+/// prepared before the owner can use it.
 #[derive(Debug)]
 pub(crate) struct NewOwner {
     pub(crate) addr: u64,
     pub(crate) len: u64,
     pub(crate) index: u64,
-    /// Whether the range keeps its contents. Otherwise it is zeroed.
+    /// Whether the new owner keeps the existing contents. Otherwise we zero the range.
     pub(crate) keeps_contents: bool,
 }
 
 impl NewOwner {
-    /// Returns the part of an effect's range that lies in `within`, if the effect gives memory to a
-    /// new owner.
+    /// If `effect` assigns memory to a new owner, returns the part of that memory that lies inside
+    /// `within`.
     pub(crate) fn of(
         (index, effect): (u64, MemoryEffect),
         within: &Range<u64>,
@@ -53,15 +55,15 @@ impl NewOwner {
 }
 
 impl Replicas {
-    /// Prepares the last part of a range, unless this was done before. Returns the number of bytes
-    /// that are left, or `None` if the step must be repeated: no majority replied in time, or this
-    /// server has no replica.
+    /// Prepares the tail end of `range` for its new owner, unless that was already done. Returns
+    /// the number of bytes left at the start of the range. Returns `None` if the step must be
+    /// retried, because no majority replied in time or this server has no replica of the range.
     ///
-    /// The memory of a home server is prepared in log order, one range after the other. Each block
-    /// stores the entry for which this was done last (`BlockContents::generation`), and the first
-    /// block of a range comes last. So if the first block has this entry or a later one, the whole
-    /// range was prepared, and owners may have written to it since. This happens after a restart of
-    /// the home server, and when it receives a lost log again.
+    /// A home server can replay an old entry after a restart, or after losing its log, and by then
+    /// the owner might have written data that we must not zero. To detect this, each block stores
+    /// the entry for which it was last prepared (`BlockContents::generation`). We prepare a home's
+    /// ranges in log order, and each range from back to front. So if the first block has this entry
+    /// or a later one, the whole range is done.
     pub(crate) fn prepare_step(&self, range: &NewOwner) -> Option<u64> {
         let NewOwner {
             addr,
@@ -72,7 +74,7 @@ impl Replicas {
         let end = addr + len;
         let first_end = (addr / BLOCK_SIZE + 1) * BLOCK_SIZE;
         let mut from = addr;
-        // A range in a single block needs no check: the operation itself compares the entries.
+        // A range within a single block needs no separate check, because `Op::Zero` is idempotent.
         if end > first_end {
             if self.was_prepared(range)? {
                 return Some(0);
@@ -106,8 +108,9 @@ impl Replicas {
             .then_some(from - addr)
     }
 
-    /// Prepares ranges of one home server, in log order. Those that were prepared before are the
-    /// first ones. Returns false if this must be repeated.
+    /// Prepares `ranges`, which must belong to one home server and be in log order. The ranges that
+    /// are already prepared form a prefix, which we skip by binary search. Returns false if the
+    /// caller must retry.
     pub(crate) fn prepare_in_order(&self, ranges: &[NewOwner]) -> bool {
         let mut done = 0;
         let mut open = ranges.len();
@@ -131,7 +134,8 @@ impl Replicas {
         true
     }
 
-    /// Whether a range was prepared for its entry. Returns `None` if no majority replied in time.
+    /// Returns whether a range has already been prepared for its owner, or `None` if no majority
+    /// replied in time.
     fn was_prepared(&self, range: &NewOwner) -> Option<bool> {
         let first = *self.parts(range.addr, 1).ok()?.first()?;
         match self

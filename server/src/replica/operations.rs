@@ -1,5 +1,8 @@
-//! Operations on single blocks, from their start to the result. Replies of other replicas and the
-//! timer drive their coordinators.
+//! Runs operations on individual blocks from start to finish.
+//!
+//! A block with operations in progress has a *coordinator*, a Paxos proposer state machine from the
+//! `quorum` crate. We feed it new operations, replies from other replicas and timer events, and
+//! carry out the actions that it returns.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,44 +25,45 @@ use super::{
     RESEND_AFTER, Replicas, rebuild,
 };
 
-/// Result of an operation on one block.
+/// The outcome of an operation on one block.
 #[derive(Clone, Debug)]
 pub(super) enum BlockOpResult {
     Read(BlockContents),
     Written(BlockOpReply),
-    /// The operation had no effect, and will have none.
+    /// The operation had no effect and never will.
     NotApplied,
-    /// The operation had no effect, because the memory has an owner that this server does not know
-    /// yet.
+    /// The operation had no effect, because this server hasn't yet learned of the block's current
+    /// owner.
     Behind,
-    /// The operation may have been applied, or may be applied later.
+    /// The operation might have been applied, or might still be applied later.
     Unknown,
-    /// The operation was not applied, because its retry id has expired: an earlier attempt may have
-    /// been applied. Has the clock of the block.
+    /// This attempt was not applied, because its retry ID is too old to deduplicate. An earlier
+    /// attempt might have been applied. Contains the block's logical clock, from which the client
+    /// can derive a new ID.
     RetryExpired(u64),
 }
 
-/// Operations that end together.
+/// Collects the results of a request's block operations until all have finished.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
-    /// Taken last.
+    /// Leaf lock.
     state: Mutex<PendingResults>,
-    /// Signalled when all operations have ended.
+    /// Signalled when all operations have finished.
     done: Condvar,
-    /// Time at which the timer cancels the operations. `None` if a thread waits for them and does
-    /// this itself.
+    /// When the timer thread should cancel the operations. `None` if a thread is waiting for them
+    /// and enforces the deadline itself.
     deadline: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct PendingResults {
-    /// Number of missing results.
+    /// Number of operations that have no result yet.
     missing: usize,
     results: Vec<Option<BlockOpResult>>,
     then: Option<Completion>,
 }
 
-/// Receives the results if no thread waits for them.
+/// A callback that receives the results when no thread is waiting for them.
 struct Completion(Box<dyn FnOnce(Vec<BlockOpResult>) + Send>);
 
 impl fmt::Debug for Completion {
@@ -68,28 +72,28 @@ impl fmt::Debug for Completion {
     }
 }
 
-/// One operation of a [`PendingRequest`].
+/// One block operation of a [`PendingRequest`].
 #[derive(Clone, Debug)]
 pub(super) struct PendingOp {
     pub(super) block: u64,
     request: Arc<PendingRequest>,
-    /// Position of its result.
+    /// The operation's index in the request's results.
     index: usize,
 }
 
-/// Operations that have begun. [`Replicas::wait`] must follow, because it cancels those that are
-/// overdue.
+/// Operations that are in progress. The caller must pass this to [`Replicas::wait`], because
+/// nothing else cancels them if they time out.
 #[derive(Debug)]
 #[must_use = "only `Replicas::wait` cancels overdue operations"]
 pub(crate) struct StartedOps {
     request: Arc<PendingRequest>,
-    /// Block and id of each operation.
+    /// The block and ID of each operation.
     ops: Vec<(u64, u64)>,
     deadline: Instant,
 }
 
 impl PendingRequest {
-    /// Operations for whose results a thread waits.
+    /// Creates a request with `count` operations whose results a thread will wait for.
     fn new(count: usize) -> Arc<PendingRequest> {
         let state = PendingResults {
             missing: count,
@@ -103,8 +107,8 @@ impl PendingRequest {
         })
     }
 
-    /// At least one operation. The thread that delivers the last result calls `then` with all
-    /// results, in the order of the operations.
+    /// Creates a request that no thread waits for. Instead, the thread that delivers the last
+    /// result calls `then` with all results in order. `count` must be at least 1.
     fn with_completion(
         deadline: Instant,
         count: usize,
@@ -123,8 +127,8 @@ impl PendingRequest {
         })
     }
 
-    /// Waits until all operations have ended, or for the deadline. Returns the positions of the
-    /// missing results.
+    /// Waits until all operations have finished or the deadline has passed. Returns the indices of
+    /// the unfinished operations.
     fn wait(&self, deadline: Instant) -> Vec<usize> {
         let mut state = self.state.lock();
         while state.missing > 0 {
@@ -140,8 +144,9 @@ impl PendingRequest {
         missing.map(|(index, _)| index).collect()
     }
 
-    /// Returns all results. Overdue operations must have been cancelled. A missing result then
-    /// belongs to an operation that has ended, so its thread is about to deliver it.
+    /// Returns all results. The caller must have cancelled any unfinished operations. A result can
+    /// still be missing if another thread has finished the operation and is about to deliver it, so
+    /// we wait for that.
     fn take(&self) -> Vec<BlockOpResult> {
         let mut state = self.state.lock();
         while state.missing > 0 {
@@ -162,15 +167,15 @@ impl PendingResults {
 }
 
 impl PendingOp {
-    /// Whether the timer must cancel the operation.
+    /// Returns whether the timer thread should cancel this operation.
     fn is_overdue(&self, now: Instant) -> bool {
         self.request
             .deadline
             .is_some_and(|deadline| now >= deadline)
     }
 
-    /// Delivers the result. Has no effect if there is one already. The completion of the last one
-    /// may send a reply, so the caller must hold no lock of a shard.
+    /// Delivers the operation's result, unless it already has one. The caller must not hold a shard
+    /// lock, because the last result runs the completion callback, which can send a reply.
     pub(super) fn end(self, result: BlockOpResult) {
         let mut state = self.request.state.lock();
         let Some(place) = state
@@ -199,9 +204,9 @@ impl PendingOp {
 }
 
 impl Replicas {
-    /// Runs operations, one on each block, and waits for them. This server must have a replica of
-    /// each block. Each operation is taken from the iterator just before it begins, so that its
-    /// bytes are still in the cache.
+    /// Runs block operations concurrently and waits for their results. This server must have a
+    /// replica of every block. We pull each operation from the iterator just before starting it, so
+    /// that its bytes are still in the CPU cache.
     pub(super) fn run(
         &self,
         ops: impl IntoIterator<Item = (u64, BlockOp), IntoIter: ExactSizeIterator>,
@@ -214,8 +219,8 @@ impl Replicas {
         }
     }
 
-    /// Runs at least one operation like [`Replicas::run`], but does not wait. The thread that
-    /// learns the last result calls `then`, which must not block.
+    /// Like [`Replicas::run`], but doesn't wait for the results. The thread that receives the last
+    /// one calls `then`, which must not block. `ops` must not be empty.
     pub(super) fn run_then(
         &self,
         ops: Vec<(u64, BlockOp)>,
@@ -232,7 +237,8 @@ impl Replicas {
         }
     }
 
-    /// Waits while a cut quiesces this server. Returns `None` if it still does at the deadline.
+    /// Acquires the membership lock for starting operations, waiting while a snapshot has paused
+    /// them. Returns `None` if they are still paused at the deadline.
     pub(super) fn enter(&self, deadline: Instant) -> Option<RwLockReadGuard<'_, Membership>> {
         let mut membership = self.membership.read();
         while membership.held.is_some() && Instant::now() < deadline {
@@ -243,7 +249,8 @@ impl Replicas {
         membership.held.is_none().then_some(membership)
     }
 
-    /// Like [`Replicas::run`], while a cut quiesces this server.
+    /// Like [`Replicas::run`], but ignores the pause during a snapshot. This is for the snapshot's
+    /// own reads.
     pub(super) fn run_quiesced(
         &self,
         ops: Vec<(u64, BlockOp)>,
@@ -266,7 +273,7 @@ impl Replicas {
         self.wait(started)
     }
 
-    /// Begins operations. [`Replicas::wait`] must follow.
+    /// Starts block operations. The caller must follow up with [`Replicas::wait`].
     pub(super) fn start_ops(
         &self,
         membership: RwLockReadGuard<'_, Membership>,
@@ -285,7 +292,8 @@ impl Replicas {
         }
     }
 
-    /// Waits until operations have ended, and cancels those that are overdue.
+    /// Waits for the operations to finish, cancels any that miss the deadline, and returns all
+    /// results.
     pub(super) fn wait(&self, started: StartedOps) -> Vec<BlockOpResult> {
         let StartedOps {
             request,
@@ -295,7 +303,7 @@ impl Replicas {
         for index in request.wait(deadline) {
             let (block, id) = ops[index];
             let cancelled = self.shard(block).lock().cancel(id);
-            // `None` if the operation has ended in the meantime.
+            // `None` means that the operation has finished in the meantime.
             if let Some((op, result)) = cancelled {
                 tracing::debug!(block, ?result, "no majority replied in time");
                 op.end(result);
@@ -304,8 +312,8 @@ impl Replicas {
         request.take()
     }
 
-    /// Passes operations to the coordinators of their blocks. Calls `note` with the block and the
-    /// id of each.
+    /// Hands each operation to its block's coordinator, and calls `note` with the block and the
+    /// operation's ID.
     fn begin_ops(
         &self,
         membership: &Membership,
@@ -316,7 +324,6 @@ impl Replicas {
         let mut out = self.outgoing(membership);
         out.blocks = ops.len();
         for (index, (block, op)) in ops.enumerate() {
-            // Relaxed: see the field.
             let id = self.next_op.fetch_add(1, Ordering::Relaxed);
             let pending = PendingOp {
                 block,
@@ -326,8 +333,8 @@ impl Replicas {
             note(block, id);
             let is_allocated = self.is_allocated(block);
             let mut shard = self.shard(block).lock();
-            // `stop` sets the flag before it locks the shards to cancel operations. So it finds
-            // this one, or the flag is seen here.
+            // `stop` sets its flag before it locks the shards to cancel operations. So either it
+            // will find this operation, or we see the flag here.
             if membership.own.is_none() || self.is_stopping() {
                 out.results.push((pending, BlockOpResult::NotApplied));
                 continue;
@@ -358,8 +365,8 @@ impl Replicas {
         }
     }
 
-    /// Calls `step` with the coordinator of a block, and then carries out its actions. This server
-    /// must have a replica of the block.
+    /// Calls `step` on the block's coordinator, creating one if necessary, and then carries out the
+    /// resulting actions. Does nothing unless this server has a replica of the block.
     pub(super) fn coordinate(
         &self,
         membership: &Membership,
@@ -392,7 +399,6 @@ impl Replicas {
                 replicas: self.replicas as u8,
                 incarnation,
             };
-            // Relaxed: see the field.
             let attempt = self.next_attempt.fetch_add(1 << 32, Ordering::Relaxed);
             let mut coordinator = idle
                 .pop()
@@ -410,8 +416,8 @@ impl Replicas {
         for action in coordinator.take_effects() {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    // Together with this server, these are a majority. The other replies are not
-                    // urgent, because each one that arrives alone wakes a thread here.
+                    // These replicas form a majority together with us, so only their replies are
+                    // urgent. The others can delay and batch theirs, which saves us thread wakeups.
                     let urgent = to.without(suspected).first(self.replicas / 2);
                     let contents = match &ask {
                         ReplicaRequest::Accept(_, register) => Some(&register.object().bytes),
@@ -436,7 +442,8 @@ impl Replicas {
                 }
                 CoordinatorAction::Done(id, outcome) => {
                     if let OpOutcome::RetryExpired { clock, .. } = outcome {
-                        // Relaxed: the number only grows. Later retry ids of this server are newer.
+                        // Advance our clock, so that the retry IDs that we generate from now on are
+                        // new enough for this block.
                         self.clock.fetch_max(clock, Ordering::Relaxed);
                     }
                     if let Some(op) = ops.remove(&id) {
@@ -471,7 +478,7 @@ impl Replicas {
         }
     }
 
-    /// Main function of the timer's thread.
+    /// The timer thread's main loop.
     pub(super) fn run_timer(&self) {
         while let Some((block, reason)) = self.timer.next() {
             let membership = self.membership.read();
@@ -495,8 +502,8 @@ impl Replicas {
         }
     }
 
-    /// Cancels overdue operations without a waiting thread, and sends messages again that have no
-    /// reply in time.
+    /// Resends the shard's messages that have had no reply in time. Also cancels overdue operations
+    /// that no thread is waiting for.
     fn resend(&self, membership: &Membership, shard: &mut Shard, out: &mut OutgoingBatch<'_>) {
         let overdue = shard.ops.iter().filter(|(_, op)| op.is_overdue(out.began));
         let overdue: Vec<u64> = overdue.map(|(id, _)| *id).collect();
@@ -523,7 +530,7 @@ impl Replicas {
 }
 
 impl Shard {
-    /// Cancels an operation. Returns it with its result, or `None` if it has ended.
+    /// Cancels an operation and returns it with its outcome, or `None` if it has already finished.
     pub(super) fn cancel(&mut self, id: u64) -> Option<(PendingOp, BlockOpResult)> {
         let op = self.ops.remove(&id)?;
         let outcome = self

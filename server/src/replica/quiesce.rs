@@ -1,15 +1,17 @@
-//! This server's part of a cut of replicated blocks.
+//! Takes a consistent snapshot cut of replicated memory, by briefly pausing (*quiescing*) all
+//! servers.
 //!
-//! From the switch on, the server begins no operations, and those in progress end. So once all
-//! servers have switched, no operation is in progress anywhere. Servers that cannot be reached have
-//! not switched. They are a minority, and their requests are deferred.
+//! 1. The snapshot master tells each server to *switch*. The server then starts no new operations
+//!    and finishes those in progress, so once all have switched, nothing is in progress anywhere.
+//!    Unreachable servers don't switch, but they are a minority and we defer their requests.
+//! 2. Each server whose segment will be copied brings its replicas up to date. It compares digests
+//!    of its ballots with the other replicas, and does a quorum read of the ranges on which no
+//!    majority agrees with it. Such a read writes the latest value back to a majority.
+//! 3. The master *releases* the servers, which start the new snapshot epoch and resume.
 //!
-//! Then each server that will be copied updates its blocks. It compares ballots with the other
-//! replicas, many at a time, and reads the blocks on which no majority agrees. Such a read writes
-//! one value to a majority. The new epoch begins with the release, and everything continues.
-//!
-//! So the copy is the memory at one moment between the last switch and the first release. It
-//! contains everything that was acknowledged before, and nothing that begins afterwards.
+//! The snapshot therefore shows the memory at one instant between the last switch and the first
+//! release. It contains every write that was acknowledged before that instant, and none that
+//! started after it.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -25,45 +27,47 @@ use super::operations::BlockOpResult;
 use super::{BlockOp, Membership, Replicas};
 use crate::memory::RequestError;
 
-/// Time to wait for digests of ballots, plus [`RANGE_TIMEOUT`] for each range of blocks. Afterwards
-/// the blocks are read instead.
+/// How long we wait for the other replicas' ballot digests, plus [`RANGE_TIMEOUT`] for each range
+/// of blocks. If they don't arrive, we fall back to reading the blocks.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(15);
 const RANGE_TIMEOUT: Duration = Duration::from_micros(20);
-/// Maximum time of the update before a cut. The rest is left to the cut.
+/// Time limit for catching up before a snapshot cut. Whatever remains is done during the cut.
 const EARLY_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the blocks of one range before a cut.
+/// Timeout for reading one range of blocks while catching up before a snapshot cut.
 const EARLY_RANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which the server checks whether operations are still in progress.
+/// How often we check whether the operations in progress have finished.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
-/// Maximum size of all deferred messages. Further ones are lost, and their senders repeat them.
+/// Limit on the total size of the messages that we defer during a snapshot cut. We drop any further
+/// messages, and their senders retry.
 const DEFERRED_BYTES: usize = 16 << 20;
 
-/// State of this server during a cut.
+/// The state needed to pause operations and compare replicas during a snapshot cut.
 #[derive(Debug, Default)]
 pub(super) struct QuiesceGate {
-    /// Whether operations must wait. Taken alone.
+    /// Whether new operations have to wait. Leaf lock.
     is_closed: Mutex<bool>,
     opened: Condvar,
-    /// Deferred messages of servers that have not switched. Taken last.
+    /// Frames from servers that haven't paused for this cut, which we handle when we resume. Leaf
+    /// lock.
     deferred: Mutex<Vec<Vec<u8>>>,
-    /// Taken last.
+    /// Leaf lock.
     digests: Mutex<Digests>,
-    /// Signalled for each received digest.
+    /// Signalled whenever a digest arrives.
     digest_received: Condvar,
 }
 
-/// Digests of ballots from other replicas.
+/// The ballot digests that other replicas have sent us for the current comparison.
 #[derive(Debug, Default)]
 struct Digests {
-    /// Number of the present comparison. Replies to earlier ones are dropped.
+    /// Identifies the current comparison, so that we can ignore replies to earlier ones.
     attempt: u64,
-    /// Digests by the first block of the range and the replica.
+    /// The digests, by the range's first block and the sender's replica index.
     received: HashMap<(u64, u8), u64>,
 }
 
 impl Replicas {
-    /// Stops new operations and waits for those in progress. If they do not end in time, resumes
-    /// and returns false.
+    /// Pauses new operations for the snapshot cut `epoch`, and waits for those in progress. If they
+    /// don't finish within `timeout`, resumes and returns false.
     pub(crate) fn quiesce(&self, epoch: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         mutant!(ColourOnly, return true);
@@ -77,7 +81,8 @@ impl Replicas {
                 let mut shard = shard.lock();
                 let blocks: Vec<u64> = shard.coordinators.keys().copied().collect();
                 for block in blocks {
-                    // Servers that switched earlier have deferred the first message.
+                    // Servers that paused before we did have deferred our messages. Resend them,
+                    // now marked as coming from a paused server, so that the operation can finish.
                     self.coordinate(
                         &membership,
                         &mut shard,
@@ -109,7 +114,8 @@ impl Replicas {
         }
     }
 
-    /// Allows operations again, and handles the deferred messages.
+    /// Lets operations start again after a snapshot cut, and handles the messages that we deferred
+    /// during it.
     pub(crate) fn resume(&self) {
         {
             let mut membership = self.membership.write();
@@ -120,7 +126,7 @@ impl Replicas {
         let deferred = std::mem::take(&mut *self.gate.deferred.lock());
         let membership = self.membership.read();
         for body in deferred {
-            // The body was valid when it arrived.
+            // This can't fail, because we already parsed the frame when it arrived.
             let Ok((envelope, messages)) = Envelope::parse(&body) else {
                 continue;
             };
@@ -138,7 +144,7 @@ impl Replicas {
         }
     }
 
-    /// Waits while a cut quiesces this server, at most until the deadline.
+    /// Waits until operations are no longer paused for a snapshot cut, or until the deadline.
     pub(super) fn wait_for_resume(&self, deadline: Instant) {
         let mut is_closed = self.gate.is_closed.lock();
         self.gate
@@ -146,8 +152,9 @@ impl Replicas {
             .wait_while_until(&mut is_closed, |is_closed| *is_closed, deadline);
     }
 
-    /// Defers the messages of a frame that may change this replica, if their sender has not
-    /// switched. Returns whether it did.
+    /// Defers a frame if we are paused for a snapshot cut and its sender isn't, since the sender's
+    /// operations must not change our replicas during the cut. Returns true if the caller must skip
+    /// the frame's messages that would change a replica.
     pub(super) fn defer_message(
         &self,
         membership: &Membership,
@@ -168,9 +175,10 @@ impl Replicas {
         true
     }
 
-    /// Does most of the work of [`Replicas::sync_for_cut`] before a cut, while requests are served.
-    /// This server may have missed many writes, and a cut must not wait for all of them. Failures
-    /// are left to the cut.
+    /// Does most of the work of [`Replicas::sync_for_cut`] ahead of a snapshot cut, while we still
+    /// serve requests. This server might have missed many writes, and we don't want the whole
+    /// cluster paused while it catches up. This is best effort; the cut itself handles whatever
+    /// remains.
     pub(crate) fn sync_before_cut(&self, is_cancelled: impl Fn() -> bool) {
         mutant!(Unsettled, return);
         let deadline = Instant::now() + EARLY_SYNC_TIMEOUT;
@@ -191,7 +199,8 @@ impl Replicas {
         }
     }
 
-    /// Updates this server's replicas of the blocks of `homes`, while all servers are quiesced.
+    /// Brings our replicas of the blocks of `homes` up to date, while all servers are paused for a
+    /// snapshot cut.
     pub(crate) fn sync_for_cut(
         &self,
         homes: &[u32],
@@ -228,13 +237,12 @@ impl Replicas {
         Ok(())
     }
 
-    /// Compares ballots with the other replicas. Returns those ranges, by their first blocks, for
-    /// which no majority has the same ballots as this server.
+    /// Compares ballot digests with the other replicas, and returns the ranges for which no
+    /// majority is known to agree with us. Each range is identified by its first block.
     fn differing(&self, firsts: &[u64], deadline: Instant) -> Vec<u64> {
         let attempt = {
             let membership = self.membership.read();
             let mut digests = self.gate.digests.lock();
-            // Relaxed: it only has to be unique.
             digests.attempt = self.next_attempt.fetch_add(1 << 32, Ordering::Relaxed);
             digests.received.clear();
             let attempt = digests.attempt;
@@ -258,7 +266,7 @@ impl Replicas {
             }
             attempt
         };
-        // Together with this server, these are a majority.
+        // This many other replicas form a majority together with us.
         let needed = self.replicas / 2;
         let own: HashMap<u64, Option<u64>> = {
             let membership = self.membership.read();
@@ -292,7 +300,8 @@ impl Replicas {
             .collect()
     }
 
-    /// First blocks of the ranges in which the blocks of a home server are compared.
+    /// Splits the blocks of `home` into the ranges that get one digest each, and yields the first
+    /// block of each range.
     fn digest_ranges(&self, home: u32) -> impl Iterator<Item = u64> + use<> {
         let blocks = u64::from(home) * self.part..(u64::from(home) + 1) * self.part;
         blocks.step_by(DIGEST_BLOCKS as usize)
@@ -303,8 +312,8 @@ impl Replicas {
         first..part_ends.min(first + DIGEST_BLOCKS)
     }
 
-    /// Returns a digest of the accepted ballots of a range, or `None` if this server has no vote
-    /// for one of its blocks.
+    /// Hashes the accepted ballots of the range that starts at block `first`. Returns `None` if we
+    /// can't vote on one of its blocks.
     pub(super) fn digest(&self, membership: &Membership, first: u64) -> Option<u64> {
         let me = self.replica_of(self.id, first)?;
         let mut digest = 0xcbf2_9ce4_8422_2325_u64;
@@ -319,7 +328,7 @@ impl Replicas {
         Some(digest)
     }
 
-    /// Records the digest of another replica.
+    /// Records a ballot digest from another replica, unless it belongs to an earlier comparison.
     pub(super) fn add_digest(&self, from: u8, first: u64, attempt: u64, digest: u64) {
         let mut digests = self.gate.digests.lock();
         if digests.attempt == attempt {

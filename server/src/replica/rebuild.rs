@@ -1,5 +1,8 @@
-//! This server joins the replicas. It reports its memory to the metadata. If that is new, its
-//! blocks are rebuilt from the other replicas before they vote.
+//! Joins the replica set and rebuilds lost memory.
+//!
+//! A server joins by reporting its segment's ID to the metadata log. If that ID differs from the
+//! recorded one, the server has lost its memory, and with it its Paxos promises. It then must not
+//! vote on a block until it has rebuilt that block from the other replicas.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,30 +20,32 @@ use super::receive::with_request;
 use super::{Membership, Replicas};
 use crate::memory::RequestError;
 
-/// Number of blocks that are requested at a time. Their contents have a megabyte or two.
+/// Number of blocks that we request at a time, which amounts to a megabyte or two of replies.
 const WINDOW: usize = 256;
-/// Time after which missing blocks are requested again.
+/// We request blocks again if they haven't arrived after this long.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
-/// Interval at which the server checks whether it is still a member.
+/// How often we check that we are still a member of the replica set.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay between attempts to join.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time for which other servers may be closed by a restore before the restore counts as
-/// interrupted. A restore that is running cannot complete without this server, and may be aborted.
+/// If the other servers stay closed for a restore for this long, we assume that the restore was
+/// interrupted. We wait at first because a running restore can't complete without us, and might
+/// still be aborted.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Incarnation in the ballots of a server that has none.
+/// The incarnation that we put into ballots before we have joined the replica set and been assigned
+/// a real one.
 pub(super) const NO_INCARNATION: Incarnation = Incarnation(0);
 
-/// The metadata as the replicas use it.
+/// The replicas' interface to the metadata log.
 pub(crate) trait MetadataAccess {
     /// Submits a command and waits for its result.
     fn command(&self, request: CommandRequest) -> Result<CommandReply, RequestError>;
 }
 
 impl Replicas {
-    /// Main function of the membership thread: joins the replicas and rebuilds lost blocks, again
-    /// after a recovery has dropped its entry. Returns when the server stops.
+    /// The membership thread's main loop. Joins the replica set and rebuilds any lost blocks, and
+    /// does so again if a metadata recovery drops our membership. Returns when the server stops.
     pub(crate) fn run_membership(&self, metadata: &impl MetadataAccess) {
         while !self.is_stopping() {
             let Some(member) = self.join(metadata) else {
@@ -48,8 +53,8 @@ impl Replicas {
             };
             if self.segment.life() == ReplicaState::Unknown {
                 if member.lost_memory && !self.learn_restore_epoch() {
-                    // The state stays unknown, so the next start asks again. Otherwise the server
-                    // would seem to know the epoch.
+                    // We are shutting down. Leave the state unknown so that the next start asks
+                    // again; otherwise it would assume that it knows the restore epoch.
                     return;
                 }
                 let state = if member.lost_memory {
@@ -86,9 +91,10 @@ impl Replicas {
         }
     }
 
-    /// Takes the restore epoch of the other servers, because the memory may have been restored
-    /// before this segment was created. Closes the segment if theirs are closed, because it will be
-    /// rebuilt from an incomplete restore. Returns false if the server stops first.
+    /// Adopts the other servers' restore epoch, since the cluster might have been restored from a
+    /// snapshot before our segment was created. If their memory is closed by an interrupted
+    /// restore, we close ours too, because we will be rebuilding from incomplete data. Returns
+    /// false if the server stops first.
     fn learn_restore_epoch(&self) -> bool {
         let restore_deadline = Instant::now() + RESTORE_TIMEOUT;
         loop {
@@ -102,7 +108,7 @@ impl Replicas {
                 if is_restoring {
                     self.segment.set_restoring(true);
                 }
-                // Has no effect if there was no restore.
+                // This does nothing if the cluster has never been restored.
                 self.segment.raise_restore_epoch(epoch);
                 return true;
             }
@@ -110,10 +116,11 @@ impl Replicas {
         }
     }
 
-    /// Reports the id of this server's memory until the command is committed.
+    /// Reports our segment's ID to the metadata log, retrying until the command is committed.
+    /// Returns `None` if the server stops first.
     fn join(&self, metadata: &impl MetadataAccess) -> Option<Member> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
-        // The Raft node adds the disk.
+        // The Raft node fills in the disk ID.
         let command = Command::Join {
             server: self.id,
             memory,
@@ -149,17 +156,17 @@ impl Replicas {
         None
     }
 
-    /// Reports that this server has received the replicas that had to move to it, until the cluster
-    /// begins its next step. This waits until the servers nearby are complete, because the next
-    /// step takes replicas from one of them.
+    /// While a server is being added, reports that we have received all replicas that move to us in
+    /// the current step, which lets the next step begin. We first wait until the nearby servers
+    /// have complete memory too, because the next step takes replicas away from one of them.
     fn report_received_copies(&self, metadata: &impl MetadataAccess) {
         let memory = Uuid::from_bytes(self.segment.segment_id());
         let shape = self.placement.shape();
         let replicas = self.replicas;
         let nearby = vicinity(self.placement, self.id);
         while !self.is_stopping() {
-            // Read before the others are asked. If one of them loses its memory afterwards, a new
-            // epoch begins.
+            // Read the epoch before checking the other servers. If one of them loses its memory
+            // afterwards, the epoch changes and invalidates our report.
             let epoch = self.membership.read().epoch;
             if self.is_whole() && self.transport.all_serve(&nearby, || self.is_stopping()) {
                 let command = Command::CopiesReceived {
@@ -181,19 +188,19 @@ impl Replicas {
         }
     }
 
-    /// Whether all blocks of this server vote.
+    /// Returns whether this server can vote on all of its blocks.
     pub(crate) fn is_whole(&self) -> bool {
         self.is_member() && self.has_memory()
     }
 
-    /// Whether this server has all of its blocks.
+    /// Returns whether this server's memory is complete, with no blocks left to rebuild.
     pub(crate) fn has_memory(&self) -> bool {
         self.segment.life() == ReplicaState::Complete
     }
 
-    /// Whether some blocks of this server have lost most of their replicas. Their servers would
-    /// wait for each other forever. `lacks_memory` tells whether a server runs without all of its
-    /// blocks.
+    /// Returns whether any of our blocks has lost a majority of its replicas, in which case the
+    /// rebuilding servers would wait for each other forever. `lacks_memory` tells whether a server
+    /// is running with incomplete memory.
     pub(crate) fn has_lost_majority(&self, lacks_memory: impl Fn(u32) -> bool) -> bool {
         let membership = self.membership.read();
         let member = |server: u32| membership.members.members.get(&server);
@@ -214,33 +221,34 @@ impl Replicas {
         self.placement
     }
 
-    /// Ends the wait for blocks that have lost most of their replicas. A restore must have closed
-    /// all servers for good.
+    /// Stops waiting for blocks that have lost a majority of their replicas, so that a restore can
+    /// overwrite them. The restore must have closed all servers and be past the point where it can
+    /// be aborted.
     ///
-    /// This server then reports its lost blocks as empty. During a restore, a rebuild waits for all
-    /// other replicas. So it gets the highest ballot that has survived, and no old value can win
-    /// against the writes of the restore.
+    /// We then answer rebuild requests even for blocks that we have lost, reporting them as empty.
+    /// This is safe because during a restore, a rebuild waits for all other replicas. It therefore
+    /// learns the highest surviving ballot, and no old value can win against the restore's writes.
     pub(crate) fn abandon_lost_blocks(&self) {
         self.has_abandoned_lost_blocks
             .store(true, Ordering::Relaxed);
     }
 
-    /// Whether blocks without a vote reply to a rebuild.
+    /// Returns whether we answer rebuild requests even for blocks that we have lost ourselves.
     pub(super) fn has_abandoned_lost_blocks(&self) -> bool {
         self.has_abandoned_lost_blocks.load(Ordering::Relaxed) && self.segment.is_restoring()
     }
 
-    /// Progress of a rebuild in percent. `None` if there is none.
+    /// Returns the progress of the rebuild in percent, or `None` if we aren't rebuilding.
     pub(crate) fn rebuilding_percent(&self) -> Option<u64> {
         let is_rebuilding = self.segment.life() == ReplicaState::Rebuilding;
         is_rebuilding.then(|| {
             let all = self.used_blocks().count() as u64;
-            // Relaxed: see the field.
             self.rebuilt.load(Ordering::Relaxed).min(all) * 100 / all
         })
     }
 
-    /// Blocks of which this server has a replica, each with the number of that replica.
+    /// Yields every block that this server stores, as our replica index and the cluster-wide block
+    /// number.
     fn used_blocks(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         let homes = (0..self.replicas)
             .filter_map(|me| Some((me as u8, u64::from(self.placement.home(self.id, me)?))));
@@ -258,7 +266,6 @@ impl Replicas {
             .used_blocks()
             .filter(|block| self.is_filled(block))
             .count();
-        // Relaxed: see the field.
         self.rebuilt.store(rebuilt as u64, Ordering::Relaxed);
         let mut blocks = self.used_blocks().peekable();
         while blocks.peek().is_some() {
@@ -290,7 +297,8 @@ impl Replicas {
                     }
                 }
             }
-            // Leaves half of the time to other requests.
+            // Sleep for as long as we worked, so that the rebuild leaves half of the time to client
+            // requests.
             if began.elapsed() > Duration::from_millis(1) {
                 self.sleep(began.elapsed().min(RESEND_AFTER));
             }
@@ -299,7 +307,7 @@ impl Replicas {
         tracing::info!("all blocks are rebuilt");
     }
 
-    /// Requests the state of blocks from the other replicas.
+    /// Asks the other replicas for their ballots and values of `blocks`.
     fn request_blocks(&self, blocks: &[(u8, u64)]) {
         let membership = self.membership.read();
         let Some(incarnation) = membership.own else {
@@ -333,7 +341,8 @@ impl Replicas {
         }
     }
 
-    /// Handles the state of a block from another replica.
+    /// Handles another replica's reply to a rebuild request, and completes the block's rebuild once
+    /// enough replicas have replied.
     pub(super) fn rebuild_block(
         &self,
         membership: &Membership,
@@ -351,14 +360,13 @@ impl Replicas {
         if rebuild.on_reply(&mut replica, from, reply) {
             shard.rebuilds.remove(&block);
             drop(shard);
-            // Relaxed: see the field.
             self.rebuilt.fetch_add(1, Ordering::Relaxed);
             self.progress.lock().blocks += 1;
             self.progressed.notify_all();
         }
     }
 
-    /// Sleeps until the duration is over or the server stops.
+    /// Sleeps for `duration`, or until the server stops.
     fn sleep(&self, duration: Duration) {
         let mut progress = self.progress.lock();
         let deadline = Instant::now() + duration;

@@ -1,4 +1,5 @@
-//! Messages of other replicas.
+//! Handles incoming messages from other replicas, and converts between the wire format and the
+//! `quorum` crate's types.
 
 use mcomp_quorum::{Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
 use mcomp_shm::{Accepted, SegmentReader};
@@ -14,7 +15,8 @@ use super::{Membership, OutgoingBatch, Replicas, shortcut};
 use crate::memory::RequestError;
 
 impl Replicas {
-    /// Handles a frame of another server. Replies leave over this server's own connection to it.
+    /// Handles a frame from another server. We send any replies over our own outgoing connection to
+    /// that server.
     pub(crate) fn receive(&self, body: &[u8]) -> Result<(), RequestError> {
         let malformed = |error: &Malformed| {
             RequestError::new(
@@ -35,19 +37,21 @@ impl Replicas {
             return Err(RequestError::new(Status::Malformed, message));
         }
         let membership = self.membership.read();
-        // A server with an old epoch soon gets the new one from the log, and messages are sent
-        // again.
+        // Ignore messages from a different membership epoch. Whichever side is behind will soon
+        // catch up from the log, and the sender retries.
         if envelope.epoch != membership.epoch || membership.own.is_none() {
             return Ok(());
         }
         self.transport.heard_from(envelope.from);
         self.local_peers
             .set_reader(envelope.from, envelope.reads_yours);
-        // From a server that has not switched, only replies are handled now.
+        // During a snapshot cut, we postpone requests that would change our replicas if the sender
+        // hasn't paused too.
         let is_deferred = self.defer_message(&membership, &envelope, body);
         let mut out = self.outgoing(&membership);
         for message in messages {
-            // By reference, because a frame has hundreds of messages, and copies would be large.
+            // Match by reference, because messages are large and a frame can contain hundreds of
+            // them.
             match &message {
                 Ok(message) if is_deferred && message.word.changes_replica() => {}
                 Ok(message) => self.handle(&membership, &envelope, message, &mut out),
@@ -69,7 +73,8 @@ impl Replicas {
             self.replica_of(self.id, block),
             self.replica_of(envelope.from, block),
         );
-        // Servers with different configurations may not agree on the placement.
+        // Both sides should store the block, but servers with different configurations can disagree
+        // about its placement.
         let (Some(me), Some(from)) = replicas else {
             return;
         };
@@ -144,8 +149,8 @@ impl Replicas {
                 shard
                     .history
                     .record(block, block_contents::from_step(ballot, step));
-                // If the segment has another value by now, there is no reply, and the coordinator
-                // sends the value again.
+                // If the sender's segment has a different value by now, we don't reply, and the
+                // sender retries with the value included.
                 let copy = |replica: &mut LocalReplica<'_>, promised| {
                     replica.copy_from(segment, wanted, promised)
                 };
@@ -192,7 +197,7 @@ impl Replicas {
 }
 
 impl OutgoingBatch<'_> {
-    /// Returns the segment of a server, if this server has mapped it.
+    /// Returns the segment of `server`, if it is on this machine and we have mapped it.
     fn segment_of(&mut self, server: u32) -> Option<&SegmentReader> {
         if self
             .local_segment
@@ -221,7 +226,8 @@ impl OutgoingBatch<'_> {
         }
     }
 
-    /// Adds the reply that a value was stored. It may wait a little for further messages.
+    /// Adds an `Accepted` reply that isn't urgent, so it can be delayed briefly and sent with other
+    /// messages.
     fn push_lazy_accepted(&mut self, to: u32, request: &BlockMessage<'_>) {
         let frame = self.lazy_frames.to(to);
         if frame.is_empty() {
@@ -236,7 +242,7 @@ impl OutgoingBatch<'_> {
         });
     }
 
-    /// Adds a reply, if there is one.
+    /// Adds `reply` to the outgoing messages, unless it is `None`.
     fn reply(
         &mut self,
         to: u32,
@@ -251,7 +257,7 @@ impl OutgoingBatch<'_> {
     }
 }
 
-/// Whether the coordinator waits for a reply.
+/// Whether the coordinator needs our reply for its majority, or we can delay it.
 #[derive(PartialEq, Eq)]
 enum ReplyUrgency {
     Urgent,
@@ -259,9 +265,9 @@ enum ReplyUrgency {
 }
 
 enum IncomingMessage<'a> {
-    /// Store the value in the frame.
+    /// Asks us to accept the value that the message contains.
     Accept(Ballot, &'a BlockValue<'a>, ReplyUrgency),
-    /// Copy the value from the segment of the sender.
+    /// Asks us to accept a value that we must copy from the sender's segment.
     AcceptFromSegment(Ballot, &'a BlockStep<'a>, ReplyUrgency),
     Request(ReplicaRequest<Register<BlockContents>>),
     Reply(ReplicaReply<Register<BlockContents>>),
@@ -307,7 +313,7 @@ fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
     }
 }
 
-/// Calls `visit` with a request in the form of a frame.
+/// Calls `visit` with the wire representation of `request`.
 pub(super) fn with_request(
     request: &ReplicaRequest<Register<BlockContents>>,
     visit: impl FnOnce(ReplicaMessage<'_>),

@@ -1,9 +1,12 @@
-//! Adapts a segment to a new placement after a server was added or removed. Parts of the segment
-//! may then belong to other home servers.
+//! Adapts a segment to the new replica placement after a server was added or removed.
 //!
-//! Example: server 3 of four is removed. Server 0 had the blocks of the servers 0, 3 and 2, and now
-//! has those of 0, 2 and 1. The blocks of server 2 stay in their part and keep their vote. Those of
-//! server 1 are rebuilt in the part that has become free.
+//! A segment has one *part* for each home server whose blocks it stores. When the placement
+//! changes, some parts are reassigned to a different home.
+//!
+//! For example, suppose server 3 of four is removed. Server 0 used to store the blocks of servers
+//! 0, 3 and 2, and now stores those of 0, 2 and 1. Server 2's blocks stay where they are, and we
+//! keep voting on them. Server 1's blocks are rebuilt into the part that server 3's blocks have
+//! vacated.
 
 use std::ops::Range;
 
@@ -12,16 +15,17 @@ use mcomp_wire::meta::MembersReport;
 use mcomp_wire::replica::BLOCK_LEN;
 use mcomp_wire::{ClusterSize, ReplicaPlacement};
 
-/// A part of the segment whose blocks get another home server.
+/// A part of the segment that will store the blocks of a different home server.
 struct ChangedPart {
     blocks: Range<u64>,
-    /// Whether it had blocks before.
+    /// Whether the part stored any server's blocks before.
     was_used: bool,
-    /// The home server of its blocks from now on.
+    /// The server whose blocks the part stores from now on, if any.
     home: Option<u32>,
 }
 
-/// The layout for the size of the cluster in `members`, with these parts.
+/// Returns the segment layout for the cluster size in `members`. `parts` maps each replica index to
+/// a part of the segment.
 pub(super) fn layout_of(members: &MembersReport, parts: [u8; 5]) -> ReplicaLayout {
     let ClusterSize { n, step } = members.shape;
     ReplicaLayout {
@@ -32,15 +36,16 @@ pub(super) fn layout_of(members: &MembersReport, parts: [u8; 5]) -> ReplicaLayou
     }
 }
 
-/// Adapts the segment of server `id` to `members` before it serves clients.
+/// Adapts the segment of server `id` to the placement in `members`. Call this before serving
+/// clients.
 ///
-/// Blocks with a new home server do not vote until they are rebuilt. Blocks of a new part of the
-/// address space are an exception: no replica has ever voted on them, so they are known to be
+/// We don't vote on newly assigned blocks until they have been rebuilt. The exception is a newly
+/// added server's address range: nobody has ever voted on those blocks, so we know that they are
 /// empty.
 ///
-/// The server may be killed at any instruction, and then repeats the work at its next start. If the
-/// log no longer has the change by then, the server takes no part, because its segment has a later
-/// epoch than the log.
+/// This is safe against being killed at any point, since the next start repeats the work. If the
+/// log has lost the size change by then, the segment's epoch is ahead of the log's, which keeps the
+/// server from voting.
 pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members: &MembersReport) {
     let mut after = layout_of(members, ReplicaLayout::FIRST_PARTS);
     let before = match segment.arrangement(replicas) {
@@ -78,7 +83,8 @@ pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members
         }
     }
     segment.set_replica_epoch(members.epoch);
-    // After a removal, the id of a home server says nothing about the age of its blocks.
+    // Normally, homes beyond the old cluster size are new and their blocks are empty. After a
+    // removal, server IDs can have been reused, so we can't assume that for any home.
     let first_new_home = if before.removals == after.removals {
         before.n
     } else {
@@ -94,8 +100,9 @@ pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members
     segment.set_arrangement(after);
 }
 
-/// The former number of a replica of server `id`, if the server has had its blocks without
-/// interruption. `removals` is the number of removals between the two placements.
+/// If server `id` has continuously stored the blocks that it now stores under index `replica`,
+/// returns their replica index in the old placement. `removals` is the number of servers removed
+/// between the two placements.
 fn kept_replica(
     id: u32,
     replica: u32,
@@ -112,8 +119,9 @@ fn kept_replica(
     if is_one_removal {
         return old.replica_of(id, home?);
     }
-    // The server has missed changes. Only the replicas that wrap around the end of the ring can
-    // have left and returned.
+    // If servers were removed, we might have missed intermediate placements in which we didn't
+    // store these blocks. That can only affect replicas that wrap around the end of the server
+    // ring.
     let may_have_left = removals > 0 && home.is_none_or(|home| home > id);
     (old.home(id, replica) == home && !may_have_left).then_some(replica)
 }
@@ -131,12 +139,13 @@ fn prepare(segment: &Segment, changed: &[ChangedPart], first_new_home: u32) {
             segment.mark_missing(block);
         }
         if needs_rebuild(part) {
-            // The rebuild overwrites the old blocks. Meanwhile the server votes on its other ones.
+            // The rebuild will overwrite the old contents. Until then, we keep voting on our other
+            // blocks.
             continue;
         }
         if part.was_used {
-            // The blocks are zeroed even if they are unused for now. So the last step of the
-            // growth, which all servers make at the same time, only has to mark blocks.
+            // Zero the blocks even if the part stays unused for now. The last step of adding a
+            // server, which all servers take at the same time, then only has to set flags.
             for block in part.blocks.clone() {
                 segment.set_register(block, &[0; BLOCK_LEN], &[0; REGISTER_BYTES]);
             }

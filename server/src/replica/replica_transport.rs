@@ -1,8 +1,9 @@
-//! Sends messages to other replicas. Each neighbour has a connection, and a thread that keeps it.
+//! Sends messages to other replicas. Each *neighbour* (a server that shares blocks with us) gets
+//! one connection, and a thread that maintains it.
 //!
-//! Messages may be lost, because a coordinator repeats those without a reply. So no thread waits
-//! for a server that does not accept bytes, and at most [`QUEUE_BYTES`] wait for it. Heartbeats
-//! show that a server is alive (`liveness`). Servers without recent ones are asked last.
+//! Delivery is best effort, since coordinators resend messages that get no reply. So callers never
+//! block on a slow server; we queue at most [`QUEUE_BYTES`] for it and drop the rest. Heartbeats
+//! tell us which servers are alive (see `liveness`), so that coordinators can prefer those.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,79 +21,86 @@ use super::liveness::Liveness;
 use super::{FRAME_BYTES, FRAME_OVERHEAD};
 use crate::peers::peer_connect::PeerConnector;
 
-/// Maximum size of all frames that wait for one server.
+/// Maximum total size of the frames queued for one server.
 const QUEUE_BYTES: usize = 8 << 20;
-/// Small frames that wait are sent together, in at most this many bytes.
+/// We coalesce small queued frames into writes of at most this many bytes.
 const GROUP_BYTES: usize = 16 << 10;
 /// Delay between attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout for a connection, and for a peer that does not accept bytes.
+/// Timeout for connecting, and for sending to a peer that has stopped reading.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a status request or a query to another server.
+/// Timeout for asking another server for its status.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum delay of lazy frames.
+/// How long a non-urgent (lazy) frame can wait to be sent together with others.
 const LAZY_DELAY: Duration = Duration::from_millis(1);
 
-/// Senders to all other servers. Only those of the neighbours run.
+/// A sender for every other server. Only the senders for servers that share blocks with us have a
+/// thread and a connection.
 #[derive(Debug)]
 pub(super) struct ReplicaTransport {
-    /// `None` for this server.
+    /// Indexed by server ID, with `None` for this server.
     senders: Vec<Option<Arc<ReplicaSender>>>,
     neighbours: BTreeSet<u32>,
 }
 
 /// Sends frames to one other server.
 ///
-/// A thread with a message takes the connection out of the queue, sends without the lock what the
-/// socket accepts, and puts the connection back. It also sends frames that are queued in the
-/// meantime. If the socket accepts no more, the sender's own thread continues.
+/// To avoid a thread switch, the calling thread normally sends by itself. It takes the connection
+/// out of `queue`, writes without holding the lock, also sends any frames that were queued in the
+/// meantime, and puts the connection back. If the socket fills up, the sender's own thread takes
+/// over.
 #[derive(Debug)]
 struct ReplicaSender {
     peer: u32,
-    /// Address in mcomp.cfg.
+    /// The server's address according to mcomp.cfg.
     listed: String,
     connector: PeerConnector,
     liveness: Liveness,
-    /// Taken last. Also guards the connection, unless a thread is sending.
+    /// Leaf lock. It also holds the connection while no thread is sending.
     queue: Mutex<FrameQueue>,
     /// Wakes the sender's thread.
     changed: Condvar,
 }
 
+/// The queued frames and the connection state for one server.
+///
 /// Invariants:
-/// - `is_connected` is true from the connect until the connection fails or the server moves.
-/// - The connection of the present `generation` is in `idle`, in `blocked`, or with a thread that
-///   sends. One of an earlier generation is dropped.
+/// - `is_connected` is true from a successful connect until the connection fails or the server's
+///   address changes.
+/// - `generation` increases with each disconnect. The current generation's connection is in `idle`,
+///   in `blocked`, or held by a thread that is sending. A thread that finds itself holding an older
+///   connection drops it.
 #[derive(Debug, Default)]
 struct FrameQueue {
     frames: VecDeque<OutgoingFrame>,
-    /// Frames that may wait for others, at most [`LAZY_DELAY`].
+    /// Non-urgent frames, which wait up to [`LAZY_DELAY`] to be sent together with others.
     lazy: Vec<OutgoingFrame>,
-    /// Whether the sender's thread wakes soon enough for `lazy`. It does as long as there are some.
+    /// Whether the sender's thread is set to wake up in time to send `lazy`. Always true while
+    /// `lazy` is not empty.
     lazy_is_timed: bool,
-    /// Size of all frames.
+    /// Total size of `frames` and `lazy`.
     bytes: usize,
     is_connected: bool,
     /// Whether the connection uses a Unix socket.
     is_near: bool,
     generation: u64,
-    /// Connection that can accept bytes.
+    /// The connection, while it is unused and ready for more frames.
     idle: Option<Box<SendState>>,
-    /// Connection whose socket is full.
+    /// The connection, while its socket is full and the sender's thread has to finish a write.
     blocked: Option<Box<SendState>>,
-    /// Address of a server that has moved or was added.
+    /// The server's current address from the metadata log, if it has ever differed from mcomp.cfg.
     moved_to: Option<String>,
     is_stopped: bool,
 }
 
-/// A connection, and the frames that are being sent.
+/// A connection, and the frames that are currently being written to it.
 #[derive(Debug)]
 struct SendState {
     connection: Connection,
     frames: Vec<OutgoingFrame>,
-    /// Number of their bytes that the socket has accepted.
+    /// How many bytes of `frames` the socket has accepted so far.
     sent: usize,
-    /// Number of the last frame.
+    /// The sequence number of the last frame.
     number: u64,
     generation: u64,
 }
@@ -127,8 +135,8 @@ impl ReplicaTransport {
         }
     }
 
-    /// Returns the name and the main function of each sender's thread. `heartbeat` makes a
-    /// heartbeat for a server.
+    /// Returns the name and main function of each sender thread, for the caller to spawn.
+    /// `heartbeat` builds a heartbeat frame for the given server.
     pub(super) fn sender_threads(
         &self,
         heartbeat: impl Fn(u32) -> OutgoingFrame + Clone + Send + 'static,
@@ -144,16 +152,20 @@ impl ReplicaTransport {
             .collect()
     }
 
-    /// Connects to the present addresses of the servers.
+    /// Updates the servers' addresses from `members`, and reconnects where they have changed.
     pub(super) fn follow(&self, members: &MembersReport) {
         for sender in self.senders.iter().flatten() {
             sender.follow(members.address(sender.peer).unwrap_or(&sender.listed));
         }
     }
 
-    /// Returns the newest restore epoch of the neighbours that can be reached and know it, and
-    /// whether a restore has closed the memory of one of them. If none knows it, the first other
-    /// server that does is asked. The epoch is 0 if all servers have lost it with their memory.
+    /// Asks other servers for the cluster's restore epoch, which increases with each restore from a
+    /// snapshot. Returns the highest epoch reported, and whether a restore has closed any of those
+    /// servers.
+    ///
+    /// We ask all servers that share blocks with us, and then the others until one knows the epoch.
+    /// If nobody knows it, the result is epoch 0 provided that all servers replied, and otherwise
+    /// `None`.
     pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
         let others = self
             .senders
@@ -180,7 +192,8 @@ impl ReplicaTransport {
         (newest > 0 || has_all).then_some((newest, is_restoring))
     }
 
-    /// Whether all `servers` can be reached and report that they have all of their memory.
+    /// Returns whether all `servers` are reachable and report that they are serving with complete
+    /// memory.
     pub(super) fn all_serve(
         &self,
         servers: &BTreeSet<u32>,
@@ -195,40 +208,42 @@ impl ReplicaTransport {
         })
     }
 
-    /// Whether a server has a replica of one of this server's blocks.
+    /// Returns whether `server` stores replicas of some of the same blocks as we do.
     pub(super) fn is_neighbour(&self, server: u32) -> bool {
         self.neighbours.contains(&server)
     }
 
-    /// Number of neighbours without a connection.
+    /// Returns the number of servers that share blocks with us but are currently disconnected.
     pub(super) fn disconnected(&self) -> usize {
         self.running()
             .filter(|sender| !sender.queue.lock().is_connected)
             .count()
     }
 
-    /// Whether the connection to a server uses a Unix socket.
+    /// Returns whether we are connected to `server` through a Unix socket.
     pub(super) fn is_near(&self, server: u32) -> bool {
         self.sender(server)
             .is_some_and(|sender| sender.queue.lock().is_near)
     }
 
-    /// Sends a frame or loses it. Never blocks.
+    /// Sends a frame without blocking. The frame is dropped if we are disconnected or the queue is
+    /// full.
     pub(super) fn send(&self, to: u32, frame: OutgoingFrame) {
         if let Some(sender) = self.sender(to) {
             sender.push(frame);
         }
     }
 
-    /// Like [`ReplicaTransport::send`], but always on the sender's thread. For callers that hold
-    /// the lock of a shard.
+    /// Like [`ReplicaTransport::send`], but leaves the system call to the sender's thread. This is
+    /// for callers that hold a shard lock.
     pub(super) fn send_by_thread(&self, to: u32, frame: OutgoingFrame) {
         if let Some(sender) = self.sender(to) {
             sender.push_for_thread(frame);
         }
     }
 
-    /// Like [`ReplicaTransport::send`], but with the next frame, or after [`LAZY_DELAY`].
+    /// Like [`ReplicaTransport::send`], but holds the frame back until the next urgent frame, for
+    /// at most [`LAZY_DELAY`].
     pub(super) fn send_soon(&self, to: u32, frame: OutgoingFrame) {
         if let Some(sender) = self.sender(to) {
             sender.push_lazy(frame);
@@ -239,21 +254,21 @@ impl ReplicaTransport {
         self.senders.get(server as usize).and_then(Option::as_deref)
     }
 
-    /// The senders to the neighbours.
+    /// Returns the senders that have a thread, namely those for servers that share blocks with us.
     fn running(&self) -> impl Iterator<Item = &Arc<ReplicaSender>> {
         self.neighbours
             .iter()
             .filter_map(|server| self.senders.get(*server as usize)?.as_ref())
     }
 
-    /// Records a frame of a server.
+    /// Tells the failure detector that a frame has arrived from `server`.
     pub(super) fn heard_from(&self, server: u32) {
         if let Some(sender) = self.sender(server) {
             sender.liveness.heard(Instant::now());
         }
     }
 
-    /// Whether a neighbour seems to be down.
+    /// Returns whether `server` seems to be down.
     pub(super) fn suspects(&self, server: u32, now: Instant) -> bool {
         self.sender(server)
             .is_some_and(|sender| sender.liveness.is_suspected(now))
@@ -268,7 +283,7 @@ impl ReplicaTransport {
 }
 
 impl ReplicaSender {
-    /// Uses this address from now on.
+    /// Switches to `address`, dropping the current connection if the address has changed.
     fn follow(&self, address: &str) {
         let mut queue = self.queue.lock();
         if queue.moved_to.as_deref().unwrap_or(&self.listed) != address {
@@ -287,7 +302,8 @@ impl ReplicaSender {
         }
     }
 
-    /// Wakes the sender's thread if rounds begin, because its next heartbeat is then due earlier.
+    /// Tells the failure detector that we are sending a message. If that ends an idle period, the
+    /// next heartbeat is due sooner, so we wake the sender's thread.
     fn note_message(&self) {
         if self.liveness.sent_message(Instant::now) {
             self.changed.notify_one();
@@ -301,8 +317,8 @@ impl ReplicaSender {
         }
     }
 
-    /// Adds a frame to the queue. Returns `None` if the frame is lost, because there is no
-    /// connection or the queue is full.
+    /// Queues a frame and returns the still locked queue. Drops the frame and returns `None` if we
+    /// are disconnected or the queue is full.
     fn enqueue(&self, frame: OutgoingFrame) -> Option<MutexGuard<'_, FrameQueue>> {
         let mut queue = self.queue.lock();
         if !queue.is_connected || queue.bytes + frame.len() > QUEUE_BYTES {
@@ -329,7 +345,8 @@ impl ReplicaSender {
         }
     }
 
-    /// Sends the queued frames, unless another thread is sending or the socket is full.
+    /// Sends the queued frames on the calling thread, unless another thread is already sending or
+    /// the socket is full.
     fn begin_send(&self, mut queue: MutexGuard<'_, FrameQueue>) {
         if let Some(state) = queue.idle.take() {
             drop(queue);
@@ -386,7 +403,7 @@ impl ReplicaSender {
         self.changed.notify_one();
     }
 
-    /// Main function of the sender's thread.
+    /// The sender thread's main loop, which keeps reconnecting until it is stopped.
     fn run(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) {
         while !self.queue.lock().is_stopped {
             let generation = self.queue.lock().generation;
@@ -396,15 +413,15 @@ impl ReplicaSender {
             {
                 Ok((connection, _)) => {
                     let is_near = matches!(connection.stream(), Stream::Unix(_));
-                    // Some systems give less. The rest of a large frame is then sent a little
-                    // later.
+                    // Try to fit two full frames into the socket buffer. If the system grants less,
+                    // large frames just take a little longer.
                     let _ = connection
                         .stream()
                         .set_unix_room(2 * (FRAME_BYTES + FRAME_OVERHEAD));
                     {
                         let mut queue = self.queue.lock();
                         if queue.generation != generation {
-                            // The server has moved in the meantime.
+                            // The server's address changed while we were connecting.
                             continue;
                         }
                         let state = SendState {
@@ -434,7 +451,7 @@ impl ReplicaSender {
         self.connector.open(&self.address(), self.peer, timeout)
     }
 
-    /// Asks the server for its restore epoch and its status, over a new connection.
+    /// Asks the server for its restore epoch and status over a separate connection.
     fn ask_status(&self) -> Option<(u64, ServerStatus)> {
         let mut connection = self.connect(REQUEST_TIMEOUT).ok()?;
         let epoch = connection.handshake().welcome.restore_epoch;
@@ -449,8 +466,8 @@ impl ReplicaSender {
             .unwrap_or_else(|| self.listed.clone())
     }
 
-    /// Sends heartbeats, lazy frames, and everything that a full socket did not accept, until the
-    /// connection breaks.
+    /// Sends heartbeats, delayed frames, and whatever other threads couldn't send because the
+    /// socket was full. Returns when the connection breaks or the sender is stopped.
     fn serve(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) {
         let mut last_heartbeat = self.send_heartbeat(heartbeat);
         loop {
@@ -496,7 +513,7 @@ impl ReplicaSender {
         }
     }
 
-    /// Returns the time of the heartbeat.
+    /// Sends a heartbeat and returns the current time.
     fn send_heartbeat(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) -> Instant {
         self.liveness.sent_heartbeat();
         if let Some(queue) = self.enqueue(heartbeat(self.peer)) {
@@ -514,7 +531,7 @@ impl ReplicaSender {
 }
 
 impl SendState {
-    /// Adds headers and MACs.
+    /// Adds a header and MAC to each frame.
     fn finish_frames(&mut self) {
         for frame in &mut self.frames {
             self.number += 1;
@@ -524,12 +541,13 @@ impl SendState {
 }
 
 impl FrameQueue {
-    /// Moves lazy frames to the others, so that they are sent next.
+    /// Moves the delayed (lazy) frames to the end of the main queue.
     fn take_lazy(&mut self) {
         self.frames.extend(self.lazy.drain(..));
     }
 
-    /// Takes the next frame, and further ones if all are small.
+    /// Dequeues the next frame into `frames`, plus following ones as long as they fit into
+    /// [`GROUP_BYTES`] together.
     fn take_into(&mut self, frames: &mut Vec<OutgoingFrame>) {
         let mut taken = 0;
         while let Some(frame) = self
@@ -542,7 +560,8 @@ impl FrameQueue {
         }
     }
 
-    /// Drops the queued frames. Returns the connections, which the caller closes without the lock.
+    /// Marks the queue as disconnected and drops all queued frames. Returns the connection, so that
+    /// the caller can close it after releasing the lock.
     #[must_use]
     fn disconnect(&mut self) -> [Option<Box<SendState>>; 2] {
         self.is_connected = false;

@@ -1,7 +1,9 @@
-//! Retry ids: a session and a number identify an operation on replicated blocks.
+//! Retry IDs, which let any replica recognize a request that has already been executed.
 //!
-//! The number is a Lamport clock that begins at the time of day. `docs/replication.md` explains
-//! under "Exactly once" why this is safe.
+//! An ID consists of a session and a number. The number is a Lamport clock that is seeded from the
+//! wall clock. Blocks remember only recent results, so an ID that is too old to look up has
+//! *expired*, and we reject it rather than risk executing it twice. See "Exactly once" in
+//! `docs/replication.md` for why this is safe.
 
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
@@ -17,14 +19,15 @@ use super::local_replica::LocalReplica;
 use super::{BlockOp, Replicas};
 use crate::memory::RequestError;
 
-/// Numbers in a microsecond. Each item of a batch has one.
+/// Retry ID numbers per microsecond of wall-clock time. There are enough for each item of a batch
+/// to get its own.
 const STEP: u64 = limits::MAX_BATCH as u64;
-/// Numbers in a second.
+/// Retry ID numbers per second.
 const SECOND: u64 = STEP * 1_000_000;
-/// Maximum difference between clocks: the numbers in a day.
+/// The maximum clock skew that we tolerate, one day, expressed in retry ID numbers.
 const MAX_AHEAD: u64 = SECOND * 86_400;
 
-/// First number at the present time of day.
+/// Converts the current wall-clock time to a retry ID number.
 fn current_number() -> u64 {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -32,29 +35,31 @@ fn current_number() -> u64 {
     (since.as_micros() as u64).saturating_mul(STEP)
 }
 
-/// Highest number that a retry id may have now. `clock` is the highest known clock of a block. It
-/// may be in the future, because a machine's clock was wrong once, and clients then continue from
-/// there.
+/// Returns the highest retry ID number that we accept at time `now`.
+///
+/// `clock` is the highest block clock that we know of. It can be far in the future if some
+/// machine's clock was once wrong. Clients then continue counting from there, so we have to accept
+/// numbers slightly above it.
 fn max_number(now: u64, clock: u64) -> u64 {
     now.saturating_add(MAX_AHEAD)
         .max(clock.saturating_add(SECOND))
 }
 
-/// Retry id and fencing token of an admitted request.
+/// What the block operations need to know about the request that they belong to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requester {
     pub(crate) retry_id: RetryId,
-    /// Whether a replica may have executed the request before.
+    /// Whether this is a retry, so that some replica might have executed the request already.
     pub(crate) is_repeated: bool,
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
-    /// Whether the request has a generation.
+    /// Whether the request is tied to a specific allocation, as opposed to using plain addresses.
     pub(crate) is_owned: bool,
 }
 
 impl Requester {
-    /// Returns the requester of one item in a batch.
+    /// Returns the requester for the batch item at `index`, which has its own retry ID.
     pub(super) fn of_item(self, index: usize) -> Requester {
         let number = self.retry_id.number.saturating_add(index as u64);
         Requester {
@@ -73,15 +78,15 @@ impl Requester {
         }
     }
 
-    /// Whether the request may read a block that was zeroed last for this entry. If the server did
-    /// not know the entry, the allocation may have ended, and the bytes may be those of the next
-    /// owner.
+    /// Returns whether the request is allowed to read a block that got its current owner in log
+    /// entry `zeroed_for`. If we hadn't applied that entry when we admitted the request, then its
+    /// allocation might have been freed, and the bytes might belong to the next owner.
     pub(super) fn may_read(self, zeroed_for: u64) -> bool {
         mutant!(LateRead, return true);
         !self.is_owned || is_known(self.known, zeroed_for)
     }
 
-    /// Makes the operation of this request on one of its blocks.
+    /// Wraps `op` with this request's retry ID and fencing state.
     pub(super) fn write(self, op: Op) -> BlockOp {
         BlockOp::Write(
             self.op_id(),
@@ -96,24 +101,23 @@ impl Requester {
 }
 
 impl Replicas {
-    /// Sets the Raft log to which numbers of entries and fencing tokens belong from now on.
+    /// Sets the ID of the current Raft log, with which we tag log indexes and fencing tokens from
+    /// now on.
     pub(crate) fn follow_log(&self, log_id: u64) {
-        // Relaxed: see the field.
         self.log_id.store(log_id, Ordering::Relaxed);
     }
 
-    /// Returns the number of an entry or a fencing token as blocks store it.
+    /// Tags a log index or fencing token number with the current log's ID, which is the form that
+    /// blocks store.
     pub(crate) fn log_number(&self, number: u64) -> u64 {
-        // Relaxed: see the field.
         log_number(number, self.log_id.load(Ordering::Relaxed))
     }
 
-    /// Makes a retry id for a request without one. If the client sends the request again, it is
-    /// another operation.
+    /// Generates a retry ID for a request that has none. If the client resends such a request, it
+    /// gets a new ID and is executed again.
     pub(crate) fn new_retry_id(&self) -> RetryId {
         let now = current_number();
         let next = |last: u64| Some(last.saturating_add(STEP).max(now));
-        // Relaxed: the number only grows.
         let last = self
             .clock
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
@@ -124,21 +128,22 @@ impl Replicas {
         }
     }
 
-    /// Rejects a retry id that is too far in the future. It would raise the clocks of blocks, and
-    /// expire the ids of all other clients. After the highest possible number, a block could not be
-    /// changed any more. Another server may have a better clock, so the client may try there.
+    /// Rejects a retry ID that is too far in the future. It would advance the clocks of the blocks
+    /// that it writes, expiring the IDs of all other clients, and a block whose clock reached the
+    /// maximum could never be written again. Our own clock might be the wrong one, so the error
+    /// lets the client try another server.
     pub(crate) fn check_retry_id(
         &self,
         id: RetryId,
         request: &Request<'_>,
     ) -> Result<(), RequestError> {
-        // Relaxed: see the field.
         let is_possible =
             || id.number <= max_number(current_number(), self.clock.load(Ordering::Relaxed));
         if is_possible() {
             return Ok(());
         }
-        // The clocks of the blocks may already be that far, and only another server has noticed.
+        // The blocks' clocks might already be that far ahead without us having noticed, if another
+        // server coordinated the writes.
         self.clock
             .fetch_max(self.clock_of(request), Ordering::Relaxed);
         if is_possible() {
@@ -151,7 +156,7 @@ impl Replicas {
         Err(RequestError::new(Status::Unavailable, message))
     }
 
-    /// Returns the highest clock that this server stores for a block that the request writes.
+    /// Returns the highest logical clock among our replicas of the blocks that the request writes.
     fn clock_of(&self, request: &Request<'_>) -> u64 {
         let writes = request.access().writes;
         let blocks = writes
@@ -163,9 +168,12 @@ impl Replicas {
             .unwrap_or_default()
     }
 
-    /// Rejects the first attempt of a request as a whole if its retry id is too old for one of its
-    /// blocks. The client then takes a new id, which it could not do after a part was executed. A
-    /// repeated request must keep its id, so its rounds search the whole history.
+    /// Rejects a request's first attempt up front if its retry ID is too old for any of its blocks.
+    /// The client can then safely pick a new ID, which it couldn't do once some blocks had been
+    /// written.
+    ///
+    /// Retries must keep their ID, so we skip this check for them and let the Paxos rounds search
+    /// the whole history.
     pub(super) fn check_not_expired(
         &self,
         request: &Request<'_>,
@@ -189,13 +197,12 @@ impl Replicas {
         let Some(clock) = expired.max() else {
             return Ok(());
         };
-        // Relaxed: see the field.
         self.clock.fetch_max(clock, Ordering::Relaxed);
         Err(retry_expired(clock))
     }
 
-    /// Blocks of an unchecked range, each with its number in the segment. They end before the first
-    /// one without a replica on this server.
+    /// Yields the cluster-wide number and segment position of each block in an unvalidated address
+    /// range. Stops at the first block that this server doesn't store.
     fn stored_blocks(&self, addr: u64, len: u64) -> impl Iterator<Item = (u64, u64)> {
         let blocks = addr / BLOCK_SIZE..addr.saturating_add(len).div_ceil(BLOCK_SIZE);
         blocks.map_while(|block| {
@@ -204,8 +211,8 @@ impl Replicas {
         })
     }
 
-    /// Returns the clock of a block if the recent history cannot tell whether it contains the
-    /// operation. `local` is its number in the segment.
+    /// Returns the block's logical clock if `id` is so old that the recent history can't tell
+    /// whether it was executed. `local` is the block's position in the segment.
     fn clock_if_expired(&self, block: u64, local: u64, id: OpId) -> Option<u64> {
         if id.number > self.segment.register_word(local, EXPIRED_UP_TO) {
             return None;

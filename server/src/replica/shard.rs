@@ -1,4 +1,4 @@
-//! State of blocks that share a lock.
+//! The in-memory state of replicated blocks, which is split into shards to reduce lock contention.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -11,29 +11,29 @@ use super::block_contents::BlockContents;
 use super::history::History;
 use super::operations::PendingOp;
 
-/// Blocks with a common lock.
+/// The state of a group of blocks that share one lock.
 #[derive(Debug, Default)]
 pub(super) struct Shard {
-    /// Coordinators by block. None of them is idle.
+    /// The Paxos coordinators of the blocks that have operations in progress, by block.
     pub(super) coordinators: IdMap<Box<Coordinator<BlockContents>>>,
-    /// Coordinators for reuse.
+    /// Idle coordinators, kept for reuse.
     #[expect(clippy::vec_box, reason = "the boxes move to `coordinators` and back")]
     pub(super) idle: Vec<Box<Coordinator<BlockContents>>>,
     pub(super) history: History,
-    /// Operations by their id.
+    /// Operations in progress, by ID.
     pub(super) ops: IdMap<PendingOp>,
-    /// Messages without a reply, in the order of their deadlines: the deadline, the block and the
-    /// attempt.
+    /// Messages that we will resend unless they get a reply, as (deadline, block, attempt), sorted
+    /// by deadline.
     pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
-    /// Blocks that this server is rebuilding from other replicas.
+    /// The blocks that we are currently rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,
 }
 
-/// Blocks whose next write can skip the prepare phase: a majority of the replicas has accepted the
-/// value of this server, and has promised its next ballot ([`Coordinator::can_skip_prepare`]).
+/// The set of blocks whose next write can skip the Paxos prepare phase, because a majority has
+/// accepted our last value and promised our next ballot ([`Coordinator::can_skip_prepare`]).
 ///
-/// A bit for each block of the segment, guarded by the lock of the block's shard. Relaxed: that
-/// lock orders accesses to one bit. They are atomic because blocks of several shards share a word.
+/// There is one bit per block in the segment, guarded by the lock of the block's shard. The words
+/// are atomic only because blocks from different shards share a word, so `Relaxed` suffices.
 #[derive(Debug)]
 pub(super) struct PreparedBlocks(Vec<AtomicU64>);
 
@@ -46,7 +46,7 @@ impl PreparedBlocks {
         )
     }
 
-    /// Removes a block. Returns whether it was in the set.
+    /// Removes a block from the set, and returns whether it was present.
     pub(super) fn take(&self, block: u64) -> bool {
         let (word, bit) = self.bit(block);
         word.load(Ordering::Relaxed) & bit != 0
@@ -58,8 +58,8 @@ impl PreparedBlocks {
         word.fetch_or(bit, Ordering::Relaxed);
     }
 
-    /// Removes all blocks. The caller must have exclusive access to the membership, so that no
-    /// shard is in use.
+    /// Empties the set. The caller must hold the membership lock for writing, so that no shard is
+    /// in use.
     pub(super) fn clear(&self) {
         for word in &self.0 {
             word.store(0, Ordering::Relaxed);
@@ -71,18 +71,18 @@ impl PreparedBlocks {
     }
 }
 
-/// Map with a fast hash, for keys that this server chooses itself or that are bounded. The keyed
-/// hash of the standard library would cost more than the rest of an access, and protects only
-/// against chosen keys.
+/// A map with a fast hash function, for keys that we choose ourselves or that come from a bounded
+/// range. The standard hasher would dominate the cost of a lookup, and only protects against keys
+/// chosen by an attacker.
 pub(super) type IdMap<T> = HashMap<u64, T, BuildHasherDefault<IdHasher>>;
 
-/// Hash of one number.
+/// A multiplicative hasher for `u64` keys.
 #[derive(Debug, Default)]
 pub(super) struct IdHasher(u64);
 
 impl Hasher for IdHasher {
-    /// Combines both halves of a product: the lower half does not depend on the upper bits of the
-    /// number, the upper half depends on all of them.
+    /// Multiplies and then XORs the two halves of the product. The lower half alone would mix
+    /// poorly, because its low bits don't depend on the key's high bits.
     fn write_u64(&mut self, number: u64) {
         let product = u128::from(number ^ self.0) * 0x9e37_79b9_7f4a_7c15;
         self.0 = (product >> 64) as u64 ^ product as u64;

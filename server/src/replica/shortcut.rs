@@ -1,9 +1,13 @@
-//! Messages by which replicas close the gaps of each other's histories.
+//! Lets replicas fill the gaps in each other's operation histories.
 //!
-//! After all replicas have restarted in turn, each one lacks some steps, but together they have
-//! all. A coordinator does not wait for a shortcut. It rejects the operation as expired, and the
-//! next attempt of the client gets further. The request precedes the Accept of the round, so a
-//! replica replies to it before the client gets the rejection.
+//! After a rolling restart, each replica has missed some operations, but together they have seen
+//! all of them. If our search for a retried operation runs into a gap, we ask the other replicas to
+//! continue it. They reply with a *shortcut*: the operation's result, the fact that it is new, or
+//! the position of their own next gap.
+//!
+//! The coordinator doesn't wait for these replies. It rejects the operation as expired, and the
+//! client's next attempt gets further. We send the request ahead of the round's `Accept`, so a
+//! replica answers it before the client sees the rejection.
 
 use mcomp_quorum::{Ballot, Gap, OpId, Search, Shortcut};
 use mcomp_wire::replica::{BlockMessage, BlockShortcut, ReplicaMessage, RetryId};
@@ -12,7 +16,8 @@ use super::block_contents::{BlockOpReply, packed, unpacked_results};
 use super::{OutgoingBatch, Replicas};
 
 impl Replicas {
-    /// Asks the other replicas of a block to search from a gap on.
+    /// Asks the block's other replicas to continue a history search from the point where ours has a
+    /// gap.
     #[cold]
     pub(super) fn request_shortcut(
         &self,
@@ -35,7 +40,8 @@ impl Replicas {
         }
     }
 
-    /// Searches for another server. There is no reply if this history has the same gap.
+    /// Searches our operation history on behalf of server `to`, and replies with what we find.
+    /// Sends nothing if our history has the same gap.
     pub(super) fn send_shortcut(
         &self,
         to: u32,
@@ -74,7 +80,7 @@ fn retry_id_of(gap: Gap) -> RetryId {
     }
 }
 
-/// Makes a gap from the form of a frame.
+/// Builds a history gap from its wire representation.
 pub(super) fn gap_at(ballot: u64, RetryId { session, number }: RetryId) -> Gap {
     Gap {
         id: OpId { session, number },
@@ -82,7 +88,7 @@ pub(super) fn gap_at(ballot: u64, RetryId { session, number }: RetryId) -> Gap {
     }
 }
 
-/// Makes a shortcut from the form of a frame.
+/// Builds a history shortcut from its wire representation.
 pub(super) fn from_frame(shortcut: &BlockShortcut<'_>) -> Shortcut<BlockOpReply> {
     let result = unpacked_results(shortcut.results)
         .next()

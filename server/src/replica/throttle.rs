@@ -1,37 +1,38 @@
-//! Limit for the blocks that scattered requests work on at the same time.
+//! Applies backpressure to scattered requests, by limiting how many blocks they work on
+//! concurrently.
 //!
-//! A short list of ranges or items may touch a thousand blocks, and each changed one is sent whole
-//! to the other replicas. With many such requests, replies would take longer than `RESEND_AFTER`.
-//! The repeated messages would then displace all useful ones. So these requests wait here, where
-//! waiting costs nothing. Small and contiguous requests never wait.
+//! A short list of ranges or batch items can touch a thousand blocks, and we send each modified
+//! block in full to the other replicas. With many such requests, replies would take longer than
+//! `RESEND_AFTER`, and the resulting retransmissions would crowd out useful messages. So we make
+//! these requests queue here, where waiting is free. Small or contiguous requests never wait.
 
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A request begins while fewer blocks are in progress. Its own size does not count, so small
-/// requests displace no large one.
+/// A request can start while fewer than this many blocks are in progress. We ignore the request's
+/// own size, so that small requests can't starve a large one.
 const MAX_BLOCKS: usize = 256;
-/// A request is scattered if it has more ranges or items than this, in more blocks than this.
-/// Clients rely on the number.
+/// A request is throttled only if it has more than this many ranges (or batch items) and also
+/// touches more than this many blocks. Clients rely on this value.
 pub(super) const FEW: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    /// Number of blocks in progress. Taken alone.
+    /// Number of blocks that throttled requests are working on. Leaf lock.
     blocks: Mutex<usize>,
     has_room: Condvar,
 }
 
-/// Blocks that count as in progress until the drop.
+/// A permit from the throttle. Its blocks count as in progress until it is dropped.
 pub(super) struct Admitted<'a> {
     throttle: &'a Throttle,
     blocks: usize,
 }
 
 impl Throttle {
-    /// Waits until a request with so many ranges and blocks may begin. Returns `None` at the
-    /// deadline.
+    /// Waits until a request with this many ranges and blocks is allowed to start. Returns `None`
+    /// if the deadline passes first.
     pub(super) fn admit(
         &self,
         ranges: usize,

@@ -1,4 +1,5 @@
-//! Deadlines of blocks: messages that must be sent again, and rounds that must be repeated.
+//! A queue of per-block deadlines, for resending messages and for retrying Paxos rounds after a
+//! backoff.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,25 +7,25 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Deadlines that need not be exact are multiples of this. So the thread wakes rarely, and for many
-/// blocks at once.
+/// We round inexact deadlines up to a multiple of this, so that the timer thread wakes up rarely
+/// and handles many blocks at once.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Reason for a deadline.
+/// What to do when a deadline expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum WakeReason {
-    /// Messages about blocks of the same shard may have no reply.
+    /// Resend any unanswered messages in the block's shard.
     Resend,
-    /// Another coordinator has won the last round of the block.
+    /// Retry the block's round, which we lost to another coordinator.
     BackOff,
 }
 
 #[derive(Debug)]
 pub(super) struct Timer {
     began: Instant,
-    /// Taken last.
+    /// Leaf lock.
     state: Mutex<TimerState>,
-    /// Signalled for an earlier first deadline, and at the stop.
+    /// Signalled when a new deadline becomes the earliest, and on shutdown.
     changed: Condvar,
 }
 
@@ -45,7 +46,7 @@ impl Default for Timer {
 }
 
 impl Timer {
-    /// Sets a deadline at the first tick from `at` on.
+    /// Adds a deadline, rounded up to the next [`TICK`].
     pub(super) fn set_about(&self, at: Instant, block: u64, reason: WakeReason) {
         let past = at.saturating_duration_since(self.began).as_nanos() % TICK.as_nanos();
         let wait = if past == 0 {
@@ -69,7 +70,8 @@ impl Timer {
         }
     }
 
-    /// Waits for the next deadline. Returns `None` after the stop.
+    /// Waits for the next deadline to expire, and returns its block and reason. Returns `None` once
+    /// the timer is stopped.
     pub(super) fn next(&self) -> Option<(u64, WakeReason)> {
         let mut state = self.state.lock();
         loop {

@@ -1,11 +1,13 @@
-//! Written blocks: those whose bytes a program may miss if their home server is removed.
+//! Determines which replicated blocks are *written*, meaning that they contain data that would be
+//! lost if their home server were removed.
 //!
-//! A free leaves the bytes of an allocation in place. So each write stores in its block whether it
-//! was to allocated memory, and that flag is replicated and rebuilt with the bytes. Without
-//! allocations, the written blocks are those that have neither the flag nor only zeros.
+//! Freeing an allocation leaves its bytes in place, so nonzero bytes alone prove nothing. Each
+//! write therefore records in the block whether the block was allocated at the time, and this flag
+//! is replicated and rebuilt along with the bytes. Once a server has no allocations left, a block
+//! counts as written if it holds data and lacks the flag.
 //!
-//! A coordinator that has not applied an allocation cannot write to it
-//! (`block_contents::is_known`). So the flag is never missing because a server is late.
+//! A lagging server can't omit the flag by mistake, because a coordinator can't write to an
+//! allocation that it hasn't learned of yet (`block_contents::is_known`).
 
 use std::ops::Range;
 
@@ -16,7 +18,7 @@ use mcomp_wire::BLOCK_SIZE;
 use super::Replicas;
 use super::block_contents::was_allocated;
 
-/// One bit for each block of the segment: whether an allocation has a byte of it.
+/// A bitmap of the blocks in the segment that are at least partly allocated.
 #[derive(Debug)]
 pub(super) struct AllocatedBlocks(Vec<u64>);
 
@@ -41,7 +43,7 @@ impl AllocatedBlocks {
 }
 
 impl Replicas {
-    /// Takes the addresses of all allocated memory.
+    /// Rebuilds the bitmap of allocated blocks from a complete list of allocated address ranges.
     pub(crate) fn set_allocations(&self, ranges: &[Range<u64>]) {
         let mut allocated = AllocatedBlocks::new(self.segment.blocks());
         for range in ranges {
@@ -53,7 +55,7 @@ impl Replicas {
         *self.allocated.write() = allocated;
     }
 
-    /// Notes memory that is allocated or freed.
+    /// Updates the bitmap of allocated blocks if `effect` allocates or frees memory.
     pub(crate) fn follow_allocation(&self, effect: &MemoryEffect) {
         let (blocks, is_allocated) = match *effect {
             MemoryEffect::Zero { addr, len } => {
@@ -70,7 +72,8 @@ impl Replicas {
         }
     }
 
-    /// Whether an allocation has a byte of a block of which this server has a replica.
+    /// Returns whether `block` is at least partly allocated. Always false for blocks that this
+    /// server doesn't store.
     pub(super) fn is_allocated(&self, block: u64) -> bool {
         let replica = self.replica_of(self.id, block);
         replica.is_some_and(|replica| {
@@ -80,8 +83,8 @@ impl Replicas {
         })
     }
 
-    /// Whether this server's replica of a block is written. The caller knows that no allocation has
-    /// a byte of it.
+    /// Returns whether our replica of `block` contains data that was written outside of any
+    /// allocation. The caller must ensure that no part of the block is currently allocated.
     pub(crate) fn is_written(&self, block: u64) -> bool {
         self.stored(block..block + 1)
             .filter(|block| self.segment.is_written(*block))
@@ -92,7 +95,7 @@ impl Replicas {
             })
     }
 
-    /// Numbers in the segment of those of these blocks of which this server has a replica.
+    /// Yields the segment positions of those cluster-wide `blocks` that this server stores.
     fn stored(&self, blocks: Range<u64>) -> impl Iterator<Item = u64> {
         (0..self.replicas).flat_map(move |replica| {
             let first = self

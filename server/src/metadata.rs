@@ -159,7 +159,7 @@ pub(crate) enum DriverEvent {
     Hurry,
     /// A Raft snapshot for this peer could not be sent.
     Unreachable(RaftPeer),
-    /// An attempt to connect to this server has failed.
+    /// We have failed to connect to the server with this ID.
     Refused(u32),
     Stop,
 }
@@ -506,7 +506,8 @@ impl Metadata {
         }
     }
 
-    /// Makes a lazy learner ask the leader for all entries. Does not wait.
+    /// Asks the leader to send all committed entries now, in case this server is a learner that
+    /// normally receives them in delayed batches. Does not wait.
     pub(crate) fn hurry(&self) {
         // If the queue is full, the entries simply arrive with the leader's next tick.
         let _ = self.events.try_send(DriverEvent::Hurry);
@@ -705,7 +706,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Rejects a message if its sender has opened a newer connection.
+    /// Rejects a message that arrived on `connection` if its sender has opened a newer connection
+    /// since.
     fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), RequestError> {
         let mut newest = self.newest.lock();
         let first = RaftPeer { disk: 0, ..from };

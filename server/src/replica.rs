@@ -175,7 +175,8 @@ pub(crate) struct Replicas {
     progressed: Condvar,
     /// Number of blocks rebuilt so far. `Relaxed`, since it is only used for reporting.
     rebuilt: AtomicU64,
-    /// See [`Replicas::abandon_lost_blocks`]. Relaxed: requests for blocks are repeated.
+    /// See [`Replicas::abandon_lost_blocks`]. `Relaxed` suffices, because other servers retry their
+    /// rebuild requests until we answer.
     has_abandoned_lost_blocks: AtomicBool,
     gate: quiesce::QuiesceGate,
     /// See [`Replicas::begin_drain`]. `SeqCst`, to pair with the start of a request in

@@ -967,7 +967,8 @@ fn ended_generations(effects: &[(u64, MemoryEffect)]) -> HashSet<u64> {
     effects.iter().filter_map(ended).collect()
 }
 
-/// The cluster's size and how it came about. The server must restart when any of this changes.
+/// The cluster's current size, its initial size, and the number of removals so far. The server must
+/// restart when any of these changes.
 #[derive(PartialEq, Eq)]
 struct SizeHistory {
     shape: ClusterSize,

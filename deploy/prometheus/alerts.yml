@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest snapshot has {{ $value }} poisoned blocks, which a restore cannot bring back.
-          runbook: docs/snapshot.md#marks
+          runbook: docs/snapshot.md#poisoned-blocks
 
       - alert: McompBackupFailing
         expr: mcomp_snapshotter_failing{cause="backup"} == 1

@@ -356,7 +356,7 @@ fn local_reads_use_the_segments() {
     assert!(
         reply["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains("segment of server 1"),
         "{reply}"
     );
@@ -394,7 +394,7 @@ fn remote_reads_are_requests_over_tcp() {
     assert!(
         reply["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains("--remote"),
         "{reply}"
     );

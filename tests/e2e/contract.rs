@@ -65,18 +65,18 @@ fn failure(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
         (&json!(outcome), &json!(kind)),
         "mcomp {args:?}: {reply}"
     );
-    let sentence = reply["error"].as_str().expect("a sentence");
+    let message = reply["error"].as_str().expect("a message");
     assert!(
-        sentence.len() > 10 && !sentence.contains('\n'),
-        "mcomp {args:?}: {sentence:?}"
+        message.len() > 10 && !message.contains('\n'),
+        "mcomp {args:?}: {message:?}"
     );
     let shape = |text: &str| -> String { text.chars().filter(|c| !c.is_ascii_digit()).collect() };
     assert_eq!(
         shape(text),
-        shape(sentence),
+        shape(message),
         "text and JSON have the same message"
     );
-    sentence.to_owned()
+    message.to_owned()
 }
 
 /// Runs a command with this input.
@@ -115,7 +115,7 @@ fn failure_to_start(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> 
         (&json!("fail"), &json!(kind)),
         "mcomp {args:?}: {reply}"
     );
-    reply["error"].as_str().expect("a sentence").to_owned()
+    reply["error"].as_str().expect("a message").to_owned()
 }
 
 /// Creates a snapshot and returns its path.

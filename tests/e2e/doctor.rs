@@ -175,7 +175,7 @@ fn a_healthy_cluster_has_no_failures() {
     let check_pid = |check: &str, subject: &str, pid: u32| {
         let what = finding_of(&found, check, "ok", subject)["what"]
             .as_str()
-            .expect("a sentence");
+            .expect("a message");
         assert!(what.contains(&format!("process {pid}")), "{what}");
     };
     for id in 0..2 {

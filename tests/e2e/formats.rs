@@ -35,7 +35,8 @@ fn the_table_of_formats_has_the_layout_of_segments() {
     assert_eq!(Formats::NEWEST.segment, mcomp_shm::LAYOUT_VERSION);
 }
 
-/// The full snapshot has the first contents. The incremental one has the later ones, and a mark.
+/// The full snapshot has the first contents. The incremental one has the later ones, and a poisoned
+/// block.
 #[test]
 fn the_snapshots_of_each_version_are_restored() {
     let setup = Setup::new(2, "64KiB").secret(&keyring());

@@ -332,7 +332,7 @@ fn the_userfault_level_follows_the_rights() {
             assert_eq!(
                 program.ask("pin 500000 8"),
                 "pinned",
-                "a pin makes system calls work in any userfault level"
+                "a pin makes system calls work at any userfault level"
             );
         }
         let doctor = with_prefix(prefix, machines.cluster.command(&["doctor"]))

@@ -344,7 +344,7 @@ fn a_chain_of_snapshots_continues() {
     assert!(cluster.client().read_vec(0, 2 * K).expect("a read") == expected);
 }
 
-/// The target of the only server founds a cluster of its own first.
+/// The target of the only server bootstraps a cluster of its own first.
 #[test]
 fn the_only_server_moves_away_and_back() {
     let mut cluster = setup(1)

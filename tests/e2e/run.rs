@@ -8,7 +8,7 @@ mod heap;
 mod limited;
 /// The compilation of test programs, and the tools that tests need.
 mod programs;
-/// Programs and calls that get one sentence.
+/// Programs and calls that get one message.
 mod refusals;
 /// Objects and locks between machines.
 mod share;

@@ -169,9 +169,9 @@ fn parse_reply(line: &str) -> Value {
             !kind.is_empty() && kind.chars().all(|c| c.is_ascii_lowercase() || c == '_'),
             "{line}"
         );
-        let sentence = reply["error"].as_str().expect("a sentence");
+        let message = reply["error"].as_str().expect("a message");
         assert!(
-            sentence.len() > 10 && sentence.len() < 1000 && !sentence.contains('\n'),
+            message.len() > 10 && message.len() < 1000 && !message.contains('\n'),
             "{line}"
         );
         assert_eq!(reply.len(), 4, "an error has no other fields: {line}");

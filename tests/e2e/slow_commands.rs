@@ -182,8 +182,8 @@ impl Stage {
 
     /// Checks the kind of the error of a request that the network has held.
     fn assert_late(&self, error: &Value) {
-        // With replicas the client gives up a silent server after a moment, and cannot know what it
-        // did with a write.
+        // With replicas the client gives up on an unresponsive server after a moment, and cannot
+        // know what it did with a write.
         let may_be_unknown = self.session.cluster().replicas() > 1;
         assert!(
             error["kind"] == "not_found" || may_be_unknown && error["kind"] == "unknown",

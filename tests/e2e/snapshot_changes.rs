@@ -43,11 +43,11 @@ struct Saved {
 }
 
 fn setup(n: u32, replicas: u32) -> Setup {
-    let patience = "[snapshot]\nhold_max = \"10s\"\n[client]\ntimeout = \"30s\"";
+    let timeouts = "[snapshot]\nhold_max = \"10s\"\n[client]\ntimeout = \"30s\"";
     Setup::new(n, "1MiB")
         .replicated(replicas)
         .without_disk()
-        .with(patience)
+        .with(timeouts)
 }
 
 fn session(cluster: &Cluster) -> Session {

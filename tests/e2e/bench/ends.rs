@@ -49,7 +49,7 @@ fn impossible_measurements_are_rejected() {
             "{args:?}: {reply}"
         );
         assert!(
-            reply["error"].as_str().expect("a sentence").contains(part),
+            reply["error"].as_str().expect("a message").contains(part),
             "{args:?}: {reply}"
         );
     }
@@ -67,7 +67,7 @@ fn without_a_cluster_the_error_names_the_server() {
     assert!(
         reply["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains(&cluster.address(0)),
         "{reply}"
     );
@@ -112,7 +112,7 @@ fn errors_are_counted_by_kind() {
         assert!(
             kinds[0]["first"]
                 .as_str()
-                .expect("a sentence")
+                .expect("a message")
                 .contains(&cluster.address(1)),
             "{run}"
         );
@@ -152,7 +152,7 @@ fn the_first_error_decides_when_nothing_succeeds() {
     assert!(
         reply["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains(&cluster.address(1)),
         "{reply}"
     );

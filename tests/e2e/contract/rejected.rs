@@ -103,7 +103,7 @@ fn code_64_is_for_invalid_command_lines() {
     assert!(
         message["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .starts_with("a subcommand is missing: mcomp snapshot"),
         "{message}"
     );
@@ -349,7 +349,7 @@ fn code_78_names_the_file_and_the_mistake() {
                 (&json!("fail"), &json!("config")),
                 "{bad}: {reply}"
             );
-            let message = reply["error"].as_str().expect("a sentence");
+            let message = reply["error"].as_str().expect("a message");
             assert!(
                 message.contains(named) && message.contains("mcomp.cfg"),
                 "{bad}: {message}"

@@ -150,7 +150,7 @@ fn code_75_is_for_errors_that_may_pass() {
     assert!(
         reply["error"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains(&cluster.server_pid(0).to_string()),
         "{reply}"
     );
@@ -355,7 +355,7 @@ fn code_2_is_also_for_a_write_that_is_interrupted() {
         (&json!("unknown"), &json!("interrupted")),
         "{reply}"
     );
-    let message = reply["error"].as_str().expect("a sentence");
+    let message = reply["error"].as_str().expect("a message");
     assert!(
         message.starts_with("the write was interrupted: "),
         "{message}"

@@ -15,7 +15,7 @@ fn a_file_in_place_of_the_log_folder_is_a_failure() {
     assert!(
         finding["what"]
             .as_str()
-            .expect("a sentence")
+            .expect("a message")
             .contains("servers do not start"),
         "{finding}"
     );

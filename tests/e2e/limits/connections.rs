@@ -175,12 +175,12 @@ fn the_connections_of_one_address_are_limited() {
             .handshake(&handshake)
             .expect_err("more than its share")
             .expect("a reason");
-        let sentence = String::from_utf8_lossy(&rejected.body);
+        let message = String::from_utf8_lossy(&rejected.body);
         assert_eq!(rejected.status(), Status::Busy);
         let limit = "all the 5 connections that limits.max_connections_per_address allows";
         assert!(
-            sentence.contains(limit) && sentence.contains(name.as_str()),
-            "{sentence}"
+            message.contains(limit) && message.contains(name.as_str()),
+            "{message}"
         );
         inside.push(share);
     }
@@ -273,10 +273,10 @@ fn a_low_open_file_limit_lowers_max_connections() {
         .expect("one is refused")
         .clone()
         .expect("a reason");
-    let sentence = String::from_utf8_lossy(&reason.body);
+    let message = String::from_utf8_lossy(&reason.body);
     assert!(
-        reason.status() == Status::Busy && sentence.contains("open files"),
-        "{sentence}"
+        reason.status() == Status::Busy && message.contains("open files"),
+        "{message}"
     );
     for part in [
         "max_connections is 4096",

@@ -147,10 +147,10 @@ fn a_server_without_threads_rejects_and_recovers() {
         let rejected = Peer::try_open(&tcp(&cluster, 0), &handshake)
             .expect_err("no thread")
             .expect("a reason");
-        let sentence = String::from_utf8_lossy(&rejected.body);
+        let message = String::from_utf8_lossy(&rejected.body);
         assert!(
-            rejected.status() == Status::Busy && sentence.contains("thread"),
-            "{sentence}"
+            rejected.status() == Status::Busy && message.contains("thread"),
+            "{message}"
         );
     }
     for (number, peer) in (0..).zip(&mut inside) {

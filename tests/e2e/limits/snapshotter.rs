@@ -159,10 +159,10 @@ fn one_address_can_use_half_of_the_connections() {
     let rejected = Peer::try_open(&endpoint, &handshake)
         .expect_err("more than its share")
         .expect("a reason");
-    let sentence = String::from_utf8_lossy(&rejected.body);
+    let message = String::from_utf8_lossy(&rejected.body);
     assert!(
-        rejected.status() == Status::Busy && sentence.contains("address 127.0.0.1 has 32"),
-        "{sentence}"
+        rejected.status() == Status::Busy && message.contains("address 127.0.0.1 has 32"),
+        "{message}"
     );
     let mut other = Peer::connect_from(address_of(&cluster), &cluster.snapshot_address(0));
     other.handshake(&handshake).expect("another address");

@@ -91,7 +91,7 @@ fn a_discard_needs_no_server() {
     }
     machines.cluster.kill_server(0);
     keeper.ok(&format!("discard 0 {}", 100 * BLOCK));
-    // The pager has stopped by the end of this call, and has saved the other blocks.
+    // The pager has suspended access by the end of this call, and has saved the other blocks.
     writer.ok("unmap");
     keeper.ok(&format!("discard {} {}", 100 * BLOCK, 200 * BLOCK));
     let before = keeper.ask("traffic");
@@ -112,7 +112,7 @@ fn a_discard_needs_no_server() {
 
     freeze(machines.pager(1).id());
     assert!(keeper.ask("traffic").contains("the pager does not reply"));
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
+    await_pager(&machines.cluster, "has expired", |pager| pager.is_expired);
     send_signal(machines.pager(1).id(), Signal::CONT);
     assert_eq!(keeper.ask("load 0"), "0");
 }

@@ -1,4 +1,4 @@
-//! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees
+//! After a fault, a program sees the last stores or gets a message and a SIGBUS. It never sees
 //! older bytes.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::harness::{
     wait_until,
 };
 
-/// One server that gives a pager up when the default lease ends.
+/// One server that expels a pager when the default lease ends.
 fn short_lease() -> Setup {
     Setup::new(1, "1MiB").with("[mapping]\ngive_up = \"5s\"")
 }
@@ -165,7 +165,7 @@ fn a_pager_that_thaws_after_its_lease_changes_nothing() {
 }
 
 #[test]
-fn a_machine_that_is_cut_off_stops_before_others_continue() {
+fn a_machine_that_is_cut_off_suspends_access_before_others_continue() {
     if let Some(mut machines) = Machines::in_namespaces(short_lease()) {
         let victim = lose_machine(&mut machines, |machines| machines.cut_off(1));
         assert!(

@@ -1,4 +1,4 @@
-//! An outage is a delay. Stores are lost only with a pager that is given up.
+//! An outage is a delay. Stores are lost only with a pager that is expelled.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn machines(keys: &str) -> Machines {
 }
 
 /// Freezes the pager of machine 1, while its program stores to block 2 and has a copy of block 0.
-/// Waits until it is expired.
+/// Waits until it has expired.
 pub(super) fn expire_writer(machines: &mut Machines) -> Program {
     let mut writer = machines.program(1);
     for command in ["store 0 1", "store 8192 2"] {
@@ -37,7 +37,7 @@ pub(super) fn expire_writer(machines: &mut Machines) -> Program {
     }
     keep_storing(&machines.cluster, &mut writer, "count 8200");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is expired", |pager| {
+    await_pager(&machines.cluster, "has expired", |pager| {
         pager.is_expired && pager.poisoned_blocks == 1
     });
     writer
@@ -115,7 +115,7 @@ fn a_new_allocation_after_a_restart_spares_an_expired_pager() {
     freeze(machines.pager(1).id());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
+    await_pager(&machines.cluster, "has expired", |pager| pager.is_expired);
     machines.cluster.ok(&["alloc", "64KiB"]);
     send_signal(machines.pager(1).id(), Signal::CONT);
     assert_eq!(writer.ask("load 0"), "7");
@@ -129,7 +129,7 @@ fn a_small_allocation_avoids_the_block_of_an_expired_pager() {
     writer.ok("map flags");
     keep_storing(&machines.cluster, &mut writer, "count 8");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is expired", |pager| {
+    await_pager(&machines.cluster, "has expired", |pager| {
         pager.is_expired && pager.poisoned_blocks == 1
     });
     for size in ["64", "64KiB"] {
@@ -149,7 +149,8 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     let mut writer = machines.client(1);
     writer.ok("map grid");
     keep_storing(&machines.cluster, &mut writer, "count 0");
-    // So the pager stops in time, and is not in doubt later. Either way, the program must end.
+    // So the pager suspends access in time, and has no lease overrun later. Either way, the program
+    // must end.
     machines.cluster.freeze_server(0);
     assert!(writer.said().contains("waits for mapped memory"));
     let processes = [writer.pid(), machines.pager(1).id()];
@@ -157,7 +158,7 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
         freeze(processe);
     }
     machines.cluster.signal_server(0, Signal::CONT);
-    await_pager(&machines.cluster, "is expired", |pager| {
+    await_pager(&machines.cluster, "has expired", |pager| {
         pager.is_expired && pager.poisoned_blocks == 1
     });
     machines.cluster.ok(&["free", "grid"]);
@@ -246,7 +247,7 @@ fn a_write_that_fails_takes_nothing_from_an_expired_pager() {
         Status::Malformed
     );
     send_signal(machines.pager(1).id(), Signal::CONT);
-    await_pager(&machines.cluster, "has returned", |pager| !pager.is_expired);
+    await_pager(&machines.cluster, "has rejoined", |pager| !pager.is_expired);
     assert_eq!(client.read_vec(2 * BLOCK, 1).expect("a read"), [2]);
 }
 
@@ -289,7 +290,7 @@ fn a_machine_that_dies_after_its_write_back_loses_nothing() {
     let mut machines = machines("lease = \"2s\"\ngive_up = \"2s\"");
     let mut writer = machines.program(1);
     writer.ok("fill 256 1");
-    // A request would recall the blocks, so this reads the flag *away* from the block table.
+    // A request would recall the blocks, so this reads the flag *exclusive* from the block table.
     let path = machines.cluster.segment_path(0);
     let is_home =
         |segment: Vec<u8>| (0..256).all(|block| segment[4096 + 64 * block + FLAGS_OFFSET] & 4 == 0);
@@ -340,7 +341,7 @@ fn stores_in_place_wait_during_a_lease_overrun() {
         program.ask("add-others");
         program.ok(&format!("store 8192 {round}"));
         freeze(machines.pager(1).id());
-        await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
+        await_pager(&machines.cluster, "has expired", |pager| pager.is_expired);
         if is_lease_broken {
             client.fill(0, BLOCK, 0).expect("a whole block");
         }

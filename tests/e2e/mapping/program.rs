@@ -105,7 +105,7 @@ impl Program {
         );
     }
 
-    /// Expects that a command ends the program with SIGBUS, after a sentence with this reason.
+    /// Expects that a command ends the program with SIGBUS, after a message with this reason.
     #[track_caller]
     pub(super) fn dies_of(mut self, command: &str, reason: &str) {
         self.tell(command);

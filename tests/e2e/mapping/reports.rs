@@ -36,10 +36,10 @@ fn listed_pager(cluster: &Cluster) -> Value {
         .unwrap_or_default()
 }
 
-/// Freezes the pager of machine 1 until it is expired.
-fn silence(machines: &mut Machines) {
+/// Freezes the pager of machine 1 until it has expired.
+fn expire(machines: &mut Machines) {
     freeze(machines.pager(1).id());
-    wait_until("the pager is expired", || {
+    wait_until("the pager has expired", || {
         listed_pager(&machines.cluster)["is_expired"] == true
     });
 }
@@ -51,12 +51,12 @@ fn thaw(machines: &mut Machines) {
     });
 }
 
-/// Silences the pager of machine 1 while it may store to the first block.
+/// Lets the pager of machine 1 expire while it may store to the first block.
 fn expire_writer(machines: &mut Machines, program: &mut Program) {
     // On a loaded machine, write-back may return the block before the freeze.
     for _ in 0..5 {
         program.ok("store 0 7");
-        silence(machines);
+        expire(machines);
         if listed_pager(&machines.cluster)["poisoned_blocks"] == 1 {
             return;
         }
@@ -99,7 +99,7 @@ fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
         has_facts(&text(cluster, &["top"]))
     });
     wait_until("the page has the summary", || {
-        text(cluster, &["top", "--json"]).contains("wait for an expired machine")
+        text(cluster, &["top", "--json"]).contains("waiting for an expired pager")
     });
     assert!(!text(cluster, &["status"]).contains("torn"));
     assert!(
@@ -129,7 +129,7 @@ fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
     assert_eq!(program.ask("load 0"), "7");
 
     // Now the pager has only a copy.
-    silence(&mut machines);
+    expire(&mut machines);
     let harmless = health(&machines.cluster);
     assert_eq!(harmless["health"], "OK");
     assert_eq!(

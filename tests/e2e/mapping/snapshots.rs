@@ -1,6 +1,6 @@
 //! One program counts in the first link of a chain, and others copy from link to link. At no
 //! instant is a link ahead of the one before it, so it must not be in a snapshot. Blocks of dead
-//! machines get marks, and stop nothing.
+//! machines are poisoned, and stop nothing.
 
 use std::time::Instant;
 
@@ -189,7 +189,7 @@ fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
     let prepared: CutPrepared = server
         .call(Kind::CutPrepare, &CutPrepare { cut })
         .expect("prepared");
-    // The master is expired for longer than a program tries to pin pages that others need.
+    // The master is unresponsive for longer than a program tries to pin pages that others need.
     assert_eq!(program.ask("pin 0 8"), "pinned");
     let switched = server.call::<_, ()>(
         Kind::CutSwitch,
@@ -310,7 +310,7 @@ fn torn_blocks(cluster: &Cluster) -> u64 {
             .sum::<u64>()
 }
 
-/// Servers that mark the blocks of a dead pager after `lease`.
+/// Servers that poison the blocks of a dead pager after `lease`.
 fn with_lease(servers: u32, lease: &str) -> Setup {
     Setup::new(servers, "1MiB").with(&format!("[mapping]\nlease = \"{lease}\""))
 }
@@ -328,7 +328,7 @@ fn keep_changing(program: &mut Program, places: &[u64]) {
 }
 
 #[test]
-fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
+fn lost_blocks_are_saved_as_poisoned_and_restored_as_lost() {
     let mut machines = Machines::named(with_lease(2, "3s").start());
     let (places, exact) = ([0, K + 8 * BLOCK], 100 * BLOCK);
     machines
@@ -341,7 +341,7 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     keep_changing(&mut victim, &places);
     machines.pager(1).kill().expect("a kill");
     let cluster = &machines.cluster;
-    wait_until("the blocks have marks", || torn_blocks(cluster) == 2);
+    wait_until("the blocks are poisoned", || torn_blocks(cluster) == 2);
 
     assert!(said(cluster, 0, &["snapshot", "create"]).contains("2 poisoned blocks"));
     cluster
@@ -400,7 +400,7 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     machines.cluster.start_snapshotter(0);
     let cluster = &machines.cluster;
     let health = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).into_owned();
-    wait_until("health knows the marks", || {
+    wait_until("health knows the poisoned blocks", || {
         health().contains("the newest snapshot has 2 poisoned blocks")
     });
     cluster.ok(&["map", "accept-loss"]);
@@ -437,14 +437,13 @@ fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let is_zero = |addr| read_word(&cluster.client(), addr + 8).is_ok_and(|word| word == 0);
     cluster.ok(&["free", "early"]);
     end_sessions(cluster);
-    wait_until(
-        "a block is zeroed that gets its mark after the free",
-        || is_zero(early),
-    );
+    wait_until("a block is zeroed that is poisoned after the free", || {
+        is_zero(early)
+    });
     assert_eq!(torn_blocks(cluster), 2);
     cluster.ok(&["free", "late"]);
     wait_until(
-        "a block is zeroed that had its mark before the free",
+        "a block is zeroed that was poisoned before the free",
         || is_zero(late),
     );
     assert_eq!(torn_blocks(cluster), 1);
@@ -526,7 +525,7 @@ fn a_machine_that_returns_loses_only_the_freed_memory() {
         program
     });
     machines.cut_off(1);
-    wait_until("the blocks have marks", || torn_blocks(cluster) == 2);
+    wait_until("the blocks are poisoned", || torn_blocks(cluster) == 2);
     cluster.ok(&["free", "freed"]);
     end_sessions(cluster);
     wait_until("the freed block is zeroed", || torn_blocks(cluster) == 1);

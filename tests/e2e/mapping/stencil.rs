@@ -87,9 +87,9 @@ struct Snapshot {
 /// The stencil.
 impl Run {
     fn start(rng: Rng) -> Run {
-        // A pager that is cut off has a fifth of the lease to stop, or its programs rightly end. So
-        // all processes of this test take precedence over other tests. Only root may do that, and
-        // only root can cut a link.
+        // A pager that is cut off has a fifth of the lease to suspend access, or its programs
+        // rightly end. So all processes of this test take precedence over other tests. Only root
+        // may do that, and only root can cut a link.
         let _ = rustix::process::nice(-15);
         let (lease, outage) = (
             Duration::from_secs(scaled(2).clamp(2, 5)),
@@ -277,7 +277,8 @@ impl Run {
 
 /// The death of a machine.
 impl Run {
-    /// Overwrites the memory of the killed jobs. Otherwise each snapshot would have their marks.
+    /// Overwrites the memory of the killed jobs. Otherwise each snapshot would have their poisoned
+    /// blocks.
     fn clear_other_jobs(&self) {
         let client = self.machines.cluster.client();
         for allocation in client.allocations_with_prefix("job-").expect("a list") {
@@ -323,7 +324,8 @@ impl Run {
         );
     }
 
-    /// Restores the last snapshot without marks, and starts all workers on the remaining machines.
+    /// Restores the last snapshot without poisoned blocks, and starts all workers on the remaining
+    /// machines.
     fn restore_without(&mut self, dead: usize) {
         let unpoisoned = self
             .snapshots()
@@ -331,7 +333,7 @@ impl Run {
             .rfind(|snapshot| snapshot.poisoned_blocks == 0);
         self.machines.cluster.ok(&[
             "restore",
-            &unpoisoned.expect("a snapshot without marks").path,
+            &unpoisoned.expect("a snapshot without poisoned blocks").path,
         ]);
         let steps = grid::steps(&self.machines.cluster.client()).expect("no lost block");
         self.note(format_args!("restored to step {steps}"));

@@ -91,7 +91,7 @@ fn the_tags_of_an_expired_pager_end_when_it_is_expelled() {
     let mut machines = Machines::named(setup.start_servers());
     let (client, _program) = (machines.cluster.client(), tagged(&machines, 1, 7));
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
+    await_pager(&machines.cluster, "has expired", |pager| pager.is_expired);
     let is_mapped = client.is_mapped(0, 7).expect("a reply");
     assert!(is_mapped || client.mappings(0).expect("a report").pagers.is_empty());
     await_end(&client, 0, 7);

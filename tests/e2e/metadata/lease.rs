@@ -44,15 +44,15 @@ fn leased_memory_is_usable_until_the_release() {
     cluster.ok(&["lease", "set", id, "hello"]);
     assert!(cluster.ok(&["lease", "get", id]).starts_with(b"hello\0"));
     cluster.ok(&["lease", "set", id, &"x".repeat(64)]);
-    let sentence = rejection(
+    let message = rejection(
         &cluster,
         64,
         "too_large",
         &["lease", "set", id, &"y".repeat(65)],
     );
     assert!(
-        sentence.contains("65") && sentence.contains("64"),
-        "{sentence}"
+        message.contains("65") && message.contains("64"),
+        "{message}"
     );
     assert_eq!(
         cluster.ok(&["lease", "get", id]),
@@ -83,8 +83,8 @@ fn leased_memory_is_usable_until_the_release() {
         &["renew", id, "5s"],
         &["release", id],
     ] {
-        let sentence = rejection(&cluster, 75, "no_lease", &[&["lease"], args].concat());
-        assert!(sentence.contains(id), "{sentence}");
+        let message = rejection(&cluster, 75, "no_lease", &[&["lease"], args].concat());
+        assert!(message.contains(id), "{message}");
     }
     cluster.ok(&["alloc", &(2 * K).to_string()]);
 }
@@ -100,11 +100,11 @@ fn the_shell_allocates_renews_and_releases_leases() {
     );
     let fence = json!({"id": id, "number": number(&allocation, "fence")});
     shell.ok(json!({"op": "write", "addr": addr, "text": "fenced", "fence": fence}));
-    let sentence = shell.rejection(
+    let message = shell.rejection(
         "fenced",
         json!({"op": "write", "addr": addr, "text": "bare"}),
     );
-    assert!(sentence.contains(&id), "{sentence}");
+    assert!(message.contains(&id), "{message}");
     // All other operations that change memory need the fence too.
     for (change, value) in [
         (
@@ -328,10 +328,10 @@ fn only_shared_leases_accept_writes_without_a_fence() {
         &["swap", "own", "1"],
         &["cas", "own", "0", "1"],
     ] {
-        let sentence = rejection(&cluster, 75, "fenced", args);
+        let message = rejection(&cluster, 75, "fenced", args);
         assert!(
-            sentence.contains(text(&own, "lease")) && sentence.contains(&at.to_string()),
-            "{sentence}"
+            message.contains(text(&own, "lease")) && message.contains(&at.to_string()),
+            "{message}"
         );
     }
     rejection(&cluster, 75, "fenced", &["free", "own"]);

@@ -137,10 +137,10 @@ fn an_unlocked_lock_goes_to_the_next_waiter() {
         .output()
         .expect("mcomp runs");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let sentence = String::from_utf8_lossy(&output.stderr).into_owned();
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        sentence.contains("\"door\" was not free in time"),
-        "{sentence}"
+        message.contains("\"door\" was not free in time"),
+        "{message}"
     );
 
     let mut waits = lock_command(&cluster, &["door"], "exit 7")
@@ -238,13 +238,13 @@ fn a_command_writes_with_the_fence_of_its_lock() {
 
     // The next holder has written there, so the servers reject the old fence in every kind of
     // request.
-    let sentence = rejection(
+    let message = rejection(
         &cluster,
         75,
         "fenced",
         &["write", "100", "behind", "--fence", fence],
     );
-    assert!(sentence.contains("is stale"), "{sentence}");
+    assert!(message.contains("is stale"), "{message}");
     // Reads are rejected too: they would return data of the next holder.
     let kept = json_of(&cluster, 0, &["alloc", "100"])["addr"].to_string();
     for args in [

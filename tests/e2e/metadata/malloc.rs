@@ -396,23 +396,20 @@ fn allocations_can_fill_the_memory_exactly() {
         (number(&all, "addr"), number(&all, "capacity")),
         (0, 234 * PAGE)
     );
-    let sentence = rejection(&cluster, 73, "full", &["alloc", "1"]);
-    assert!(sentence.contains('0'), "how much is free: {sentence}");
+    let message = rejection(&cluster, 73, "full", &["alloc", "1"]);
+    assert!(message.contains('0'), "how much is free: {message}");
     cluster.ok(&["free", "0"]);
     check_all_free(&cluster);
 
     let first = json_of(&cluster, 0, &["alloc", &pages(200), "--name", "first"]);
     assert_eq!(number(&first, "addr"), 0, "it lies on both servers");
-    let sentence = rejection(
+    let message = rejection(
         &cluster,
         73,
         "full",
         &["alloc", &(34 * PAGE + 1).to_string()],
     );
-    assert!(
-        sentence.contains(&pages(34)),
-        "how much there is: {sentence}"
-    );
+    assert!(message.contains(&pages(34)), "how much there is: {message}");
     let second = json_of(&cluster, 0, &["alloc", &pages(34), "--name", "second"]);
     assert_eq!(number(&second, "addr"), 200 * PAGE);
     rejection(&cluster, 73, "full", &["alloc", "1"]);
@@ -436,8 +433,8 @@ fn invalid_requests_fail_with_a_reason() {
         number(&allocation, "generation"),
     );
     let check_rejection = |code: i32, kind: &str, args: &[&str], part: &str| {
-        let sentence = rejection(&cluster, code, kind, args);
-        assert!(sentence.contains(part), "mcomp {args:?}: {sentence}");
+        let message = rejection(&cluster, code, kind, args);
+        assert!(message.contains(part), "mcomp {args:?}: {message}");
     };
     check_rejection(64, "usage", &["alloc", "0"], "0 bytes");
     check_rejection(73, "full", &["alloc", "128KiB"], "131072");

@@ -17,7 +17,7 @@ use crate::harness::{
 const FREEZE_AT: &str = "MCOMP_FREEZE_AT";
 /// Time in which a wrong server would have opened: more than the 2 s after which a source proposes
 /// to cancel.
-const PATIENCE: Duration = Duration::from_millis(2500);
+const WATCH_TIME: Duration = Duration::from_millis(2500);
 
 /// Lets server 1 freeze when it has closed its memory for the next time.
 fn freeze_source_at_close(cluster: &mut Cluster) {
@@ -187,7 +187,7 @@ fn a_closed_source_opens_only_by_the_log() {
     };
     freeze_source_at_close(&mut cluster);
     let options = Options {
-        timeout: PATIENCE / 10,
+        timeout: WATCH_TIME / 10,
         ..Options::from_config(&cluster.config())
     };
     let reader = Client::with_options(options).expect("a client");
@@ -208,7 +208,7 @@ fn a_closed_source_opens_only_by_the_log() {
     cluster.start_server(1);
     // The length of the wait is the subject of the test.
     let began = Instant::now();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < WATCH_TIME {
         reader.read_vec(K, 4).expect_err("the log has no majority");
     }
     assert_eq!(

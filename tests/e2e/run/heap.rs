@@ -1,4 +1,4 @@
-//! A heap gives the bytes that private memory would give, or a sentence. It ends with its run.
+//! A heap gives the bytes that private memory would give, or a message. It ends with its run.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn a_heap_that_exceeds_the_cluster_is_refused() {
 }
 
 #[test]
-fn the_child_of_a_fork_gets_an_exact_copy_or_a_sentence() {
+fn the_child_of_a_fork_gets_an_exact_copy_or_a_message() {
     let Some(site) = site() else { return };
     start(&site, 1, &[], "fork_without_a_copy")
         .exits(0)

@@ -1,4 +1,4 @@
-//! A program that cannot work gets one sentence, and no wrong byte.
+//! A program that cannot work gets one message, and no wrong byte.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -19,7 +19,7 @@ fn check_refusal_of_start(run: Run, word: &str) {
     assert_eq!(run.stdout(), "");
 }
 
-/// Runs cases of `refusals.c`. Each one comes with a word of its sentence.
+/// Runs cases of `refusals.c`. Each one comes with a word of its message.
 fn check_refusals_of_calls(flags: &[&str], cases: &[(&str, &str)]) {
     let (site, program) = (Site::new(), c_program("refusals"));
     for (case, word) in cases {

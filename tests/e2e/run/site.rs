@@ -31,7 +31,7 @@ pub(super) fn library() -> PathBuf {
         .with_file_name(LIBRARY)
 }
 
-/// Whether this user has the full userfault level of userfaultfd, which a heap needs. Otherwise
+/// Whether this user has the full userfault level, which a heap needs. Otherwise
 /// skips the test.
 pub(super) fn allows_heap_or_skip() -> bool {
     let is_for_all =
@@ -43,7 +43,7 @@ pub(super) fn allows_heap_or_skip() -> bool {
         .is_ok();
     let allows = geteuid().is_root() || is_for_all || has_device;
     if !allows {
-        skip("a heap needs the full userfault level of userfaultfd");
+        skip("a heap needs the full userfault level");
     }
     allows
 }

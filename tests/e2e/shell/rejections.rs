@@ -89,7 +89,7 @@ fn lines_without_a_request_get_an_error() {
             "{shown:?} got {reply}"
         );
         assert_eq!(reply["kind"], "usage", "{shown:?} got {reply}");
-        let message = reply["error"].as_str().expect("a sentence");
+        let message = reply["error"].as_str().expect("a message");
         assert!(
             message.contains("not JSON") || message.contains("JSON object"),
             "{shown:?} got {reply}"
@@ -322,7 +322,7 @@ fn a_line_that_is_too_long_is_skipped_completely() {
         assert!(
             reply["error"]
                 .as_str()
-                .expect("a sentence")
+                .expect("a message")
                 .contains(&LINE_LEN_MAX.to_string()),
             "{reply}"
         );

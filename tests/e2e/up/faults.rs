@@ -45,7 +45,7 @@ fn change(cluster: &Cluster, line: &str, state: &str) -> (u32, bool) {
 fn rejection(cluster: &Cluster, code: i32, kind: &str, line: &str) -> String {
     let reply = json_of(cluster, code, line);
     assert_eq!(reply["kind"], json!(kind), "{line}: {reply}");
-    reply["error"].as_str().expect("a sentence").to_owned()
+    reply["error"].as_str().expect("a message").to_owned()
 }
 
 /// The states of all threads of a process, from /proc.

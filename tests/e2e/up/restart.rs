@@ -28,7 +28,7 @@ fn rejection(cluster: &Cluster, code: i32, kind: &str, id: &str) -> String {
     let output = cluster.exits(code, &["up", "--restart", id, "--json"]);
     let reply: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");
     assert_eq!(reply["kind"], json!(kind), "{reply}");
-    reply["error"].as_str().expect("a sentence").to_owned()
+    reply["error"].as_str().expect("a message").to_owned()
 }
 
 fn serving_pids(cluster: &Cluster) -> Vec<u32> {

@@ -61,7 +61,7 @@ pub fn connection(data: &[u8]) {
     ) {
         Ok(_) if keyring.is_some() => panic!("a server without a key was believed"),
         Ok(connection) => converse(connection),
-        Err(ConnectError::Rejected { message, .. }) => check_sentence(&message),
+        Err(ConnectError::Rejected { message, .. }) => check_message(&message),
         Err(_) => {}
     }
 }
@@ -73,7 +73,7 @@ fn a_secret() -> Keyring {
 fn converse(mut connection: Connection) {
     if let Err(error) = ask(&mut connection) {
         match error {
-            CallError::Rejected { message, .. } => check_sentence(&message),
+            CallError::Rejected { message, .. } => check_message(&message),
             CallError::TimedOut(after) => panic!("{after:?} went by after the end of the stream"),
             _ => {}
         }
@@ -103,7 +103,7 @@ fn ask(connection: &mut Connection) -> Result<(), CallError> {
     Ok(())
 }
 
-fn check_sentence(message: &str) {
+fn check_message(message: &str) {
     // An invalid byte is shown as three bytes.
     assert!(
         message.len() <= 3 * limits::MAX_MESSAGE,

@@ -322,8 +322,8 @@ fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
         }
         for (from, to, message) in on_the_way.drain(..) {
             // One server is disconnected for some time, and then needs a Raft snapshot.
-            let is_away = (30..100).contains(&round) && (from == 2 || to == 2);
-            if !is_away {
+            let is_disconnected = (30..100).contains(&round) && (from == 2 || to == 2);
+            if !is_disconnected {
                 nodes[to as usize]
                     .receive(peer(from), message.clone())
                     .expect("its own bytes");

@@ -25,8 +25,8 @@ const FOREIGN: u64 = 5;
 /// Block to which the fuzzed pager may store at the start.
 const OWN: u64 = 2;
 
-/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home with each standing of both pagers, and
-/// to a pager before and after a stop.
+/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home with each state of both pagers, and
+/// to a pager before and after it suspends access.
 pub fn pager_exchange(data: &[u8]) {
     // A violation closes the connection.
     if let Ok(messages) = mapping::parse(data) {
@@ -136,7 +136,7 @@ fn to_home(messages: &[(ToHome, &[u8])], pager_states: [PagerState; 2]) -> Resul
     for (message, bytes) in messages {
         match message {
             ToHome::Fetch(fetch) => home.fetch(FUZZED, fetch.clone(), &table)?,
-            ToHome::Return(give) => Home::return_blocks(FUZZED, give, bytes, &mut table)?,
+            ToHome::Return(returned) => Home::return_blocks(FUZZED, returned, bytes, &mut table)?,
             ToHome::RecallAck => home.recall_acked(FUZZED, &mut table)?,
             ToHome::Detach => home.detach(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Rejoin => home.rejoin(FUZZED, 0..BLOCKS, &mut table),
@@ -176,7 +176,7 @@ fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Viola
         assert!(!has_more, "the pager has more than it has asked for");
         assert!(
             !is_stopped || cache.held_blocks() == 0 && !cache.has_recalls(),
-            "a stopped pager has taken {message:?}"
+            "a suspended pager has taken {message:?}"
         );
     }
     Ok(())
@@ -190,8 +190,8 @@ struct HolderTable {
 }
 
 impl HolderTable {
-    /// Asserts that the honest pager has kept its block and its standing, and that each block of an
-    /// expired writer has a mark.
+    /// Asserts that the honest pager has kept its block and its state, and that each block of an
+    /// expired writer is poisoned.
     fn assert_harmless(&self, honest: PagerState) {
         assert_eq!(
             self.holders(FOREIGN),
@@ -204,7 +204,7 @@ impl HolderTable {
         assert_eq!(
             self.is_lost(FOREIGN),
             honest != PagerState::Live,
-            "the mark of another pager's block"
+            "the poison of another pager's block"
         );
         for block in 0..BLOCKS {
             let Holders {
@@ -213,7 +213,7 @@ impl HolderTable {
             } = self.holders(block);
             assert!(
                 !is_exclusive || pagers & self.expired() == 0 || self.is_lost(block),
-                "block {block} has no mark"
+                "block {block} is not poisoned"
             );
         }
     }

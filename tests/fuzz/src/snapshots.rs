@@ -411,7 +411,7 @@ fn written_with(
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }
 
-/// Writes a file with two runs of poisoned blocks.
+/// Writes a file with two ranges of poisoned blocks.
 fn written_with_poison(meta: &Meta) -> Vec<u8> {
     let folder = scratch();
     let mut writer = begin(

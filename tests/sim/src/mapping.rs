@@ -7,15 +7,15 @@
 //! - No request reads stale bytes. No program does, unless its pager has run beyond a lease.
 //! - No acknowledged or synced store vanishes. No store that was computed from stale bytes reaches
 //!   a home.
-//! - Each block of a snapshot has the last store, or a mark.
+//! - Each block of a snapshot has the last store, or is poisoned.
 //! - No mapping outlives a restore.
 //! - At rest, an access waits only for a block of a dead pager.
 //! - A block is lost, or programs end, only after a death or after a home has taken something from
 //!   their pager.
 //!
-//! Leaves out: real time, because a lease may end at any moment here; claims, and the first attach
-//! of a pager; programs on the server's machine, which pin blocks like requests; and the hold of a
-//! cut, which `crates/shm/tests/schedules` covers.
+//! Leaves out: real time, because a lease may end at any moment here; mapping specs, and the first
+//! attach of a pager; programs on the server's machine, which pin blocks like requests; and the
+//! hold of a cut, which `crates/shm/tests/schedules` covers.
 
 mod checks;
 mod events;
@@ -51,22 +51,23 @@ pub struct Scenario {
     /// Pins of a server. Two of them may exist at a time.
     pub requests: u8,
     /// Evictions, syncs and write-backs.
-    pub gives: u8,
+    pub returns: u8,
     /// Blocks that a pager discards with their changes.
     pub discards: u8,
     /// Broken connections, and servers that are killed between two events.
     pub breaks: u8,
     /// Servers that are killed between two stores to the segment.
     pub crashes: u8,
-    /// Stops of a pager in time, for an outage or after its last program.
-    pub stops: u8,
-    /// Leases that end at a home. A pager that has not stopped by then was suspended.
-    pub silences: u8,
+    /// Timely suspensions of access by a pager, for an outage or after its last program.
+    pub suspensions: u8,
+    /// Leases that end at a home. A pager that has not suspended access by then has a lease
+    /// overrun.
+    pub expiries: u8,
     /// Machines that are suspended beyond all leases while their clock stands still.
     pub freezes: u8,
     /// Machines that never return.
     pub deaths: u8,
-    /// Pagers that are given up, accepted losses, and restores.
+    /// Pagers that are expelled, accepted losses, and restores.
     pub verdicts: u8,
     /// Cuts of one home.
     pub cuts: u8,
@@ -83,15 +84,15 @@ pub enum Mistake {
     TrustClock,
     /// A new server knows no holders.
     ForgetHolders,
-    /// A new server takes an overtaken pager for an expired one.
+    /// A new server takes a pager with a broken lease for a merely expired one.
     ForgetBrokenLease,
-    /// A new server does not compare the marks with the standings of the pagers.
+    /// A new server does not compare the poisoned blocks with the states of the pagers.
     TrustPoison,
-    /// A pager that is given up loses its token after its blocks.
+    /// A pager that is expelled loses its token after its blocks.
     RevokeTokenLast,
-    /// A writable block that was read ahead counts as unchanged at the end of a lease.
+    /// A writable block that was read ahead counts as clean at the end of a lease.
     TrustReadAhead,
-    /// A pager is given up at the end of its lease.
+    /// A pager is expelled at the end of its lease.
     ExpelAtLease,
     /// Any exchange makes an expired pager live.
     ExchangeRevives,
@@ -101,7 +102,7 @@ pub enum Mistake {
     RestoreKeepsToken,
     /// A cut saves the bytes that the home has.
     CutWithoutRecall,
-    /// A cut saves no marks.
+    /// A cut does not record the poisoned blocks.
     CutWithoutPoison,
 }
 

@@ -54,7 +54,7 @@ impl Oracle {
                 format!("{first:?} and {own:?} lead in term {}", report.term)
             })?;
         }
-        // A founder may lose its disk before the first commit.
+        // A bootstrapping server may lose its disk before the first commit.
         let log_id = if state.index() > 1 { state.log_id() } else { 0 };
         let digest = [
             log_id,

@@ -1,4 +1,4 @@
-//! Stories of lost disks, changes of the voters, founding and recovery, on the real nodes.
+//! Stories of lost disks, changes of the voters, bootstrap and recovery, on the real nodes.
 //!
 //! Each story passes, and fails under the wrong rules that it names.
 
@@ -239,7 +239,7 @@ fn all_servers_move_in_turn_and_their_old_processes_end() {
 }
 
 #[test]
-fn a_silent_voter_gives_its_vote_to_a_learner() {
+fn an_unresponsive_voter_gives_its_vote_to_a_learner() {
     let mut world = World::new(4);
     assert_eq!(
         (world.report(0).voters, world.report(0).learners),
@@ -260,7 +260,7 @@ fn a_silent_voter_gives_its_vote_to_a_learner() {
     assert_eq!(
         world.report(1).leader,
         None,
-        "a learner forgets a silent leader"
+        "a learner forgets an unresponsive leader"
     );
 }
 
@@ -270,7 +270,7 @@ fn voters_spread_over_the_zones() {
         zone: zone.into(),
         ..location(at)
     };
-    let mut world = World::unfounded(
+    let mut world = World::before_bootstrap(
         ["a", "a", "a", "a", "b", "b", "a"]
             .into_iter()
             .enumerate()
@@ -294,9 +294,9 @@ fn voters_spread_over_the_zones() {
     assert_eq!(world.report(0).voters, [0, 1, 4, 5, 7]);
 }
 
-/// Steps until the founder has sent the first snapshot, which is for server 1.
+/// Steps until the bootstrapping server has sent the first snapshot, which is for server 1.
 fn until_first_snapshot() -> World {
-    let mut world = World::unfounded((0..3).map(location).collect());
+    let mut world = World::before_bootstrap((0..3).map(location).collect());
     let is_sent = |world: &World| {
         world
             .links
@@ -325,7 +325,7 @@ fn assert_one_log(world: &World) {
 }
 
 #[test]
-fn a_founder_loses_its_disk_after_one_server_has_the_log() {
+fn a_bootstrapper_loses_its_disk_after_one_server_has_the_log() {
     let story = || {
         let mut world = until_first_snapshot();
         world.deliver_one(0, 1);
@@ -338,7 +338,7 @@ fn a_founder_loses_its_disk_after_one_server_has_the_log() {
 }
 
 #[test]
-fn the_log_of_a_lost_founder_arrives_late() {
+fn the_log_of_a_lost_bootstrapper_arrives_late() {
     let story = || {
         let mut world = until_first_snapshot();
         let (sender, late): (_, PeerMessage) = world.links[&(0, 1)][0].clone();
@@ -394,9 +394,9 @@ fn a_paused_source_votes_until_its_target_can() {
 
 /// Voters without a log cannot begin an election, and server 0 does not found again beside a log.
 #[test]
-fn the_founder_is_lost_when_only_a_learner_has_heard_it() {
+fn the_bootstrapper_is_lost_when_only_a_learner_has_heard_it() {
     let story = || {
-        let mut world = World::unfounded((0..4).map(location).collect());
+        let mut world = World::before_bootstrap((0..4).map(location).collect());
         for other in [2, 3].into_iter().chain([1; 10]) {
             if world.report(0).leader.is_none() {
                 world.deliver(0, other);
@@ -452,7 +452,7 @@ fn a_recovery_takes_the_longer_log_of_a_learner() {
 }
 
 #[test]
-fn the_founder_of_a_recovery_loses_its_disk() {
+fn the_bootstrapper_of_a_recovery_loses_its_disk() {
     let story = || {
         let mut world = World::new(5);
         let all = world.all();
@@ -460,8 +460,8 @@ fn the_founder_of_a_recovery_loses_its_disk() {
         for at in 0..3 {
             world.lose_disk(at);
         }
-        let founder = world.recover(&all, 2);
-        world.lose_disk(founder);
+        let bootstrapper = world.recover(&all, 2);
+        world.lose_disk(bootstrapper);
         world.run(30, &all);
         assert!(
             world
@@ -471,7 +471,7 @@ fn the_founder_of_a_recovery_loses_its_disk() {
         );
         world.recover(&all, 3);
         world.heal();
-        assert!(world.has_name(founder, "kept"), "an entry is lost");
+        assert!(world.has_name(bootstrapper, "kept"), "an entry is lost");
     };
     check(
         story,

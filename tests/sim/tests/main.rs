@@ -12,7 +12,7 @@ mod histories;
 /// The simulation of the metadata detects each known bug.
 mod mutants;
 
-/// Lost disks, founding and recovery in stories, each of which detects a wrong rule.
+/// Lost disks, bootstrap and recovery in stories, each of which detects a wrong rule.
 mod disks;
 
 /// Random histories of a replicated block are linearizable.

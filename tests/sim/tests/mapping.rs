@@ -14,22 +14,22 @@ const ONE: Scenario = Scenario {
     faults: 0,
     stores: 0,
     requests: 0,
-    gives: 0,
+    returns: 0,
     discards: 0,
     breaks: 0,
     crashes: 0,
-    stops: 0,
-    silences: 0,
+    suspensions: 0,
+    expiries: 0,
     freezes: 0,
     deaths: 0,
     verdicts: 0,
     cuts: 0,
     mistake: None,
 };
-/// The same with a lease that ends, after a stop or before.
+/// The same with a lease that ends, after the pager suspends access or before.
 const OUTAGE: Scenario = Scenario {
-    stops: 1,
-    silences: 1,
+    suspensions: 1,
+    expiries: 1,
     ..ONE
 };
 
@@ -37,14 +37,14 @@ const BREAK: Scenario = Scenario {
     faults: 2,
     stores: 1,
     requests: 1,
-    gives: 1,
+    returns: 1,
     breaks: 1,
     ..ONE
 };
 const WRITE_BACK: Scenario = Scenario {
     faults: 1,
     stores: 2,
-    gives: 2,
+    returns: 2,
     breaks: 1,
     ..OUTAGE
 };
@@ -62,7 +62,7 @@ const CUT: Scenario = Scenario {
 const VERDICT: Scenario = Scenario {
     faults: 1,
     stores: 1,
-    gives: 1,
+    returns: 1,
     deaths: 1,
     verdicts: 1,
     ..OUTAGE
@@ -73,7 +73,7 @@ const CRASH: Scenario = Scenario {
     verdicts: 2,
     ..OUTAGE
 };
-const RIVAL: Scenario = Scenario {
+const COMPETITOR: Scenario = Scenario {
     pagers: 2,
     faults: 1,
     stores: 1,
@@ -83,7 +83,7 @@ const SUSPEND: Scenario = Scenario {
     homes: 2,
     stores: 1,
     requests: 1,
-    silences: 1,
+    expiries: 1,
     ..ONE
 };
 const FREEZE: Scenario = Scenario {
@@ -97,7 +97,7 @@ const RESTART: Scenario = Scenario {
     blocks_per_home: 2,
     stores: 1,
     requests: 1,
-    silences: 1,
+    expiries: 1,
     breaks: 1,
     ..ONE
 };
@@ -105,18 +105,18 @@ const READ_AHEAD: Scenario = Scenario {
     blocks_per_home: 3,
     faults: 2,
     stores: 1,
-    silences: 1,
+    expiries: 1,
     ..ONE
 };
 const TWO_EXPIRED: Scenario = Scenario {
     blocks_per_home: 2,
     pagers: 2,
     requests: 1,
-    silences: 2,
+    expiries: 2,
     verdicts: 1,
     ..ONE
 };
-const DEAD_RIVAL: Scenario = Scenario {
+const DEAD_COMPETITOR: Scenario = Scenario {
     blocks_per_home: 2,
     pagers: 2,
     faults: 1,
@@ -133,7 +133,7 @@ const SMALL: [Scenario; 17] = [
     CUT,
     VERDICT,
     CRASH,
-    RIVAL,
+    COMPETITOR,
     SUSPEND,
     FREEZE,
     RESTART,
@@ -142,7 +142,7 @@ const SMALL: [Scenario; 17] = [
         faults: 1,
         stores: 1,
         requests: 1,
-        gives: 1,
+        returns: 1,
         discards: 1,
         breaks: 1,
         ..ONE
@@ -158,7 +158,7 @@ const SMALL: [Scenario; 17] = [
         pagers: 2,
         faults: 2,
         stores: 1,
-        gives: 1,
+        returns: 1,
         ..ONE
     },
     Scenario {
@@ -171,7 +171,7 @@ const SMALL: [Scenario; 17] = [
     Scenario {
         pagers: 2,
         faults: 1,
-        silences: 1,
+        expiries: 1,
         crashes: 1,
         ..ONE
     },
@@ -185,7 +185,7 @@ const SMALL: [Scenario; 17] = [
 /// Scenarios for a scale of 2 or more.
 const LARGE: [Scenario; 5] = [
     TWO_EXPIRED,
-    DEAD_RIVAL,
+    DEAD_COMPETITOR,
     Scenario {
         pagers: 2,
         faults: 2,
@@ -201,7 +201,7 @@ const LARGE: [Scenario; 5] = [
         ..OUTAGE
     },
     Scenario {
-        stops: 1,
+        suspensions: 1,
         verdicts: 1,
         ..SUSPEND
     },
@@ -235,7 +235,7 @@ fn random_histories_keep_the_memory_coherent() {
     };
     let busy = Scenario {
         requests: 4,
-        gives: 4,
+        returns: 4,
         discards: 2,
         breaks: 2,
         cuts: 1,
@@ -243,8 +243,8 @@ fn random_histories_keep_the_memory_coherent() {
     };
     let outages = Scenario {
         crashes: 1,
-        stops: 3,
-        silences: 3,
+        suspensions: 3,
+        expiries: 3,
         ..busy
     };
     let losses = Scenario {
@@ -311,11 +311,11 @@ fn each_mutant_of_the_state_machines_is_found() {
         (REQUESTS, &[TakeBeforeWrite, ReturnDuringOverwrite]),
         (CRASH, &[ExpiredBeforePoison]),
         (CUT, &[GrantInCut, CutWaitsForExpired]),
-        (RIVAL, &[GrantPoisoned]),
+        (COMPETITOR, &[GrantPoisoned]),
         (SUSPEND, &[IgnoreOverrun, AskOneHome, OverwriteUnnoted]),
         (FREEZE, &[AskBeforeSuspend]),
         (TWO_EXPIRED, &[RejoinClearsAllPoison]),
-        (DEAD_RIVAL, &[BlockedPinDelays]),
+        (DEAD_COMPETITOR, &[BlockedPinDelays]),
     ];
     let mut missed = Vec::new();
     for (scenario, bugs) in finders {

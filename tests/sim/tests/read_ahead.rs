@@ -173,7 +173,9 @@ impl Cluster {
         for message in cache.exchange().0 {
             match message {
                 ToHome::Fetch(fetch) => home.fetch(pager, fetch.clone(), table).unwrap(),
-                ToHome::Return(give) => Home::return_blocks(pager, give, &[], table).unwrap(),
+                ToHome::Return(returned) => {
+                    Home::return_blocks(pager, returned, &[], table).unwrap()
+                }
                 ToHome::RecallAck => home.recall_acked(pager, table).unwrap(),
                 other => unreachable!("a cache has sent {other:?}"),
             }

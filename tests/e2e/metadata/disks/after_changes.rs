@@ -144,9 +144,9 @@ fn the_segments_tell_of_a_move() {
 }
 
 /// Server 2 was down during the move, and server 0 loses its machine. So only the command knows the
-/// address of the founder.
+/// address of the bootstrapping server.
 #[test]
-fn a_founder_that_no_server_knows_is_followed() {
+fn a_bootstrapper_that_no_server_knows_is_followed() {
     let mut cluster = with_results(setup(3).without_disk());
     let Some(mut target) = Target::new(&cluster, 1) else {
         return;
@@ -209,7 +209,7 @@ fn a_server_without_a_living_seed_gets_the_log_again() {
         3
     );
 
-    // Without its memory too, it founds a cluster of its own.
+    // Without its memory too, it bootstraps a cluster of its own.
     lose_disk(&mut cluster, 0);
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
     drop(cluster.start_server_elsewhere(0, &first, &[]));

@@ -33,7 +33,7 @@ pub(super) fn correct(file: &mut [u8], how: u8) {
     let Some(table_bytes) = count.checked_mul(entry_bytes) else {
         return;
     };
-    // The marks have the rest of the footer, unless its size is corrected.
+    // The poisoned ranges have the rest of the footer, unless its size is corrected.
     let footer_bytes = if how & 2 == 0 {
         u64_at(file, tail + TOTALS + 16) as usize
     } else {

@@ -293,7 +293,7 @@ impl Cluster {
             return Ok(());
         }
         let reports = self.reports(machines);
-        let (best, founder) = reports
+        let (best, bootstrapper) = reports
             .iter()
             .map(|report| report.end)
             .zip(machines)
@@ -311,7 +311,7 @@ impl Cluster {
         self.oracle
             .recovered(self.oracle.certain().max(best.index) + RECOVERY_GAP / 2);
         self.tally.recoveries += 1;
-        self.input(*founder, Input::Found(reports))
+        self.input(*bootstrapper, Input::Found(reports))
     }
 
     /// The segments of the present servers have followed all committed entries. Other processes

@@ -44,7 +44,7 @@ pub struct Tally {
     pub cancelled_moves: u64,
     /// Processes that have ended, because they were moved or removed.
     pub departures: u64,
-    /// Logs that an operator has founded.
+    /// Logs that an operator has bootstrapped.
     pub recoveries: u64,
 }
 

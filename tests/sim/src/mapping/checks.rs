@@ -60,7 +60,7 @@ impl World {
                 )?;
                 ensure(
                     uplink.has_ended || uplink.is_live(),
-                    "a pager is stopped for ever",
+                    "a pager suspends access for ever",
                 )?;
             }
             let mut lost = self

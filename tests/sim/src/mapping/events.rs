@@ -6,7 +6,7 @@
 use mcomp_coherence::{PagerId, PinState};
 use mcomp_wire::mapping::{Mode, PagerState};
 
-use super::machine::{Contents, Giving, PageFault};
+use super::machine::{Contents, PageFault, ReturnKind};
 use super::server::{Request, Server};
 use super::world::World;
 use super::{Checked, Scenario};
@@ -36,9 +36,9 @@ pub(super) enum UplinkEvent {
     /// A program discards this block.
     Discard(u64),
     Break,
-    StopInTime,
-    /// The pager stops after the end of a lease, or in doubt.
-    StopLate,
+    SuspendInTime,
+    /// The pager suspends access after the end of a lease, or in a lease overrun.
+    SuspendLate,
     /// The last program has ended.
     Close,
     Abandon,
@@ -77,7 +77,11 @@ impl Event {
             | Event::AtHome(_, H::EndLease(_) | H::Pin(_) | H::BeginCut(_)) => 4,
             Event::AtUplink(
                 ..,
-                U::StopInTime | U::Discard(_) | U::Exchange(Contents { give: Some(_), .. }),
+                U::SuspendInTime
+                | U::Discard(_)
+                | U::Exchange(Contents {
+                    returned: Some(_), ..
+                }),
             ) => 8,
             Event::AtUplink(.., U::Exchange(Contents { fault: Some(_), .. })) => 30,
             Event::AtHome(_, H::Expel(_) | H::AcceptLoss | H::Cancel(_) | H::ContinueCut) => 50,
@@ -91,8 +95,13 @@ impl Scenario {
     pub(super) fn after(mut self, event: Event) -> Option<Scenario> {
         use {HomeEvent as H, UplinkEvent as U};
         let count = match event {
-            Event::AtUplink(.., U::Exchange(Contents { give, fault, .. })) => {
-                self.gives = self.gives.checked_sub(give.is_some().into())?;
+            Event::AtUplink(
+                ..,
+                U::Exchange(Contents {
+                    returned, fault, ..
+                }),
+            ) => {
+                self.returns = self.returns.checked_sub(returned.is_some().into())?;
                 self.faults = self.faults.checked_sub(fault.is_some().into())?;
                 return Some(self);
             }
@@ -103,8 +112,8 @@ impl Scenario {
             Event::AtUplink(.., U::Store(_)) => &mut self.stores,
             Event::AtUplink(.., U::Discard(_)) => &mut self.discards,
             Event::AtUplink(.., U::Break) | Event::Kill(_) => &mut self.breaks,
-            Event::AtUplink(.., U::StopInTime | U::Close) => &mut self.stops,
-            Event::AtHome(_, H::EndLease(_)) => &mut self.silences,
+            Event::AtUplink(.., U::SuspendInTime | U::Close) => &mut self.suspensions,
+            Event::AtHome(_, H::EndLease(_)) => &mut self.expiries,
             Event::AtHome(_, H::Expel(_) | H::AcceptLoss | H::Restore) => &mut self.verdicts,
             Event::AtHome(_, H::Pin(_)) => &mut self.requests,
             Event::AtHome(_, H::BeginCut(_)) => &mut self.cuts,
@@ -166,7 +175,7 @@ fn access(pager: PagerId, home: usize, block: u64, mode: Mode) -> impl Iterator<
             home,
             UplinkEvent::Exchange(Contents {
                 replies: false,
-                give: None,
+                returned: None,
                 fault,
             }),
         ),
@@ -267,11 +276,12 @@ impl World {
         let (wire, is_late) = (&uplink.wire, machine.is_late(home));
         choices.due(!wire.is_open, at(UplinkEvent::Attach));
         choices.due(!wire.frames.is_empty(), at(UplinkEvent::Receive));
-        choices.due(is_late, at(UplinkEvent::StopLate));
+        choices.due(is_late, at(UplinkEvent::SuspendLate));
         choices.possible(wire.is_open, at(UplinkEvent::Break));
-        // A clock that has stood still is found only if the pager reaches a home before it stops.
+        // A clock that has stood still is found only if the pager reaches a home before it suspends
+        // access.
         let is_in_time = uplink.is_live() && !is_late && !uplink.is_overrun;
-        choices.possible(is_in_time, at(UplinkEvent::StopInTime));
+        choices.possible(is_in_time, at(UplinkEvent::SuspendInTime));
         choices.possible(is_in_time && !wire.awaits_reply, at(UplinkEvent::Close));
         for block in self.blocks() {
             choices.possible(
@@ -297,17 +307,17 @@ impl World {
         });
         let may_reply = cache.has_recalls() || cache.is_suspended();
         let kinds = [
-            (Giving::Evict, Mode::Read),
-            (Giving::Sync, Mode::Write),
-            (Giving::WriteBack, Mode::Write),
+            (ReturnKind::Evict, Mode::Read),
+            (ReturnKind::Sync, Mode::Write),
+            (ReturnKind::WriteBack, Mode::Write),
         ];
-        let gives = self
+        let returns = self
             .blocks()
-            .flat_map(|block| kinds.map(|(giving, needs)| (block, giving, needs)));
-        let gives =
-            gives.filter(|(block, _, needs)| self.left.gives > 0 && cache.mode(*block) >= *needs);
-        for give in gives
-            .map(|(block, giving, _)| Some((block, giving)))
+            .flat_map(|block| kinds.map(|(kind, needs)| (block, kind, needs)));
+        let returns = returns
+            .filter(|(block, _, needs)| self.left.returns > 0 && cache.mode(*block) >= *needs);
+        for returned in returns
+            .map(|(block, kind, _)| Some((block, kind)))
             .chain([None])
         {
             for replies in [false, true]
@@ -316,10 +326,10 @@ impl World {
             {
                 let contents = Contents {
                     replies,
-                    give,
+                    returned,
                     fault: None,
                 };
-                match give {
+                match returned {
                     Some(_) => choices.possible(true, at(contents)),
                     None => choices.due(
                         replies || uplink.wire.owes_exchange || cache.has_discarded(),
@@ -328,7 +338,7 @@ impl World {
                 }
                 for fault in self.faults().filter(|_| uplink.is_live()) {
                     let may_lack =
-                        replies || give.is_some() || cache.may_fetch(fault.block, fault.mode);
+                        replies || returned.is_some() || cache.may_fetch(fault.block, fault.mode);
                     choices.possible(
                         may_lack,
                         at(Contents {

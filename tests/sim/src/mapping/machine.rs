@@ -1,4 +1,5 @@
-//! A machine with programs and a pager: an uplink to each home, and the doubt that they share.
+//! A machine with programs and a pager: an uplink to each home, and the lease overrun that they
+//! share.
 //!
 //! A connection ends at both sides at once, and an attach is one event. A pager that acts before it
 //! learns of either is the same as one that has acted earlier.
@@ -27,7 +28,7 @@ pub(super) struct Uplink {
     pub(super) cache: Cache,
     pub(super) pages: PageTable,
     pub(super) wire: Wire,
-    /// Whether its lease has ended at the home, and it has not stopped.
+    /// Whether its lease has ended at the home, and it has not suspended access.
     pub(super) is_overrun: bool,
     /// Whether its last program has ended.
     pub(super) is_closed: bool,
@@ -61,16 +62,16 @@ pub(super) struct Frame {
 /// The parts of an exchange, in the order in which the pager adds them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contents {
-    /// Whether it replies to the recalls. A stopped pager does that by its return, for which an
+    /// Whether it replies to the recalls. A suspended pager does that by rejoining, for which an
     /// exchange may have no room.
     pub(super) replies: bool,
     /// It concerns this block and the next.
-    pub(super) give: Option<(u64, Giving)>,
+    pub(super) returned: Option<(u64, ReturnKind)>,
     pub(super) fault: Option<PageFault>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Giving {
+pub(super) enum ReturnKind {
     Evict,
     Sync,
     WriteBack,
@@ -109,7 +110,7 @@ impl Machine {
         }
     }
 
-    /// Whether the pager knows that it must stop at a home.
+    /// Whether the pager knows that it must suspend access at a home.
     pub(super) fn is_late(&self, home: usize) -> bool {
         self.uplinks[home].is_live()
             && (self.has_no_lease(home) || self.overrun.must_suspend(home as u64))
@@ -122,8 +123,8 @@ impl Machine {
             || cache.mode(block) == Mode::Write && !self.has_no_lease(home)
     }
 
-    /// Raises the doubt if a lease has ended before its stop. The real pager does that before each
-    /// use of the doubt.
+    /// Begins a lease overrun if a lease has ended before access was suspended. The real pager does
+    /// that before each use of the overrun.
     pub(super) fn watch_clock(&mut self) {
         self.is_frozen &= self.uplinks.iter().any(|uplink| uplink.is_overrun);
         if (0..self.uplinks.len()).any(|home| self.has_no_lease(home)) {
@@ -159,9 +160,9 @@ impl Machine {
         }
     }
 
-    pub(super) fn stop(&mut self, home: usize) {
+    pub(super) fn suspend(&mut self, home: usize) {
         self.uplinks[home].disconnect();
-        self.uplinks[home].stop();
+        self.uplinks[home].suspend();
         self.overrun.note_suspended(home as u64);
     }
 
@@ -189,7 +190,7 @@ impl Uplink {
         !self.has_ended && !self.cache.is_suspended()
     }
 
-    /// Whether it has nothing to give, and nothing under way.
+    /// Whether it has nothing to return, and nothing under way.
     pub(super) fn is_idle(&self) -> bool {
         let is_quiet = self.wire.is_open && !self.wire.awaits_reply && !self.cache.has_fetches();
         self.is_live() && is_quiet && !self.cache.may_be_writer()
@@ -252,7 +253,7 @@ impl Uplink {
     pub(super) fn carried(&self) -> Vec<(u64, u8)> {
         let (messages, bytes) = self.cache.exchange();
         let carried = messages.iter().flat_map(|message| match message {
-            ToHome::Return(give) if give.has_bytes => give.blocks.clone(),
+            ToHome::Return(returned) if returned.has_bytes => returned.blocks.clone(),
             _ => 0..0,
         });
         carried.zip(bytes.iter().copied()).collect()
@@ -266,12 +267,12 @@ impl Uplink {
         self.cache.disconnect();
     }
 
-    /// Stops after the last program. The connection stays if nothing is under way.
+    /// Suspends access after the last program. The connection stays if nothing is under way.
     pub(super) fn close(&mut self) {
         if self.cache.has_fetches() || !self.cache.exchange().0.is_empty() {
             self.disconnect();
         }
-        self.stop();
+        self.suspend();
         self.is_closed = true;
     }
 
@@ -282,7 +283,7 @@ impl Uplink {
         self.has_ended = true;
     }
 
-    fn stop(&mut self) {
+    fn suspend(&mut self) {
         let Ok(()) = self.cache.suspend(&mut self.pages);
         self.is_overrun = false;
     }
@@ -291,19 +292,19 @@ impl Uplink {
         &mut self,
         Contents {
             replies,
-            give,
+            returned,
             fault,
         }: Contents,
     ) -> Result<(), Infallible> {
         let Uplink { cache, pages, .. } = self;
         cache.reply_to_recalls(|_| replies, pages)?;
         cache.return_discarded();
-        if let Some((block, giving)) = give {
+        if let Some((block, kind)) = returned {
             let blocks = &mut (block..block + 2);
-            match giving {
-                Giving::Evict => cache.return_blocks(blocks, Mode::None, pages)?,
-                Giving::Sync => cache.return_blocks(blocks, Mode::Read, pages)?,
-                Giving::WriteBack => cache.write_back(blocks, pages)?,
+            match kind {
+                ReturnKind::Evict => cache.return_blocks(blocks, Mode::None, pages)?,
+                ReturnKind::Sync => cache.return_blocks(blocks, Mode::Read, pages)?,
+                ReturnKind::WriteBack => cache.write_back(blocks, pages)?,
             }
         }
         if let Some(PageFault {

@@ -11,7 +11,7 @@ pub(super) struct Segment {
     pub(super) blocks: Vec<Block>,
     /// `None` for a pager whose token is gone.
     pager_states: Vec<Option<PagerState>>,
-    /// One bit for each pager that is being given up.
+    /// One bit for each pager that is being expelled.
     pub(super) revoked: u128,
     pub(super) fuse: Fuse,
 }

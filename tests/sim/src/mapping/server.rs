@@ -132,7 +132,7 @@ impl Server {
 
     // Pagers.
 
-    /// Returns the standing of the pager, if it has a token.
+    /// Returns the state of the pager, if it has a token.
     pub(super) fn attach(&mut self, pager: PagerId) -> Option<PagerState> {
         self.segment.pager_state(pager)?;
         self.home.connect(pager);
@@ -211,7 +211,7 @@ impl Server {
         self.segment.remove_token(pager);
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of all lost
+    /// Expels the expired pagers that have writable blocks, and serves the last bytes of all lost
     /// blocks.
     pub(super) fn accept_loss(&mut self) {
         for pager in self.segment.expired_pagers() {
@@ -234,7 +234,7 @@ impl Server {
         }
     }
 
-    /// Gives up the expired pagers, and fills all blocks with `value`. The others have left.
+    /// Expels the expired pagers, and fills all blocks with `value`. The others have left.
     pub(super) fn restore(&mut self, value: u8) {
         for pager in self.segment.expired_pagers() {
             self.expel_unless(Mistake::RestoreKeepsToken, pager);
@@ -253,7 +253,9 @@ impl Server {
                     .filter(|_| self.mistake == Some(Mistake::TrustReadAhead)));
                 self.home.fetch(pager, fetch, &self.segment)?;
             }
-            ToHome::Return(give) => Home::return_blocks(pager, &give, bytes, &mut self.segment)?,
+            ToHome::Return(returned) => {
+                Home::return_blocks(pager, &returned, bytes, &mut self.segment)?
+            }
             ToHome::RecallAck => self.home.recall_acked(pager, &mut self.segment)?,
             ToHome::Rejoin => self
                 .home
@@ -296,11 +298,11 @@ impl Server {
     pub(super) fn pin(&mut self, request: Request) {
         let slot = self.free_slot().expect("a free slot");
         self.slots[slot] = Some(request);
-        let runs = request
+        let ranges = request
             .needs()
             .into_iter()
             .map(|(block, need)| (block..block + 1, need));
-        self.home.pin(slot as u64, runs.collect());
+        self.home.pin(slot as u64, ranges.collect());
     }
 
     pub(super) fn unpin(&mut self, slot: usize) {
@@ -393,7 +395,7 @@ impl Server {
         if is_last {
             Ok(())
         } else {
-            Err(format!("{subject} stale bytes without a mark").into())
+            Err(format!("{subject} stale bytes that are not poisoned").into())
         }
     }
 

@@ -115,7 +115,9 @@ impl World {
             UplinkEvent::Store(block) => self.store(pager, home, block),
             UplinkEvent::Discard(block) => self.discard(pager, home, block),
             UplinkEvent::Break => self.machine(pager).uplinks[home].disconnect(),
-            UplinkEvent::StopInTime | UplinkEvent::StopLate => self.machine(pager).stop(home),
+            UplinkEvent::SuspendInTime | UplinkEvent::SuspendLate => {
+                self.machine(pager).suspend(home)
+            }
             UplinkEvent::Close => self.machine(pager).uplinks[home].close(),
             UplinkEvent::Abandon => self.at_home(home, HomeEvent::Expel(pager))?,
         }

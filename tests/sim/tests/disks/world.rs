@@ -60,14 +60,14 @@ pub(super) fn allocate(name: &str, labels: usize) -> Command {
 impl World {
     /// A ready cluster whose leader is server 0.
     pub(super) fn new(n: usize) -> World {
-        let mut world = World::unfounded((0..n).map(location).collect());
+        let mut world = World::before_bootstrap((0..n).map(location).collect());
         world.heal();
         assert_eq!(world.leader(), Some(0));
         world
     }
 
     /// Servers that have not talked yet.
-    pub(super) fn unfounded(listed: Vec<ServerLocation>) -> World {
+    pub(super) fn before_bootstrap(listed: Vec<ServerLocation>) -> World {
         let mut world = World {
             listed: listed.clone(),
             ..World::default()
@@ -352,11 +352,11 @@ impl World {
             .iter()
             .map(|at| self.machines[*at].node.log_report(memory))
             .collect();
-        let founder = *group
+        let bootstrapper = *group
             .iter()
             .find(|at| self.machines[**at].node.recover(0, &reports).is_ok())
-            .expect("a founder");
-        self.flush(founder);
-        founder
+            .expect("a server to bootstrap");
+        self.flush(bootstrapper);
+        bootstrapper
     }
 }

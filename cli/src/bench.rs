@@ -1,12 +1,16 @@
-//! `mcomp bench`: measures throughput and latency of a running cluster from this machine.
+//! `mcomp bench`: measures a running cluster's throughput and latency, as seen from this machine.
 //!
-//! Promises
-//! - Changes memory only inside the range of `--at` and `--len`.
-//! - Ctrl-C and SIGTERM stop it early and print the results so far; a second signal ends it at
-//!   once.
-//! - Counts errors by kind. If no request succeeds, the first error decides the exit code.
+//! A benchmark consists of one *run* for each combination of request size, batch depth and number
+//! of connections. `plan` derives the runs from the flags, `load` executes each run on `worker`
+//! threads, and `report` prints the results.
 //!
-//! Leaves out comparisons with other systems, see `mcomp-bench`.
+//! - The benchmark writes only inside the range given by `--at` and `--len`.
+//! - Ctrl-C or SIGTERM stops it early and prints the results so far. A second signal terminates the
+//!   process immediately.
+//! - Failed requests are counted by kind of error. If no request succeeds, the first error
+//!   determines the exit code.
+//!
+//! Comparisons with other systems are the job of the separate `mcomp-bench` program.
 
 mod conditions;
 mod load;
@@ -60,7 +64,8 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     )
 }
 
-/// Returns a flag that the first signal sets. The second signal ends the process as usual.
+/// Returns a flag that is set by the first SIGINT or SIGTERM. A second signal has its default
+/// effect and terminates the process.
 fn stop_on_signal() -> io::Result<Arc<AtomicBool>> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
@@ -70,7 +75,7 @@ fn stop_on_signal() -> io::Result<Arc<AtomicBool>> {
     Ok(stop)
 }
 
-/// Measures all runs, or only the first ones if a signal arrives.
+/// Executes the planned runs in order. If `stop` is set, returns the results measured so far.
 fn measure(
     globals: &Globals,
     plan: &BenchPlan,
@@ -87,7 +92,7 @@ fn measure(
             bar(&label, (index as f64 + part) / total as f64);
         })?;
         let is_stopped = stop.load(Ordering::Relaxed);
-        // A run that was stopped during its warm-up has no results.
+        // A run that was interrupted during its warm-up has no results to report.
         if !is_stopped || run.measurements.span.is_some() {
             runs.push(run);
         }
@@ -111,7 +116,7 @@ fn label(index: usize, total: usize, shape: RunShape) -> String {
     )
 }
 
-/// Prints the results, and returns the exit code.
+/// Prints the benchmark results and returns the exit code.
 fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
     let failure = failure(&report.runs);
     if globals.json {
@@ -134,7 +139,8 @@ fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
     Ok(error.exit)
 }
 
-/// The first error, if no request succeeded.
+/// Decides whether the benchmark as a whole has failed. Returns the first error if not a single
+/// request succeeded.
 fn failure(runs: &[MeasuredRun]) -> Option<ErrorReport> {
     let (_, error) = runs
         .iter()

@@ -1,4 +1,6 @@
-//! One module for each subcommand: it calls a library with the arguments, and prints the result.
+//! The subcommands of `mcomp`. Most of these modules implement one subcommand, by passing its
+//! arguments to a library crate and printing the result. The private modules contain code that
+//! several subcommands share.
 
 pub(crate) mod allocations;
 #[cfg(feature = "tls")]

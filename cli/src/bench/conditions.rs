@@ -1,8 +1,9 @@
-//! Conditions that influence the results: the path to each server, the cores of this process, and
-//! the cost of the clock.
+//! Determines the conditions that affect the benchmark results: the transport to each server, the
+//! CPU cores that we can run on, and the cost of reading the clock.
 //!
-//! The path is found with a request for the checksum of one byte. It also makes a server on this
-//! machine offer its segment, and does not count as a measured request.
+//! To find the transport, we ask each server for the checksum of one byte. A server on this machine
+//! then also offers its shared memory segment for direct reads. This probe doesn't count as a
+//! measured request.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,27 +17,25 @@ use serde::Serialize;
 use super::plan::BenchPlan;
 use crate::exit::{CliError, Exit};
 
-/// Transport of requests to a server.
+/// How requests reach a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Transport {
-    /// Directly from its segment.
+    /// The client reads directly from the server's shared memory segment, without a socket.
     Segment,
-    /// Unix socket.
     Unix,
-    /// TCP.
     Tcp,
     /// The server did not reply.
     None,
 }
 
-/// Transports to one server.
+/// The transport that each kind of request uses to reach one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(super) struct Path {
     pub(super) server: u32,
     pub(super) reads: Transport,
     pub(super) writes: Transport,
-    /// Batches use one transport, because their requests are executed in order.
+    /// The reads and writes of a batch share one socket, because they must execute in order.
     pub(super) batches: Transport,
 }
 
@@ -51,8 +50,9 @@ impl Transport {
     }
 }
 
-/// Paths to the servers of the range. Fails if none of them replies. If only some do not reply,
-/// their errors are part of the results.
+/// Probes the transports to all servers that store part of the benchmarked range. Fails only if
+/// none of them replies. Otherwise the benchmark proceeds, and requests to the unreachable servers
+/// show up as errors in its results.
 pub(super) fn paths(
     config: &Config,
     options: &Options,
@@ -89,8 +89,8 @@ fn path_to(
     let reply = cluster.checksum(first, 1).map(drop);
     let socket = match reply {
         Err(_) => Transport::None,
-        // The client falls back to TCP if a server has no Unix socket; that cannot be detected
-        // here.
+        // This is a guess. The client falls back to TCP if the server has no Unix socket, and we
+        // can't detect that here.
         Ok(()) if options.unix && is_on_this_machine(config, server) => Transport::Unix,
         Ok(()) => Transport::Tcp,
     };
@@ -110,7 +110,8 @@ fn path_to(
     )
 }
 
-/// Fails if the segment of a server cannot be read directly.
+/// Implements the check for `--local`: fails unless we can read directly from the shared memory
+/// segment of every server in `paths`.
 pub(super) fn check_local(
     config: &Config,
     options: &Options,
@@ -141,7 +142,8 @@ fn is_on_this_machine(config: &Config, server: u32) -> bool {
     addresses.is_ok_and(|addresses| addresses.into_iter().any(is_local))
 }
 
-/// The paths of all runs as text: "unix", or "reads segment, batches unix".
+/// Describes the transports that the planned runs use, such as "unix" or "reads segment, batches
+/// unix".
 pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
     let mut kinds = Vec::new();
     let has_single_requests = plan.shapes.iter().any(|shape| shape.depth == 1);
@@ -168,7 +170,8 @@ pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
     }
 }
 
-/// "segment", or "segment to servers 0-1 and tcp to server 2".
+/// Describes the transport for one kind of request, such as "segment" or "segment to servers 0-1
+/// and tcp to server 2".
 fn transports_text(paths: &[Path], transport: impl Fn(&Path) -> Transport) -> String {
     let mut transports: Vec<Transport> = paths.iter().map(&transport).collect();
     transports.sort_unstable();
@@ -192,7 +195,8 @@ fn transports_text(paths: &[Path], transport: impl Fn(&Path) -> Transport) -> St
         .join(" and ")
 }
 
-/// Duration of one reading of the clock, which is part of every latency: the median of many.
+/// Measures the median time that it takes to read the clock. Every reported latency includes this
+/// overhead.
 pub(super) fn clock() -> Duration {
     let mut durations = [Duration::ZERO; 1001];
     for duration in &mut durations {
@@ -203,7 +207,7 @@ pub(super) fn clock() -> Duration {
     durations[durations.len() / 2]
 }
 
-/// Cores on which this process may run; empty if the system does not tell.
+/// Returns the CPU cores in this process's affinity mask, or none if the mask can't be read.
 pub(super) fn cores() -> Vec<u32> {
     let set = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU)
@@ -213,7 +217,7 @@ pub(super) fn cores() -> Vec<u32> {
         .collect()
 }
 
-/// Sorted numbers as ranges: "0-3, 6".
+/// Formats sorted numbers as a list of ranges, such as "0-3, 6".
 pub(super) fn ranges(numbers: &[u32]) -> String {
     let runs = numbers.chunk_by(|a, b| a + 1 == *b);
     let words = runs.map(|run| match run {

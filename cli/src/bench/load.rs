@@ -1,4 +1,5 @@
-//! One run: starts the threads, waits for them, and merges their measurements.
+//! Executes one benchmark run: starts a worker thread per connection, waits for the threads, and
+//! merges their measurements.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -13,17 +14,18 @@ use super::plan::{Amount, BenchPlan, RunShape};
 use super::worker::{Progress, RequestCounter, Task, Worker};
 use crate::exit::{CliError, Exit};
 
-/// Time between two updates of the progress bar.
+/// How often the progress bar is updated.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A run and its results.
+/// The parameters and results of one benchmark run.
 #[derive(Debug)]
 pub(super) struct MeasuredRun {
     pub(super) shape: RunShape,
     pub(super) measurements: Measurements,
 }
 
-/// Measures one run. `progress` gets the finished fraction, from 0 to 1.
+/// Executes one benchmark run. Calls `progress` periodically with the completed fraction, from 0
+/// to 1.
 pub(super) fn run(
     plan: &BenchPlan,
     shape: RunShape,
@@ -59,7 +61,8 @@ pub(super) fn run(
     })
 }
 
-/// The work of thread number `index`. A number of requests is divided among the threads.
+/// Builds the task for worker thread `index`. If the run is limited by a request count, the
+/// requests are divided evenly among the threads.
 fn task(plan: &BenchPlan, shape: RunShape, index: u64, started: Instant) -> Result<Task, CliError> {
     let threads = u64::from(shape.connections);
     let (time, count) = match plan.amount {
@@ -87,7 +90,7 @@ fn run_threads(
     thread::scope(|scope| {
         for worker in workers {
             let sender = sender.clone();
-            // Sending fails only if another thread could not start, which is reported below.
+            // The receiver outlives the threads, so the send can't fail.
             let body = move || drop(sender.send(worker.run()));
             let spawned = thread::Builder::new()
                 .name("bench".into())
@@ -104,7 +107,8 @@ fn run_threads(
     })
 }
 
-/// Merges the measurements of all threads.
+/// Merges the measurements of all worker threads as they finish, and calls `tick` periodically
+/// while waiting.
 fn collect(results: &Receiver<Measurements>, mut tick: impl FnMut()) -> Measurements {
     let mut all = Measurements::default();
     loop {

@@ -1,5 +1,5 @@
-//! Latencies, counts and errors of requests. Each thread has its own, so that threads share no
-//! memory while they measure. They are merged after the run.
+//! Records the latencies, counts and errors of benchmark requests. Each thread keeps its own
+//! measurements so that the threads don't contend, and we merge them after the run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use mcomp_client::Error;
 
-/// Maximum latency; longer ones are recorded as this.
+/// The highest latency that the histogram can record. Longer latencies are clamped to it.
 const LATENCY_MAX: Duration = Duration::from_secs(86_400);
-/// Significant digits of latencies.
+/// Precision of the latency histogram, in significant decimal digits.
 const DIGITS: u8 = 3;
 
-/// Measurements of one or more threads.
+/// The measurements of one worker thread, or of several after [`Measurements::merge`].
 #[derive(Clone, Debug)]
 pub(super) struct Measurements {
     /// Latencies of successful requests in nanoseconds.
@@ -20,21 +20,23 @@ pub(super) struct Measurements {
     pub(super) reads: u64,
     pub(super) writes: u64,
     pub(super) errors: BTreeMap<&'static str, ErrorCount>,
-    /// The first error and its time.
+    /// The earliest error, and when it occurred.
     pub(super) first_error: Option<(Instant, Error)>,
-    /// Requests before the measurement, including failed ones.
+    /// Number of requests sent during the warm-up, including failed ones.
     pub(super) warm_up_operations: u64,
-    /// Start of the first measured request, and end of the last one.
+    /// When the first measured request started and the last one finished. `None` if no request was
+    /// measured.
     pub(super) span: Option<(Instant, Instant)>,
-    /// Whether the run reached its planned end.
+    /// Whether the run reached its planned duration or request count, rather than being
+    /// interrupted.
     pub(super) is_complete: bool,
 }
 
-/// Errors of one kind.
+/// A tally of the errors of one kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ErrorCount {
     pub(super) count: u64,
-    /// Text of the first error.
+    /// The message of the first such error, kept as an example.
     pub(super) first: String,
 }
 
@@ -68,7 +70,7 @@ impl Measurements {
         self.errors.values().map(|kind| kind.count).sum()
     }
 
-    /// Records successful requests, all with the latency `took`.
+    /// Records successful reads and writes, each with the latency `took`.
     pub(super) fn succeed(&mut self, reads: u64, writes: u64, took: Duration) {
         if reads + writes == 0 {
             return;
@@ -78,7 +80,7 @@ impl Measurements {
         let ns = u64::try_from(took.as_nanos())
             .unwrap_or(u64::MAX)
             .min(self.latencies_ns.high());
-        // The value is within the bounds of the histogram.
+        // This can't fail, because we clamped the value to the histogram's range.
         let _ = self.latencies_ns.record_n(ns, reads + writes);
     }
 
@@ -96,10 +98,12 @@ impl Measurements {
             .get_or_insert_with(|| (Instant::now(), error));
     }
 
-    /// Starts the measurement: clears everything except the number of requests so far.
+    /// Ends the warm-up by discarding everything recorded so far, except for the number of
+    /// requests.
     pub(super) fn end_warm_up(&mut self) {
         self.warm_up_operations = self.operations() + self.errors();
-        // Resetting keeps the allocated memory, so that no page fault disturbs the measurement.
+        // Resetting reuses the histogram's memory, so that page faults don't disturb the
+        // measurement.
         self.latencies_ns.reset();
         self.reads = 0;
         self.writes = 0;
@@ -107,13 +111,13 @@ impl Measurements {
         self.first_error = None;
     }
 
-    /// Duration of the measurement.
+    /// Returns how long the measurement lasted, excluding the warm-up.
     pub(super) fn elapsed(&self) -> Duration {
         self.span
             .map_or(Duration::ZERO, |(began, ended)| ended - began)
     }
 
-    /// Adds the measurements of another thread of the same run.
+    /// Merges in the measurements of another thread of the same run.
     pub(super) fn merge(&mut self, other: Measurements) {
         self.latencies_ns
             .add(&other.latencies_ns)

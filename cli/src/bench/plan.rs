@@ -1,6 +1,5 @@
-//! The runs to measure, and the range of memory that they use.
-//!
-//! Leaves out checks that need the servers.
+//! Turns the flags of `mcomp bench` into a list of runs and the address range that they access.
+//! Nothing here contacts the servers.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,47 +14,46 @@ use crate::flags::BenchArgs;
 
 const TIME: Duration = Duration::from_secs(3);
 
-/// Maximum size of all buffers and batches of one run.
+/// Limit on the memory that one run needs for request buffers, across all its connections.
 const HELD_BYTES_MAX: u64 = 1 << 30;
 
-/// All runs, and their common settings.
+/// The runs of a benchmark, and the settings that they share.
 #[derive(Clone, Debug)]
 pub(super) struct BenchPlan {
-    /// All runs in order; at least one.
+    /// The parameters of each run, in execution order. Never empty.
     pub(super) shapes: Vec<RunShape>,
     pub(super) amount: Amount,
     pub(super) warm_up: Duration,
-    /// Percentage of reads.
+    /// Percentage of the requests that are reads. The rest are writes.
     pub(super) reads_percent: u8,
-    /// Fencing token of writes; none if all requests read.
+    /// The fencing token to send with writes. Always `None` in a read-only benchmark.
     pub(super) fence: Option<Fence>,
-    /// First address of the range.
+    /// Start of the address range that the requests access.
     pub(super) addr: u64,
     pub(super) len: u64,
     pub(super) seed: u64,
 }
 
-/// Settings that differ between runs.
+/// The parameters that vary between benchmark runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunShape {
     pub(super) size_bytes: u64,
-    /// Number of requests in one batch.
+    /// Number of requests per batch. At depth 1, requests are sent individually.
     pub(super) depth: u32,
     pub(super) connections: u32,
 }
 
-/// End of a run.
+/// How long each benchmark run lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Amount {
     Time(Duration),
-    /// Number of requests of all threads.
+    /// The total number of requests, across all threads.
     Count(u64),
 }
 
-/// Possible addresses of a request.
+/// The aligned addresses from which a run picks one at random for each request.
 ///
-/// Invariant: `count > 0`, and number `i` is the range of `size_bytes` from
-/// `first + i * size_bytes`.
+/// These are `first + i * size_bytes` for every `i` below `count`. `count` is never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Places {
     first: u64,
@@ -64,7 +62,7 @@ pub(super) struct Places {
 }
 
 impl BenchPlan {
-    /// Checks the arguments. Sends no request.
+    /// Validates the arguments and builds the plan, without contacting the servers.
     pub(super) fn new(
         args: &BenchArgs,
         fence: Option<Fence>,
@@ -83,8 +81,8 @@ impl BenchPlan {
             fence: if args.reads < 100 { fence } else { None },
             addr,
             len,
-            // 32 bits, because some JSON parsers convert larger numbers to inexact floating-point
-            // numbers.
+            // The default seed has only 32 bits, because it appears in the JSON report, and some
+            // parsers round larger integers to floating point.
             seed: args
                 .random_seed
                 .unwrap_or_else(|| u64::from(fastrand::u32(..))),
@@ -96,7 +94,8 @@ impl BenchPlan {
         Ok(plan)
     }
 
-    /// Possible addresses of the requests of a run.
+    /// Returns the addresses that a run's requests can use. Fails if the benchmarked range is too
+    /// small for one aligned request.
     pub(super) fn places(&self, shape: &RunShape) -> Result<Places, CliError> {
         let BenchPlan { addr, len, .. } = *self;
         Places::new(addr, len, shape.size_bytes).ok_or_else(|| {
@@ -108,17 +107,17 @@ impl BenchPlan {
         })
     }
 
-    /// Servers that contain the range.
+    /// Returns the IDs of the servers that store part of the benchmarked address range.
     pub(super) fn servers(&self, space: Space) -> RangeInclusive<u32> {
         let last = self.addr + self.len - 1;
-        // The range is inside the address space, so the result is a server id, which fits into 32
+        // The range lies inside the address space, so both quotients are server IDs and fit into 32
         // bits.
         (self.addr / space.k()) as u32..=(last / space.k()) as u32
     }
 }
 
-/// Fails if writes have no range that they may overwrite, or if `--local` is used for requests that
-/// need the servers.
+/// Rejects unsafe or contradictory flags. A benchmark that writes needs an explicit range to
+/// overwrite. `--local` rules out writes and batches, because those go through the servers.
 pub(super) fn check_flags(args: &BenchArgs) -> Result<(), CliError> {
     let reads = args.reads;
     if reads < 100 && (args.at.is_none() || args.len.is_none()) {
@@ -186,7 +185,8 @@ impl RunShape {
 }
 
 impl Places {
-    /// The multiples of `size_bytes` inside the range, or none if there are none.
+    /// Finds the slots of `size_bytes` that are aligned to their size and lie entirely inside the
+    /// range. Returns `None` if there is no such slot.
     fn new(addr: u64, len: u64, size_bytes: u64) -> Option<Places> {
         let first = addr.checked_next_multiple_of(size_bytes)?;
         let count = (addr + len).saturating_sub(first) / size_bytes;
@@ -197,7 +197,7 @@ impl Places {
         })
     }
 
-    /// A random address.
+    /// Picks one of the addresses uniformly at random.
     pub(super) fn draw(&self, random: &mut Rng) -> u64 {
         self.first + random.u64(..self.count) * self.size_bytes
     }

@@ -1,4 +1,4 @@
-//! Output of `mcomp bench`, as text or JSON.
+//! Formats the results of `mcomp bench` as text or JSON.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const HEADERS: [&str; 12] = [
     "ERRORS",
 ];
 
-/// Results and conditions of all runs.
+/// The results of all benchmark runs, and the conditions under which they were measured.
 #[derive(Debug)]
 pub(super) struct BenchReport<'a> {
     pub(super) config: &'a Config,
@@ -43,7 +43,8 @@ pub(super) struct BenchReport<'a> {
 }
 
 impl BenchReport<'_> {
-    /// The results as text.
+    /// Formats the report as a line about the conditions, a table with one row per run, and a list
+    /// of errors.
     pub(super) fn text(&self) -> String {
         let reads_percent = self.plan.reads_percent;
         let rows = self.runs.iter().map(|run| row(run, reads_percent));
@@ -55,7 +56,8 @@ impl BenchReport<'_> {
         text
     }
 
-    /// The results as JSON. `failure` is the first error if no request succeeded.
+    /// Formats the report as JSON. If no request succeeded, the caller passes the first error as
+    /// `failure`, which becomes the reported outcome.
     pub(super) fn json(&self, failure: Option<&ErrorReport>) -> Value {
         let BenchReport {
             config,
@@ -93,7 +95,8 @@ impl BenchReport<'_> {
         reply
     }
 
-    /// Conditions that influence the results.
+    /// Formats the line above the table, which describes the cluster, transports, CPU cores and
+    /// timing.
     fn conditions(&self) -> String {
         let BenchReport {
             config,
@@ -118,7 +121,7 @@ impl BenchReport<'_> {
         )
     }
 
-    /// Errors of all runs by kind.
+    /// Adds up the errors of all runs, by kind.
     fn errors(&self) -> BTreeMap<&'static str, ErrorCount> {
         let mut all: BTreeMap<&'static str, ErrorCount> = BTreeMap::new();
         for run in &self.runs {
@@ -167,7 +170,7 @@ fn row(run: &MeasuredRun, reads_percent: u8) -> Vec<String> {
     ]
 }
 
-/// JSON of one run. The names of the fields are stable.
+/// The JSON report of one benchmark run. Scripts rely on the field names, so they must not change.
 #[derive(Debug, Serialize)]
 struct Figures {
     size_bytes: u64,
@@ -258,7 +261,8 @@ fn us(duration: Duration) -> f64 {
     duration.as_nanos() as f64 / 1e3
 }
 
-/// At least three digits.
+/// Formats a latency in microseconds, with fewer decimal places the larger it is: 1.23, 12.3
+/// or 123.
 fn short(us: f64) -> String {
     match us {
         ..10.0 => format!("{us:.2}"),

@@ -1,10 +1,9 @@
-//! One thread of a run: sends requests one after the other, and measures each.
+//! A benchmark thread, which sends requests in a closed loop and measures their latency.
 //!
-//! Promises
-//! - The clock is read before and after each request, or each batch if the depth is above 1. The
-//!   latency includes one reading.
-//! - At a depth of 1, nothing is allocated between the two readings.
-//! - Each thread has its own connections. Threads share only the flag that stops them.
+//! - We read the clock before and after each request, or each batch if the depth is above 1. A
+//!   latency therefore includes the cost of one clock read.
+//! - At depth 1, nothing is allocated between the two clock reads.
+//! - Each thread has its own connections. The only state that workers share is the stop flag.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,56 +15,58 @@ use mcomp_client::{BatchOutcome, Cluster, Error};
 use super::measurements::Measurements;
 use super::plan::Places;
 
-/// Work of a thread.
+/// Describes the requests that one worker thread sends, and when it stops.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Task {
     pub(super) places: Places,
     pub(super) size_bytes: usize,
     pub(super) depth: u32,
     pub(super) reads_percent: u8,
-    /// Fencing token of writes.
+    /// The fencing token to send with writes.
     pub(super) fence: Option<Fence>,
-    /// End of the warm-up.
+    /// When the warm-up ends and the measurement begins.
     pub(super) warm_until: Instant,
-    /// Duration of the measurement; none if `count` ends it.
+    /// How long to measure, or `None` if the run is limited by `count`.
     pub(super) time: Option<Duration>,
-    /// Number of requests to measure; unlimited if `time` ends the measurement.
+    /// How many requests to measure, or `u64::MAX` if the run is limited by `time`.
     pub(super) count: u64,
 }
 
-/// State shared with the waiting thread. Relaxed: it orders no other memory.
+/// The state that a worker shares with the main thread. Relaxed ordering is enough, because these
+/// atomics don't guard any other data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress<'a> {
-    /// Stops all threads early.
+    /// Set to make all workers stop early.
     pub(super) stop: &'a AtomicBool,
-    /// Number of measured requests.
+    /// Number of requests that this worker has measured so far, for the progress bar.
     pub(super) done: &'a RequestCounter,
 }
 
-/// A counter in its own cache line, because sharing one with another thread would slow down both.
+/// A request counter, aligned to its own cache line to avoid false sharing between workers.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct RequestCounter(pub(super) AtomicU64);
 
-/// A thread before its start.
+/// The state of one benchmark thread.
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
     task: Task,
     shared: Progress<'a>,
-    /// Client for single reads.
+    /// The client for unbatched reads.
     cluster: Cluster,
-    /// Client for writes and batches, with the fencing token if there is one.
+    /// The client for writes and batches. It sends the fencing token, if there is one.
     fenced: Cluster,
     random: Rng,
-    /// Destination of reads.
+    /// The buffer that unbatched reads fill.
     buffer: Vec<u8>,
-    /// Source of writes.
+    /// The random bytes that every write sends.
     payload: Vec<u8>,
     measurements: Measurements,
 }
 
 impl<'a> Worker<'a> {
-    /// `cluster` must not be used by other threads.
+    /// Creates a worker. It needs a `cluster` client that no other thread uses, so that it has its
+    /// own connections.
     pub(super) fn new(
         task: Task,
         shared: Progress<'a>,
@@ -91,7 +92,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Sends requests for the warm-up, then measures.
+    /// Sends requests until the warm-up is over, and then runs the measurement.
     pub(super) fn run(mut self) -> Measurements {
         let mut now = Instant::now();
         while now < self.task.warm_until && !self.is_stopped() {
@@ -118,7 +119,8 @@ impl<'a> Worker<'a> {
                 .0
                 .store(self.task.count - left, Ordering::Relaxed);
         }
-        // Without a request, this thread must not shorten the duration of the run.
+        // A thread that sent no request reports no time span, which would otherwise distort the
+        // merged duration of the run.
         self.measurements.span = (now > began).then_some((began, now));
         self.measurements.is_complete = !goes_on(now, left);
     }
@@ -127,8 +129,8 @@ impl<'a> Worker<'a> {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Sends `number` requests in one batch, or one request if the depth is 1. Returns the time of
-    /// the last reply.
+    /// Sends a batch of `number` requests, or a single request if the depth is 1. Returns the time
+    /// at which the last reply arrived.
     fn send(&mut self, number: u32) -> Instant {
         if self.task.depth == 1 {
             self.send_one()
@@ -184,15 +186,16 @@ impl<'a> Worker<'a> {
         ended
     }
 
+    /// Randomly decides whether the next request is a read (`true`) or a write.
     fn next_reads(&mut self) -> bool {
-        // Without writes, no random number is needed.
+        // A read-only benchmark skips the cost of drawing a random number.
         self.task.reads_percent == 100 || self.random.u8(..100) < self.task.reads_percent
     }
 
     fn fail(&mut self, error: Error) {
         if let Error::StaleEpoch { .. } = error {
-            // The measurement does not depend on the content of the memory, so a restore does not
-            // matter.
+            // The cluster was restored from a snapshot, and rejects us until we reconnect. The
+            // benchmark doesn't care about the memory's contents, so it can simply carry on.
             self.cluster.reconnect();
         }
         self.measurements.fail(error);

@@ -1,4 +1,4 @@
-//! `mcomp alloc`, `free`, `realloc`, `ls`, `stat` and `gc`.
+//! The commands that manage allocations: `mcomp alloc`, `free`, `realloc`, `ls`, `stat` and `gc`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAlloc
 use crate::output::{self, table};
 use crate::position::addr_of;
 
-/// Time for which `ls` waits for a server that does not reply.
+/// How long `mcomp ls` waits for each server's status when it checks for lost memory.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> {
@@ -66,8 +66,9 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
     Ok(Exit::DONE)
 }
 
-/// The address of an allocation. For a split one it is the name as commands accept it, or else the
-/// extents.
+/// Formats an allocation's location for printing, which is normally its address. An allocation that
+/// is split across servers has no single address, so we print its name (quoted if necessary), or
+/// its extents if it has no name.
 fn place_of(allocation: &AllocationReply) -> String {
     let extents = allocation
         .details
@@ -124,7 +125,8 @@ pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Says that listed allocations may have lost their bytes.
+/// Prints a warning if a server has lost its memory or is being restored. The listing comes from
+/// the metadata, so it would otherwise suggest that the allocations are intact.
 fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let config = globals.config()?;
     let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
@@ -139,7 +141,8 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints allocations, or the note `none` if there are none.
+/// Prints the allocations as a table or as JSON. In place of an empty table, prints the message
+/// `none` on stderr.
 pub(crate) fn print_allocations(
     globals: &Globals,
     allocations: &[Allocation],

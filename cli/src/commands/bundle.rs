@@ -1,12 +1,12 @@
-//! `mcomp bundle`, and the bundles of `mcomp init` and `mcomp member`: the files with which
-//! machines join a cluster.
+//! Creates *bundles*, for `mcomp bundle`, `mcomp init` and `mcomp member`. A bundle is one private
+//! file with everything that a machine needs to join the cluster: the configuration, the secret
+//! keys and a TLS certificate. `mcomp join` installs it.
 //!
-//! Bundles are made in the folder of an mcomp.cfg that has the secret, and the authority in
-//! `certs`.
+//! Bundles are created in the folder that `mcomp init` set up, which contains mcomp.cfg, the
+//! cluster's secret, and the certificate authority in `certs`.
 //!
-//! Promises
-//! - No bundle has the key of the authority, or the key of another machine.
-//! - The bundle of clients has only the client's key of the secret.
+//! - No bundle contains the private key of the certificate authority or of another machine.
+//! - The client bundle contains only the secret's keys for the client role.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,14 +29,16 @@ use crate::flags::BundleArgs;
 use crate::globals::Globals;
 use crate::output::{self, shell_quoted};
 
-/// Name of the bundle and of the certificate of clients.
+/// The name of the bundle and certificate that all client machines share. Other bundles are named
+/// after their host.
 pub(super) const CLIENT: &str = "client";
-/// Folder of the authority, beside mcomp.cfg.
+/// The certificate authority's folder, next to mcomp.cfg.
 pub(super) const CERTS: &str = "certs";
-/// Distance from the port of a server to that of its snapshot process.
+/// Added to a new server's port to get the port of its snapshot process.
 const SNAPSHOT_PORT_OFFSET: u16 = 100;
 
-/// The folder in which bundles are made, with its keys.
+/// Writes bundles (the files that `mcomp join` installs) into a folder, using the cluster's secret
+/// and certificate authority.
 pub(super) struct BundleMaker {
     folder: KeyFolder,
     keyring: Keyring,
@@ -89,7 +91,8 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
 }
 
 impl BundleMaker {
-    /// The folder of `config`, if it has the authority of the cluster.
+    /// Opens the folder that contains `config`. Returns `None` if we can't create bundles there,
+    /// for example because it lacks the certificate authority or the cluster has no secret.
     pub(super) fn find(config: &Config) -> anyhow::Result<Option<BundleMaker>> {
         let certs = config.path().with_file_name(CERTS);
         let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
@@ -108,7 +111,7 @@ impl BundleMaker {
         Ok(Some(BundleMaker::new(folder, Keyring::load(secret)?)?))
     }
 
-    /// Uses the authority of `folder`, or creates it.
+    /// Opens the certificate authority in `folder`, creating it if necessary.
     pub(super) fn new(folder: KeyFolder, keyring: Keyring) -> Result<BundleMaker, CliError> {
         let authority = Authority::open(&folder.path().join(CERTS))?;
         Ok(BundleMaker {
@@ -118,13 +121,13 @@ impl BundleMaker {
         })
     }
 
-    /// The folder.
+    /// Returns the folder that bundles are written to.
     pub(super) fn folder(&self) -> &KeyFolder {
         &self.folder
     }
 
-    /// Writes the bundle of a host of `draft`, or that of [`CLIENT`], with a new certificate for
-    /// this number of days.
+    /// Writes the bundle for `name`, which is either a server host in `draft` or [`CLIENT`], and
+    /// returns its path. The bundle gets a new certificate that is valid for `days` days.
     pub(super) fn write(&self, draft: &Draft, name: &str, days: u32) -> Result<PathBuf, CliError> {
         let hosts = machines(&draft.servers).remove(name);
         let host = hosts.as_ref().map(|_| name.to_owned());
@@ -162,8 +165,8 @@ impl BundleMaker {
             .write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }
 
-    /// Replaces the servers in the bundle of clients, if the folder has it. Its keys and its
-    /// certificate stay.
+    /// Updates the server list in the client bundle, keeping its keys and certificate. Does nothing
+    /// if the folder has no client bundle.
     pub(super) fn update_client(&self, servers: &[ServerEntry]) -> anyhow::Result<()> {
         let name = file_name(CLIENT);
         let Some(file) = self.folder.read(&name)? else {
@@ -197,7 +200,8 @@ impl BundleMaker {
     }
 }
 
-/// The folder's mcomp.cfg `listed` with the addresses of the `present` servers.
+/// Returns a copy of the configuration file `listed` whose server list is updated to match
+/// `present`, the cluster's current membership.
 pub(super) fn present_draft(listed: &Config, present: &Config) -> Draft {
     let mut draft = listed.draft();
     draft.servers = (0..)
@@ -207,9 +211,11 @@ pub(super) fn present_draft(listed: &Config, present: &Config) -> Draft {
     draft
 }
 
-/// The entry of `listed` with the address of `entry`, which the operator may have edited. Without
-/// one, it is `entry` with HTTP endpoints like those of the former server `id`, or of the last
-/// server.
+/// Returns the `[[server]]` entry to write for server `id`.
+///
+/// If the configuration file `listed` already has an entry with the same address, we use that,
+/// because the operator may have edited it. Otherwise we use `entry`, and derive its HTTP endpoints
+/// from those of the previous server `id`, or of the last server if the ID is new.
 pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> ServerEntry {
     if let Some(found) = listed
         .servers()
@@ -219,6 +225,8 @@ pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> Serv
         return found.clone();
     }
     let model = &listed.servers()[id.min(listed.n() - 1) as usize];
+    // Carries an endpoint over from the model entry, keeping its port's distance from the server's
+    // port. An explicit loopback or wildcard host is kept, because it works on any machine.
     let carried = |endpoint: &HostPort| {
         let port = (u32::from(endpoint.port()) + u32::from(entry.address.port()))
             .checked_sub(model.address.port().into())?;
@@ -240,7 +248,8 @@ pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> Serv
     }
 }
 
-/// Checks a draft of the file at `path`. Its lines are in no file, so an error names only the key.
+/// Validates a draft of the configuration file at `path`. The draft hasn't been written yet, so an
+/// error names the offending key but no line number.
 pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     match Config::parse(&draft.to_string(), path, &Overrides::default()) {
         Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
@@ -254,7 +263,8 @@ pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     }
 }
 
-/// Names of all bundles: the hosts in the order of their first servers, and [`CLIENT`].
+/// Returns the names of all bundles that the cluster needs: one per server host, in server order,
+/// followed by [`CLIENT`].
 pub(super) fn names(draft: &Draft) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let hosts = draft.servers.iter().map(|server| server.address.host());
@@ -264,12 +274,11 @@ pub(super) fn names(draft: &Draft) -> Vec<String> {
         .collect()
 }
 
-/// Name of the file of a bundle.
 pub(super) fn file_name(name: &str) -> String {
     format!("{name}.bundle")
 }
 
-/// The command that installs the bundle at `path` on its host.
+/// Returns the shell command with which the operator installs the bundle at `path` on `host`.
 pub(super) fn join_command(host: &str, path: &Path) -> String {
     let path = shell_quoted(path.strip_prefix(".").unwrap_or(path));
     match host {
@@ -278,7 +287,7 @@ pub(super) fn join_command(host: &str, path: &Path) -> String {
     }
 }
 
-/// The entry of a new server, with a snapshot process.
+/// Builds the `[[server]]` entry for a new server, including an address for its snapshot process.
 pub(super) fn new_entry(address: HostPort, zone: String) -> Result<ServerEntry, CliError> {
     let snapshot = Some(shifted(&address, SNAPSHOT_PORT_OFFSET)?);
     Ok(ServerEntry {
@@ -290,7 +299,7 @@ pub(super) fn new_entry(address: HostPort, zone: String) -> Result<ServerEntry, 
     })
 }
 
-/// The same host with a port that is higher by `offset`.
+/// Returns `address` with `offset` added to its port. Fails if the port overflows.
 pub(super) fn shifted(address: &HostPort, offset: u16) -> Result<HostPort, CliError> {
     let shifted = address
         .port()

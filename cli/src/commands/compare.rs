@@ -1,5 +1,5 @@
-//! `mcomp compare`: the client sends the file in parts, and the servers return the first
-//! difference.
+//! `mcomp compare`: compares a file with the cluster's memory. We send the file in chunks, and the
+//! servers report the first byte that differs.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,7 +15,7 @@ use crate::globals::Globals;
 use crate::output::{self, progress};
 use crate::position::Position;
 
-/// Bytes of the file in one request.
+/// How many bytes of the file are read and compared at a time.
 const PART_LEN: u64 = 8 << 20;
 
 pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit> {
@@ -59,7 +59,8 @@ fn compare_file(
     compare(place, file, &name, |done| bar(done, len.max(done)))
 }
 
-/// Returns the position of the first difference between the place and the reader.
+/// Compares the bytes from `reader` with the memory at `place`. Returns the position of the first
+/// difference, or `None` if they match.
 fn compare(
     place: &OpenPlace,
     reader: impl Read,

@@ -1,4 +1,4 @@
-//! `mcomp completion`: prints the completion script of a shell.
+//! `mcomp completion`: prints a tab completion script for bash, zsh or fish.
 
 use std::io::Write;
 
@@ -15,7 +15,8 @@ pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<Exit> {
         CompletionShell::Zsh => Shell::Zsh,
         CompletionShell::Fish => Shell::Fish,
     };
-    // `generate` panics if its writer fails, as a closed stdout does; a `Vec` does not fail.
+    // `generate` panics if a write fails, as it would on a closed stdout, so we let it write to a
+    // buffer.
     let mut script = Vec::new();
     generate(shell, &mut Cli::command(), "mcomp", &mut script);
     let mut stdout = Stdout::lock();

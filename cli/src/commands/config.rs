@@ -1,4 +1,4 @@
-//! `mcomp config`: creates, checks and shows the configuration.
+//! `mcomp config`: creates, validates and displays mcomp.cfg.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,12 +19,14 @@ use crate::flags::{ConfigArgs, ConfigCommand};
 use crate::globals::Globals;
 use crate::{output, secret_file};
 
-/// Configuration with an explanation of every key.
-const SAMPLE: &str = include_str!("../../sample.cfg"); // a link, which source packages follow
+/// The template for a new mcomp.cfg, which explains every key. `sample.cfg` is a symlink to the
+/// repository's mcomp.cfg, so that Cargo includes that file in the source package.
+const SAMPLE: &str = include_str!("../../sample.cfg");
 
-/// Line of the sample that gets another name.
+/// The line of the template that we replace with the new cluster's name.
 const SAMPLE_NAME: &str = "name = \"demo\"";
-/// Maximum number of letters that the name of a cluster takes from its folder.
+/// A new cluster is named after its folder, using at most this many characters of the folder's
+/// name.
 const MAX_FOLDER_NAME: usize = 24;
 
 pub(crate) fn run(globals: &Globals, args: &ConfigArgs) -> anyhow::Result<Exit> {
@@ -70,7 +72,8 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Warns of a zone that holds a majority in such a cluster.
+/// Returns a warning if a single zone (failure domain) holds a majority of the Raft voters or of
+/// some block's replicas.
 pub(super) fn zone_warning(topology: &Topology) -> Option<String> {
     let warning = topology.zone_warning()?;
     Some(format!("WARNING: {warning}: {}", warning.remedy))
@@ -83,7 +86,8 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
         .unwrap_or_else(|| PathBuf::from("mcomp.cfg"));
     let name = new_name(std::path::absolute(&path).unwrap_or_default().parent());
     let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{name}\""), 1);
-    // The search passes over a file that other users can write.
+    // We set the mode explicitly, because mcomp ignores a configuration file that other users can
+    // write.
     let created = File::options()
         .write(true)
         .create_new(true)
@@ -98,7 +102,7 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
         _ => CliError::io(format_args!("write {}", path.display()), &error),
     })?;
     let secret = path.with_file_name(secret_file::NAME);
-    // Without the configuration, the command can be repeated.
+    // On failure, remove the new configuration file so that the user can rerun the command.
     if let Err(error) = keep_or_create_secret(&secret) {
         let _ = std::fs::remove_file(&path);
         return Err(error);
@@ -111,7 +115,8 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// An existing secret may have signed snapshots. It must be valid and private.
+/// Creates the cluster's secret unless the file already exists. We keep an existing secret because
+/// it may have been used to sign snapshots, but it must be valid and private.
 fn keep_or_create_secret(path: &Path) -> anyhow::Result<()> {
     if path.symlink_metadata().is_err() {
         return secret_file::create(path);
@@ -120,8 +125,9 @@ fn keep_or_create_secret(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A name for a new cluster: that of its folder, and random letters. So clusters of one machine or
-/// one template do not mix.
+/// Generates a name for a new cluster from its folder's name and five random letters. The random
+/// suffix keeps clusters from being mistaken for each other when they share a machine or a
+/// configuration template.
 pub(super) fn new_name(folder: Option<&Path>) -> String {
     let folder = folder
         .and_then(Path::file_name)
@@ -148,7 +154,8 @@ pub(super) fn new_name(folder: Option<&Path>) -> String {
     format!("{name}-{}", letters.collect::<String>())
 }
 
-/// Warns of addresses that need a secret. The file itself is valid, so this is not an error.
+/// Returns a warning about the `exposed` addresses, which other machines can reach although no
+/// secret is configured. This isn't an error, because the configuration file itself is valid.
 fn warning(exposed: &[String], path: &Path) -> Option<String> {
     let (first, rest) = exposed.split_first()?;
     let more = if rest.is_empty() {

@@ -1,13 +1,15 @@
-//! The question on the terminal before a command that discards data.
+//! Asks the user for confirmation before a command discards data.
 
 use std::io::{self, Write};
 
 use crate::exit::{CliError, Exit};
 
-/// Asks a question, and fails with the text `declined` unless the reply is yes.
+/// Asks a yes/no question on the terminal. Any answer but yes returns an error with the message
+/// `declined`.
 pub(super) fn ask(question: &str, declined: &str) -> Result<(), CliError> {
     let failed = |error| CliError::io("ask on the terminal", &error);
-    // One write keeps the echo of an early reply out of the question.
+    // Print the prompt in a single write, so that the echo of typed-ahead input can't land in the
+    // middle of it.
     io::stderr()
         .write_all(format!("{question} [y/N] ").as_bytes())
         .map_err(failed)?;

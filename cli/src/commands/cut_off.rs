@@ -1,13 +1,13 @@
-//! Checks whether a secret and certificates would cut a process off, for a reload and for
-//! `mcomp config check`.
+//! Checks whether a new secret or new certificates would cut a process off from the cluster. A
+//! process runs this check before it reloads its configuration, and so does `mcomp config check`.
 //!
-//! The files alone cannot tell. A secret without a key of the running one is a mistake, unless the
-//! running one is the mistake. And a retired key is harmless, unless a peer has missed the
-//! rotation. So the processes of the cluster decide: each gets a handshake with the new
-//! credentials. If none of them accepts these, they must fit the running ones, which clients may
-//! have.
+//! We can't tell from the files alone. A new secret that shares no key with the one in use is a
+//! mistake, unless the one in use was the mistake. Retiring an old key is harmless, unless a peer
+//! missed the rotation. So we let the cluster decide, by attempting a handshake with each of its
+//! processes using the new credentials. If no process accepts them, they must at least be
+//! compatible with the credentials in use, which clients may still have.
 //!
-//! Leaves out clients and processes that do not reply, because their credentials are unknown.
+//! We can't check clients or unreachable processes, because their credentials are unknown.
 
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -24,21 +24,21 @@ use mcomp_wire::{ProblemKind, Role};
 
 use crate::exit::{CliError, Exit};
 
-/// Time limit for each step of a handshake.
+/// Timeout for each step of a trial handshake with a peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Advice after each rejection.
+/// The advice that we append to the error when we reject new credentials.
 const ADVICE: &str = "restore the previous files, and change them step by step as \
                       docs/operations.md describes; or restart all processes with the new ones";
 
-/// mcomp.cfg, and the contents of the files that it names.
+/// A parsed mcomp.cfg, together with the secret and the TLS certificates that it refers to.
 pub(super) struct Settings {
     pub(super) config: Config,
     keyring: Option<Keyring>,
     tls: Option<Tls>,
 }
 
-/// A server or snapshot process of mcomp.cfg.
+/// A server or snapshot process that is listed in mcomp.cfg.
 #[derive(Clone, Copy)]
 struct Peer<'a> {
     id: u32,
@@ -52,7 +52,7 @@ impl Settings {
         Settings::with_keyring(config, keyring)
     }
 
-    /// Like [`Settings::load`], but does not read the secret.
+    /// Like [`Settings::load`], but uses `keyring` instead of reading the secret from its file.
     pub(super) fn with_keyring(
         config: Config,
         keyring: Option<Keyring>,
@@ -68,7 +68,8 @@ impl Settings {
         })
     }
 
-    /// Makes all parts of this process use these contents, whatever happens to the files.
+    /// Makes this secret and these certificates the ones that the whole process uses, even if their
+    /// files change later.
     pub(super) fn put_into_effect(&self) {
         let secret = self
             .config
@@ -92,8 +93,9 @@ impl Settings {
         }
     }
 
-    /// Fails if a process with these settings would be cut off by `next`. A gateway has no
-    /// `address` in the cluster.
+    /// Fails if reloading from these settings to `next` would cut this process off from the
+    /// cluster. `address` is the process's own address in mcomp.cfg, or `None` for a gateway, which
+    /// is only a client.
     pub(super) fn check_reload(
         &self,
         next: &Settings,
@@ -135,8 +137,9 @@ impl Settings {
                 _ => {}
             }
         }
-        // A remedy may lose a process with the same wrong files, such as the other one of this
-        // machine.
+        // Losing a peer is acceptable if we gain at least as many. A reload that repairs wrong
+        // credentials can lose a peer that still has the same wrong ones, such as the other process
+        // on this machine.
         if lost.len() > gained {
             return Err(rejection(&lost[0]).into());
         }
@@ -147,8 +150,9 @@ impl Settings {
         }
     }
 
-    /// Fails if a reload with these settings would cut a running process off. Returns a warning
-    /// about a process that rejects them, if no reload would make that worse.
+    /// The check behind `mcomp config check`: fails if reloading with these settings would cut a
+    /// running process off from the cluster. If a process rejects the credentials but a reload
+    /// wouldn't make matters worse, returns a warning instead.
     pub(super) fn check_before_reload(&self) -> anyhow::Result<Option<String>> {
         self.check_certificate(None, false)?;
         let config = &self.config;
@@ -164,7 +168,8 @@ impl Settings {
                 self.check_certificate(Some(peer.address), false)?;
             }
         }
-        // Another cluster may have the local addresses of one that was never started.
+        // Skip local peers that have no segment, and so have never been started. Whatever listens
+        // on their address could belong to another cluster.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
         let found = ask_all(&peers, |peer| {
             if may_run(peer) {
@@ -189,7 +194,8 @@ impl Settings {
         let has_credentials = self.keyring.is_some() || self.tls.is_some();
         let has_metadata = |peer: &Peer<'_>| config.metadata_file(peer.id).exists();
         if !has_credentials && !peers.iter().any(has_metadata) {
-            // This is the valid file of a client without access. No server would reload it.
+            // The configuration has no credentials and no server's metadata, so it belongs to a
+            // client that simply lacks access. It is valid, and no server will reload it.
             return Ok(Some(format!("WARNING: {first}")));
         }
         let has_server = denials.iter().any(|(is_server, _)| *is_server);
@@ -219,8 +225,10 @@ impl Settings {
         Err(CliError::new(Exit::CONFIG, "config", text))
     }
 
-    /// Checks the certificate for a process at `address`, or for a client. Peers may accept other
-    /// authorities than this side.
+    /// Checks that our certificate is valid for a process listening on `address`, or for a client
+    /// if that is `None`. An issuer that we don't trust ourselves is an error only if
+    /// `needs_own_authority` is set, because peers might trust other certificate authorities than
+    /// we do.
     fn check_certificate(
         &self,
         address: Option<&HostPort>,
@@ -240,7 +248,8 @@ impl Settings {
         }
     }
 
-    /// Reason why a peer with these settings would reject one with `next`.
+    /// Returns the reason why a peer that still uses these settings would reject a process that
+    /// uses `next`, or `None` if the two are compatible.
     fn misfit(&self, next: &Settings, roles: &[Role]) -> Option<String> {
         match (&self.keyring, &next.keyring) {
             (None, None) => {}
@@ -271,8 +280,9 @@ impl Settings {
         Some(reason.to_owned())
     }
 
-    /// Tries those of `roles` that have a key. Without a secret, only the role client is open to
-    /// all users.
+    /// Attempts a handshake with `peer` in each of the `roles` that we have a key for, and stops at
+    /// the first one that isn't accepted. Without a secret we try only the client role, because the
+    /// other roles aren't open to all users.
     fn try_on(&self, peer: Peer<'_>, roles: &[Role]) -> Acceptance {
         let Settings {
             config,
@@ -324,8 +334,11 @@ impl Peer<'_> {
         found.is_ok_and(|addresses| addresses.into_iter().any(is_local))
     }
 
-    /// Whether this local process takes the file of `key` from `config`. A client on the same
-    /// machine has its mcomp.cfg in another folder, or names its own file in a variable.
+    /// Whether this local peer would load the file that the setting `key` names in `config`.
+    ///
+    /// It wouldn't if `config` belongs to a client on the same machine. We recognize such a
+    /// configuration because the server's metadata isn't in its folder, or because `key` was set by
+    /// an override such as an environment variable.
     fn reads(&self, config: &Config, key: &str) -> bool {
         let is_in_file = config
             .shown()
@@ -363,7 +376,8 @@ fn peers(config: &Config) -> impl Iterator<Item = Peer<'_>> {
     })
 }
 
-/// Asks all peers at the same time, so that the timeouts of silent ones do not add up.
+/// Calls `ask` for all peers in parallel, so that the timeouts of unresponsive peers don't add up.
+/// Returns the results in the order of `peers`.
 fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> Vec<T> {
     let ask = &ask;
     thread::scope(|scope| {
@@ -375,14 +389,15 @@ fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> V
         let mut replies = Vec::new();
         for (peer, thread) in started {
             let reply = thread.ok().and_then(|thread| thread.join().ok());
-            // A peer without a thread is asked here.
+            // If the thread failed to start or panicked, ask the peer from this thread instead.
             replies.push(reply.unwrap_or_else(|| ask(peer)));
         }
         replies
     })
 }
 
-/// Whether a server that accepts these settings gets no messages from another one.
+/// Whether the cluster is partitioned: a server that we can reach with `config` reports that it
+/// gets no messages from another server.
 fn is_split(config: &Config) -> bool {
     let statuses = Cluster::connect(config)
         .map(|cluster| cluster.statuses())

@@ -1,9 +1,13 @@
-//! The main thread of a long-running process: reloads after SIGHUP, and messages to systemd.
+//! The main thread of a server, snapshot process or gateway. It reloads the configuration on
+//! SIGHUP, and reports to systemd.
 //!
-//! A reload checks mcomp.cfg, the secret and the certificates first. If one of them is invalid or
-//! would cut the process off, nothing changes. The log level changes at once. For other changes the
-//! process starts its service again. That also ends the connections that old keys have opened. If
-//! this start fails, the service starts with the settings from before.
+//! A reload first validates mcomp.cfg, the secret and the certificates. If any of them is invalid,
+//! or would cut the process off from its peers (see `cut_off`), nothing changes. Otherwise a new
+//! log level takes effect immediately, and other changes restart the service inside the same
+//! process. If that restart fails, the service starts again with its previous settings.
+//!
+//! Restarting is simpler than changing a live service. The data path can treat settings as
+//! constants, and no connection outlives the key that authenticated it.
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -20,52 +24,61 @@ use crate::globals::Globals;
 use crate::output::logging;
 use crate::secret_file;
 
-/// Longest time between two messages to systemd, and between two looks at the files of a rejected
-/// reload.
+/// The longest interval between notifications to systemd. After a rejected reload, we also reread
+/// the configuration files this often, to notice when they have been reverted.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which one message delays the time limit of a stop or a reload, in microseconds.
+/// How far each keep-alive message extends systemd's timeout for the current start, stop or reload,
+/// in microseconds.
 const EXTENSION_US: u32 = 30_000_000;
 
-/// The work of a process, which runs on other threads.
+/// What a long-running process actually does, such as serving memory. The service runs on its own
+/// threads while the main thread waits for signals.
 pub(crate) trait Service {
-    /// One line for `systemctl status`. If this call hangs, the watchdog of systemd ends the
-    /// process.
+    /// Returns a one-line status for `systemctl status`. This doubles as a liveness check: if the
+    /// call hangs, systemd's watchdog kills the process.
     fn state(&self) -> String {
         "serving".to_owned()
     }
 
-    /// Tells the service whether the files are still those of a rejected reload.
+    /// Tells the service whether the last reload was rejected and the files on disk still differ
+    /// from the settings in use.
     fn report_rejection(&self, _is_rejected: bool) {}
 
-    /// Checks a file that only this service reads. Returns a word for it if it has changed.
+    /// Checks an additional file that only this service reads, such as the gateway's token. If the
+    /// file has changed, returns a short name for it, to be added to the reload's list of changes.
     fn changed_file(&self) -> anyhow::Result<Option<&str>> {
         Ok(None)
     }
 
-    /// Returns whether the service must start again for these changes: keys of mcomp.cfg, `secret`
-    /// or `certificates`. An error rejects the reload.
+    /// Notifies the service of a reload, and returns whether it must restart to apply the changes.
+    /// `changed` lists keys of mcomp.cfg, and names of changed files such as `secret` and
+    /// `certificates`. Returning an error rejects the reload.
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
         Ok(!changed.is_empty())
     }
 }
 
-/// A reload that was checked, and is not in effect yet.
+/// Settings that were read for a reload but aren't in effect yet.
 struct Reload {
     settings: Settings,
-    /// Keys of mcomp.cfg with new values, and words for changed files.
+    /// The keys of mcomp.cfg that have new values, and short names for other changed files, such as
+    /// `secret`.
     changed: Vec<String>,
+    /// Changed keys that a reload can't apply. They keep their old values until the whole process
+    /// is restarted.
     needs_restart: Vec<String>,
 }
 
-/// Signals and settings of a process.
+/// The signal handling and current settings of a long-running process.
 pub(crate) struct Daemon {
     pub(crate) signals: StopSignals,
     globals: Globals,
     settings: Settings,
     pending: Option<Reload>,
-    /// Address of the process in mcomp.cfg. A gateway has none.
+    /// This process's address in mcomp.cfg. `None` for a gateway, which isn't listed there.
     pub(crate) address: Option<HostPort>,
-    /// Whether the last reload was rejected, and the files still differ from the settings.
+    /// Whether the last reload was rejected and the files on disk still differ from the settings in
+    /// use.
     is_rejected: bool,
 }
 
@@ -91,12 +104,13 @@ impl Daemon {
         })
     }
 
-    /// The configuration in effect.
+    /// Returns the configuration that is currently in effect.
     pub(crate) fn config(&self) -> &Config {
         &self.settings.config
     }
 
-    /// Starts the service, with the settings of the pending reload if there is one.
+    /// Starts the service by calling `start`. If a reload is pending, we try its settings first,
+    /// and fall back to the current settings if the service fails to start with them.
     pub(crate) fn start<S>(
         &mut self,
         start: impl Fn(&Config) -> anyhow::Result<S>,
@@ -115,7 +129,8 @@ impl Daemon {
         start(self.config())
     }
 
-    /// Waits until the service must stop. After [`Wakeup::Reload`], the caller starts it again.
+    /// Handles signals and notifies systemd until the service has to stop. If this returns
+    /// [`Wakeup::Reload`], the caller must stop the service and restart it with [`Daemon::start`].
     pub(crate) fn wait(&mut self, service: &impl Service) -> Wakeup {
         let interval = sd_notify::watchdog_enabled()
             .map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 4));
@@ -129,7 +144,8 @@ impl Daemon {
             }
             service.report_rejection(self.is_rejected);
             if has_systemd {
-                // A newline would begin another message.
+                // Escape the status, because systemd would treat a newline as the start of another
+                // notification.
                 let state = printable::line(&service.state());
                 notify(&[
                     NotifyState::Ready,
@@ -173,7 +189,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Reads the files, and compares them with the settings in effect.
+    /// Rereads mcomp.cfg, the secret and the certificates, and works out what differs from the
+    /// settings in effect.
     fn read(&self, service: &impl Service) -> anyhow::Result<Reload> {
         let Reloaded {
             config,
@@ -227,7 +244,8 @@ impl Daemon {
     }
 }
 
-/// Keeps the watchdog and the time limits of systemd from killing the process during `work`, which
+/// Runs `work` while a background thread pings systemd's watchdog and extends its timeouts, so that
+/// slow work doesn't get the process killed. This disables the watchdog's protection, so `work`
 /// must not be able to hang.
 pub(super) fn keep_alive<T>(work: impl FnOnce() -> T) -> T {
     let (is_working, end) = channel::<()>();
@@ -240,7 +258,8 @@ pub(super) fn keep_alive<T>(work: impl FnOnce() -> T) -> T {
         }
     };
     std::thread::scope(|scope| {
-        // Without the thread, short work still succeeds.
+        // If the thread can't be spawned, we still do the work, which succeeds as long as it
+        // finishes within systemd's timeouts.
         let _ = std::thread::Builder::new()
             .name("keep-alive".into())
             .spawn_scoped(scope, repeat);
@@ -250,7 +269,7 @@ pub(super) fn keep_alive<T>(work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Sends a message to systemd, if it has started this process.
+/// Sends a notification to systemd. Does nothing if the process wasn't started by systemd.
 pub(super) fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "systemd cannot be notified");

@@ -1,4 +1,4 @@
-//! `mcomp gateway`: serves the memory over HTTP until a signal arrives.
+//! `mcomp gateway`: serves the cluster's memory over HTTP until it is stopped by a signal.
 
 mod dashboard;
 
@@ -19,13 +19,15 @@ use dashboard::ClusterDashboard;
 
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
-    // The page keeps its history during a reload.
+    // The dashboard outlives restarts of the gateway, so that the web page keeps its history across
+    // a reload.
     let dashboard = if args.no_page {
         None
     } else {
         Some(Arc::new(ClusterDashboard::start(globals, &args.allow)?))
     };
-    // The operating system provides the 122 random bits.
+    // This token authorizes the web page's buttons, so it must be unguessable. A version 4 UUID has
+    // 122 random bits from the operating system.
     let button_token = Uuid::new_v4().simple().to_string();
     let options = |kept: &KeptListeners| GatewayOptions {
         listen: args.listen.clone(),
@@ -48,7 +50,7 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     let address = gateway.address();
     let mut url = format!("http://{address}");
     if !args.allow.is_empty() && args.token_file.is_none() {
-        // A browser sends the fragment to no server.
+        // The token goes into the URL's fragment, which browsers never send to a server.
         url += &format!("/#token={button_token}");
     }
     let fields =

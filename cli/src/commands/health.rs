@@ -1,5 +1,5 @@
-//! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether servers may be
-//! stopped.
+//! `mcomp health`, which reports whether the cluster works, and `mcomp ok-to-stop`, which reports
+//! whether it would keep working without certain servers.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -18,9 +18,10 @@ use crate::flags::OkToStopArgs;
 use crate::globals::Globals;
 use crate::output::{self, count, count_of, id_list};
 
-/// Longest time for which a server that is still needed delays its stop.
+/// The longest that a server delays its shutdown because the cluster still needs it.
 const MAX_LINGER: Duration = Duration::from_secs(5);
-/// Time after which another server counts as missing meanwhile.
+/// While a server delays its shutdown, it treats other servers as down if they don't report their
+/// status within this time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -134,7 +135,8 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
     })
 }
 
-/// The named servers and those of the named zones, each once and in order.
+/// Returns the IDs of the servers that `ok-to-stop` was asked about, directly or through their
+/// zone, sorted and without duplicates.
 fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Result<Vec<u32>> {
     if let Some(&id) = args.ids.iter().find(|id| **id >= status.n) {
         let text = format!(
@@ -160,7 +162,8 @@ fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Resul
     Ok(ids.into_iter().collect())
 }
 
-/// The reasons why a zone must run for processes that are not servers yet, or not any more.
+/// Returns the reasons why an unfinished membership change needs `zone` to stay up. The zone could
+/// contain the target of a server's move, or a replaced process whose Raft vote is still needed.
 fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
     let processes = status
         .topology
@@ -178,12 +181,14 @@ fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
     reasons.collect()
 }
 
-/// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs
-/// the reason. Ends after [`MAX_LINGER`], or with another signal.
+/// Delays the shutdown of server `id` for as long as stopping it would make some memory or the
+/// metadata unavailable, and logs why. Gives up after [`MAX_LINGER`], or when another stop signal
+/// arrives.
 pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     let deadline = Instant::now() + MAX_LINGER;
     let (sender, reasons) = channel();
-    // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
+    // We poll on a separate thread, because a request to a frozen server could block past the
+    // deadline. If the thread can't be spawned, the channel disconnects and we don't delay.
     let _ = std::thread::Builder::new()
         .name("linger".into())
         .spawn(move || {
@@ -226,8 +231,8 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     }
 }
 
-/// Fails if the only replies are rejections of the credentials, because the cluster may be healthy
-/// then.
+/// Requests the status of the whole cluster. Fails if no server reports its status and at least one
+/// rejects our credentials, because we shouldn't report a cluster as down when it might be healthy.
 fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
     let config = globals.config()?;
     let cluster = Cluster::connect(&config)?;
@@ -239,7 +244,8 @@ fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
         .iter()
         .find(|server| server.status.as_ref().is_err_and(is_denied));
     if !has_reply && let Some(server) = rejecting {
-        // The status has only the text of the error.
+        // The status contains only the error's message, so we repeat the request to get the typed
+        // error.
         cluster.status(server.id)?;
     }
     Ok(status)

@@ -1,10 +1,11 @@
-//! `mcomp init`: writes all files of a new cluster on several machines into one folder.
+//! `mcomp init`: sets up a new multi-machine cluster by writing its configuration, secret,
+//! certificate authority and bundles into one folder. The operator then installs each bundle on its
+//! machine with `mcomp join`.
 //!
-//! Promises
-//! - No existing file is changed. A failed run removes what it has written.
-//! - The order of the servers keeps their zones apart, if any order does.
-//!
-//! Leaves out the network: the hosts need not exist yet.
+//! - No existing file is changed, and a failed run removes the files that it has written.
+//! - Servers are ordered so that a block's replicas land in different zones, if any order achieves
+//!   that.
+//! - The command doesn't use the network, so the hosts don't have to exist yet.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -55,7 +56,8 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// mcomp.cfg for this folder, whose commands use the certificate of clients.
+/// Builds the mcomp.cfg for the folder that `mcomp init` creates. It refers to the client
+/// certificate, so that the operator can run commands against the cluster from that folder.
 fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     let mut draft = Draft::default();
     draft.servers = servers(args)?;
@@ -81,8 +83,11 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     Ok(draft)
 }
 
-/// The servers by id. All hosts get the same number, and the smallest zones get the rest. A zone
-/// gets no more than its share of the copies, if the others can take them.
+/// Distributes the servers over the hosts, and returns their entries in ID order.
+///
+/// Every host gets the same number of servers, and any remainder goes to the zones with the fewest.
+/// As an exception, we cap each zone at `n / replicas` servers if the other zones can absorb the
+/// rest. A larger zone would hold several replicas of some block.
 fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
     let hosts = &args.hosts;
     let zones = zones(args)?;
@@ -134,7 +139,7 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
         .collect())
 }
 
-/// The zone of each host.
+/// Returns each host's zone (failure domain). Without `--zones`, every host is its own zone.
 fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
     match args.zones.len() {
         0 => Ok(args.hosts.iter().map(HostPort::default_zone).collect()),
@@ -149,7 +154,8 @@ fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
     }
 }
 
-/// Checks the values of the flags by the rules of mcomp.cfg.
+/// Validates the configuration that was built from the flags. In addition to the usual rules for
+/// mcomp.cfg, this rejects a mix of loopback and other hosts.
 fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     let config = bundle::check(draft, path)?;
     segment_spec(&config, 0).sizes()?;
@@ -166,8 +172,9 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-/// Opens the folder, and fails if one of the `files` exists. Of several commands, only one creates
-/// the folder of the authority.
+/// Opens the new cluster's folder, failing if any of the `files` already exists. Creating the
+/// `certs` subfolder acts as a lock: if several `mcomp init` commands race, only one `mkdir`
+/// succeeds.
 fn claim_folder(config: &Path, files: &[PathBuf]) -> Result<KeyFolder, CliError> {
     let certs = config.with_file_name(CERTS);
     if let Some(existing) = files
@@ -187,7 +194,8 @@ fn claim_folder(config: &Path, files: &[PathBuf]) -> Result<KeyFolder, CliError>
     Ok(folder)
 }
 
-/// Writes mcomp.cfg last, so that it marks a complete folder.
+/// Writes the secret, the certificates, the bundles and mcomp.cfg. We write mcomp.cfg last, so that
+/// its presence means that the folder is complete.
 fn write(folder: KeyFolder, draft: &Draft, config: &Path, days: u32) -> anyhow::Result<()> {
     let keyring = Keyring::random()?;
     secret_file::write(&keyring, &config.with_file_name(secret_file::NAME), false)?;
@@ -202,7 +210,8 @@ fn write(folder: KeyFolder, draft: &Draft, config: &Path, days: u32) -> anyhow::
     Ok(())
 }
 
-/// `bundles` has names and paths. The last one is that of clients.
+/// Prints a summary of the new cluster and the commands that install its bundles. `bundles` lists
+/// each bundle's name and path, with the client bundle last.
 fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> anyhow::Result<()> {
     let ((_, client), hosts) = bundles.split_last().expect("clients have a bundle");
     let commands: Vec<String> = hosts

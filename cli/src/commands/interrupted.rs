@@ -1,5 +1,6 @@
-//! Message of a command that a signal interrupts while it changes memory. The outcome is unknown,
-//! and the exit code says so.
+//! Handles a signal that interrupts a command while it is modifying the cluster's memory. We can't
+//! know how much of the change took effect, so the message and the exit code report an unknown
+//! outcome.
 
 use std::io::{self, Write};
 
@@ -12,12 +13,14 @@ use crate::globals::Globals;
 use crate::output;
 use crate::repl_session::close_before_exit;
 
-/// While this value exists, a signal ends the process with a message and exit code 2.
+/// While this guard exists, SIGINT or SIGTERM makes the process print a message and exit with code
+/// 2 (outcome unknown).
 #[derive(Debug)]
 pub(crate) struct InterruptGuard(Handle);
 
 impl InterruptGuard {
-    /// `message` is called when SIGINT or SIGTERM arrives.
+    /// Installs the signal handler. If a signal arrives, `message` is called on another thread to
+    /// describe what was interrupted.
     pub(crate) fn new(
         globals: &Globals,
         message: impl Fn() -> String + Send + 'static,
@@ -30,8 +33,8 @@ impl InterruptGuard {
         let end = move || {
             if signals.forever().next().is_some() {
                 report(json, &message());
-                // The REPL ends as well. Closing its session keeps its allocations from becoming
-                // orphans.
+                // If the command runs inside the REPL, exiting ends the REPL too. Close its session
+                // first, so that its allocations aren't left behind as orphans.
                 if let Some(repl) = repl {
                     close_before_exit(repl);
                 }
@@ -53,7 +56,7 @@ impl Drop for InterruptGuard {
 }
 
 fn report(json: bool, message: &str) {
-    // The newline ends the line of the progress bar, or of ^C on a terminal.
+    // The leading newline moves past the progress bar, or the `^C` that the terminal echoed.
     let _ = writeln!(io::stderr(), "\nmcomp: {message}");
     if json {
         let _ =

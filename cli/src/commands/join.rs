@@ -1,14 +1,16 @@
-//! `mcomp join`: installs a bundle on this machine, and starts its servers.
+//! `mcomp join`: installs a bundle (the configuration and keys from `mcomp init` or `mcomp bundle`)
+//! on this machine, and starts the machine's servers.
 //!
-//! Promises
-//! - A bundle is untrusted input. It is checked completely before a file is written, and it chooses
-//!   no path that is written.
-//! - The files of another cluster are never replaced, and neither are newer keys.
-//! - A second run with the same bundle changes nothing, and completes an interrupted one. A later
-//!   bundle of the same cluster replaces the files, and reloads or restarts the units.
-//! - The command listens on no port, and sends nothing to other machines.
+//! - A bundle is untrusted input. We validate it completely before writing any file, and it has no
+//!   say in which paths we write.
+//! - We never overwrite another cluster's files, or keys that are newer than the bundle's.
+//! - The command is idempotent: running it again with the same bundle changes nothing, except that
+//!   it completes an interrupted run. A newer bundle for the same cluster replaces the files, and
+//!   reloads or restarts the systemd units.
+//! - The command doesn't listen on any port or send anything to other machines.
 //!
-//! Leaves out the wait for the cluster, which is ready only when all hosts have joined.
+//! We don't wait for the cluster to become ready, because that happens only after all hosts have
+//! joined.
 
 mod contents;
 mod destination;
@@ -32,11 +34,12 @@ use contents::Contents;
 use destination::Destination;
 use units::Units;
 
-/// Name of the configuration in its folder.
+/// The file name of the installed configuration.
 pub(super) const CONFIG_FILE: &str = "mcomp.cfg";
-/// Names of the files beside it, in the order of [`mcomp_config::CREDENTIAL_KEYS`].
+/// The names of the credential files that are installed next to mcomp.cfg, in the order of
+/// [`mcomp_config::CREDENTIAL_KEYS`].
 pub(super) const CREDENTIAL_FILES: [&str; 4] = [secret_file::NAME, "ca.pem", "cert.pem", "key.pem"];
-/// Name of the configuration that a later bundle has replaced.
+/// When a newer bundle replaces mcomp.cfg, the previous version is kept under this name.
 const OLD_CONFIG_FILE: &str = "mcomp.cfg.old";
 
 pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
@@ -72,8 +75,8 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Writes the files that differ, and returns their paths. mcomp.cfg comes last, so a new one finds
-/// its keys.
+/// Installs the bundle's files, skipping those that are already up to date, and returns the paths
+/// that changed. We write mcomp.cfg last, so that the keys it refers to are always in place.
 fn place(
     globals: &Globals,
     folder: &KeyFolder,
@@ -89,7 +92,8 @@ fn place(
         (cert, &bundle.cert, Access::PUBLIC),
         (CONFIG_FILE, &contents.config_text, Access::PUBLIC),
     ];
-    // All files are read first, so that a link among them changes nothing.
+    // Read all existing files before writing any. If one of them is a symlink, we then fail without
+    // having changed anything.
     let found = files
         .iter()
         .map(|(name, ..)| folder.read(name))
@@ -167,7 +171,8 @@ fn print(
     Ok(())
 }
 
-/// The commands that run the processes of this host without systemd.
+/// Returns the commands that start this host's processes by hand, for when we didn't start them
+/// through systemd.
 fn start_commands(contents: &Contents, destination: &Destination) -> Vec<String> {
     let config = shell_quoted(contents.config.path());
     let command = |process: ClusterProcess| {

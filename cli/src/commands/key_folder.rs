@@ -1,9 +1,9 @@
-//! A folder into which `init`, `bundle` and `join` write keys and configurations.
+//! Safe access to the folder in which `mcomp init`, `bundle` and `join` write keys and
+//! configuration files.
 //!
-//! Promises
-//! - A file appears as a whole, with its final owner and mode, also after a power failure.
-//! - No link in the folder is followed. All calls use the open folder, so a change of its path has
-//!   no effect.
+//! - Files appear atomically, with their final owner and mode, even across a power failure.
+//! - We never follow a symlink inside the folder. All operations are relative to the open folder,
+//!   so renaming or replacing its path can't redirect them.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
@@ -18,39 +18,40 @@ use uuid::Uuid;
 
 use crate::exit::{CliError, Exit};
 
-/// An open folder.
+/// An open folder that contains keys and configuration files.
 pub(super) struct KeyFolder {
     path: PathBuf,
     folder: File,
 }
 
-/// Mode and group of a file. Its owner is this user.
+/// The permissions and group to give to a new file. Its owner is always the current user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Access {
     mode: u32,
-    /// `None` for the group that the system chooses.
+    /// The group ID, or `None` to keep the file's default group.
     group: Option<u32>,
 }
 
-/// An existing file.
+/// The contents and metadata of an existing file.
 pub(super) struct FoundFile {
     pub(super) text: String,
     metadata: std::fs::Metadata,
 }
 
 impl Access {
-    /// Only the owner has access.
+    /// Only the owner can read or write the file.
     pub(super) const PRIVATE: Access = Access {
         mode: 0o600,
         group: None,
     };
-    /// All users may read.
+    /// Everyone can read the file, and only the owner can write it.
     pub(super) const PUBLIC: Access = Access {
         mode: 0o644,
         group: None,
     };
 
-    /// Root and the members of a group may read. Servers accept a key with this mode.
+    /// Only the owner (root) and members of `group` can read the file. Servers consider this
+    /// private enough for a key file.
     pub(super) fn of_group(group: u32) -> Access {
         Access {
             mode: 0o440,
@@ -60,7 +61,8 @@ impl Access {
 }
 
 impl FoundFile {
-    /// Whether [`KeyFolder::write`] with these arguments would change nothing.
+    /// Whether the file already has these contents and permissions, so that [`KeyFolder::write`]
+    /// would change nothing.
     pub(super) fn is(&self, text: &str, access: Access) -> bool {
         let has_group = access
             .group
@@ -72,14 +74,15 @@ impl FoundFile {
 }
 
 impl KeyFolder {
-    /// Opens a folder that the user has chosen. Creates a missing one, with access for this user
-    /// only.
+    /// Opens a folder that the user chose. If it doesn't exist, it is created with access for the
+    /// current user only.
     pub(super) fn open(path: &Path) -> Result<KeyFolder, CliError> {
         KeyFolder::open_with(path, 0o700, OFlags::empty()).map_err(failed("open the folder", path))
     }
 
-    /// Opens the folder of an installation, and locks it against other commands. Creates a missing
-    /// one with `mode`. Fails if it is a link, or if another user could change its files.
+    /// Opens an installation folder and locks it against concurrent `mcomp` commands. If it doesn't
+    /// exist, it is created with `mode`. Fails if it is a symlink, or if another user could change
+    /// its files.
     pub(super) fn open_locked(path: &Path, mode: u32) -> Result<KeyFolder, CliError> {
         let unsafe_folder = |why: &str| {
             let text = format!("the folder {} {why}", path.display());
@@ -127,7 +130,8 @@ impl KeyFolder {
         let flags = flags | OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let folder = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         if is_new {
-            // The umask may have taken rights from the user of the servers.
+            // Set the mode again, because the umask may have removed permissions that the service
+            // user needs.
             folder.set_permissions(Permissions::from_mode(mode))?;
         }
         Ok(KeyFolder {
@@ -136,12 +140,12 @@ impl KeyFolder {
         })
     }
 
-    /// Path of the folder.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Reads a file, if it exists. Fails if it is a link or a special file.
+    /// Reads a file in this folder, or returns `None` if it doesn't exist. Fails if it is a symlink
+    /// or any other non-regular file.
     pub(super) fn read(&self, name: &str) -> Result<Option<FoundFile>, CliError> {
         let not_a_file = || io::Error::other("it is a link, or not a regular file: move it away");
         let read = || {
@@ -163,7 +167,8 @@ impl KeyFolder {
         read().map_err(failed("read", &self.path.join(name)))
     }
 
-    /// Writes a file in place of anything with its name, and returns its path.
+    /// Atomically and durably writes a file in this folder, replacing any existing file or symlink
+    /// of that name. Returns the file's path.
     pub(super) fn write(
         &self,
         name: &str,
@@ -188,7 +193,7 @@ impl KeyFolder {
         };
         let path = self.path.join(name);
         if let Err(error) = write() {
-            // The temporary file may not exist.
+            // Ignore errors, because we may have failed before creating the temporary file.
             let _ = unlinkat(&self.folder, &temporary, AtFlags::empty());
             return Err(failed("write", &path)(error));
         }
@@ -196,7 +201,8 @@ impl KeyFolder {
     }
 }
 
-/// The error of a failed operation on a file. `verb` continues "cannot".
+/// Returns a function for `map_err` that turns an I/O error into a message of the form "cannot
+/// `verb` `path`".
 pub(super) fn failed(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |error| CliError::io(format_args!("{verb} {}", path.display()), &error)
 }

@@ -1,4 +1,5 @@
-//! `mcomp lease`: memory that is freed after a time limit, addressed by the id of its lease.
+//! `mcomp lease`: manages leased allocations, which are freed automatically unless they are renewed
+//! in time. The subcommands refer to an allocation by its lease ID.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -113,7 +114,8 @@ fn set(globals: &Globals, id: Uuid, source: InputSource) -> anyhow::Result<Exit>
     Ok(Exit::DONE)
 }
 
-/// Reads a source, but at most `max + 1` bytes.
+/// Reads at most `max + 1` bytes from a file or stdin. The extra byte lets the caller detect input
+/// that is too long.
 fn bytes_of(source: InputSource, max: u64) -> anyhow::Result<Vec<u8>> {
     let read = |reader: &mut dyn Read, what: &str| {
         let mut bytes = Vec::new();
@@ -155,8 +157,9 @@ fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Replaces the error of an ended allocation with that of its ended lease. A lease outlasts the
-/// move of its allocation.
+/// Turns an "allocation not found" error into a more helpful "lease expired or released" error. We
+/// look the lease up again first, because the same error occurs when a reallocation has moved the
+/// allocation, and the lease survives that.
 fn explain_end(cluster: &Cluster, id: Uuid, error: Error) -> Error {
     match error {
         Error::Metadata {

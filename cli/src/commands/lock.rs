@@ -1,4 +1,5 @@
-//! `mcomp lock`: runs a command while holding a lock.
+//! `mcomp lock`: runs a command while holding a cluster-wide lock, and passes it the fencing token
+//! in `$MCOMP_FENCE`.
 
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
@@ -15,11 +16,12 @@ use crate::output::SignalCleanup;
 use crate::repl_session::{CommandSession, run_before_exit};
 use crate::up::wait_for_exit;
 
-/// Time limit for the lock without `--timeout`; the servers accept at most a day.
+/// How long we wait for the lock if `--timeout` isn't given. One day is the most that the servers
+/// accept.
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
-/// Minimum time for the servers to reply. With a shorter `--timeout`, they can still say that the
-/// lock is held.
+/// The shortest timeout that we use for individual requests. Even with a shorter `--timeout`, the
+/// servers need time to reply that the lock is taken.
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
@@ -40,8 +42,9 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     let session = Arc::new(for_requests.session(&for_requests.cluster()?)?);
     let wait = globals.timeout.unwrap_or(LOCK_TIMEOUT_MAX);
     let waiting = Arc::downgrade(&session);
-    // A signal during the wait ends the session, so that the servers remove it from the queue of
-    // the lock at once. The REPL closes its own session.
+    // If a signal arrives while we wait for the lock, close the session so that the servers remove
+    // us from the lock's queue right away. Inside the REPL this isn't needed, because the REPL
+    // closes its own session.
     let abandon = move || {
         let waiting = waiting.clone();
         run_before_exit(move || {
@@ -63,8 +66,8 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         .args(rest)
         .env("MCOMP_FENCE", format!("{}:{}", fence.id, fence.number));
     let status = run_to_end(&mut command);
-    // If the request fails, the lock is released when the session ends. `is_lost` tells whether it
-    // was lost before.
+    // If unlocking fails, closing the session releases the lock anyway. `is_lost` tells us whether
+    // we had already lost it while the command ran.
     let _ = lock.unlock();
     let is_lost = session.is_lost();
     if let Some(session) = Arc::into_inner(session) {
@@ -77,8 +80,8 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
              same time",
             args.name
         ));
-        // A successful command may have been disturbed by the other holder, so scripts must not
-        // see 0.
+        // Another lock holder may have interfered with the command, so we must not report success
+        // even if the command did.
         if status.success() {
             return Ok(Exit::TRY_AGAIN);
         }
@@ -86,8 +89,8 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     Ok(Exit::of_command(status))
 }
 
-/// Runs a command and waits for its end. Signals do not end this process before: the command gets
-/// them, and holds the lock until it has cleaned up.
+/// Runs a command and waits for it to exit. In the meantime, signals go to the command instead of
+/// terminating this process, so that the lock stays held while the command cleans up.
 fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM]);
     let mut signals = signals.map_err(|error| CliError::io("listen for signals", &error))?;
@@ -100,7 +103,8 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
         .name("signals".into())
         .spawn(move || {
             for signal in signals.forever() {
-                // A terminal sends SIGINT and SIGQUIT to both processes.
+                // We don't forward SIGINT and SIGQUIT, because the terminal already sends them to
+                // both processes.
                 let signal = match signal {
                     SIGTERM => Signal::TERM,
                     SIGHUP => Signal::HUP,
@@ -110,7 +114,8 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
             }
         });
     let exited = wait_for_exit(pid);
-    // The thread must stop before `wait` frees the process id for another process.
+    // Stop the forwarding thread before `wait` reaps the child. After that, the PID could be reused
+    // and we might signal the wrong process.
     handle.close();
     if let Ok(thread) = forward {
         let _ = thread.join();

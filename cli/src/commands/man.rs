@@ -1,4 +1,4 @@
-//! `mcomp man`: writes a man page for each command, from the same definitions as `--help`.
+//! `mcomp man`: generates a man page for each command, from the same definitions as `--help`.
 
 use std::path::Path;
 use std::{fs, io};
@@ -30,8 +30,8 @@ pub(crate) fn run(globals: &Globals, args: &ManArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Writes the pages of a command and of its subcommands. The text below the flags becomes the
-/// description and the examples.
+/// Writes the man pages of a command and, recursively, its subcommands. The text that `--help`
+/// prints below the flags is split into the DESCRIPTION and EXAMPLES sections.
 fn write_pages(command: &Command, dir: &Path) -> io::Result<()> {
     let [about, help] = [command.get_about(), command.get_after_help()]
         .map(|text| text.cloned().unwrap_or_default());

@@ -1,5 +1,6 @@
-//! `mcomp map`: lists mappings, pagers and the blocks that they compete for, and accepts lost
-//! blocks.
+//! `mcomp map`: inspects mapped memory. `ls` lists the mappings and pagers, and `top` lists the
+//! blocks that bounce between machines. `accept-loss` makes poisoned blocks readable again, with
+//! their older contents.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -44,17 +45,18 @@ pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
     })
 }
 
-/// Reports of the servers, and the names of their addresses.
+/// The mapping reports of all servers, plus the allocations that we need to show addresses by name.
 struct Survey {
-    /// By server. A server that did not reply has an empty one.
+    /// Indexed by server ID. A server that didn't reply gets an empty report.
     reports: Vec<MappingsReport>,
-    /// The servers that did not reply.
+    /// The ID and error message of each server that didn't reply.
     missing: Vec<(u32, String)>,
     allocations: Vec<Allocation>,
 }
 
 impl Survey {
-    /// Fails if no server replies.
+    /// Collects the mapping reports from all servers. Unreachable servers are recorded in
+    /// `missing`, unless none replies at all, which is an error.
     fn take(globals: &Globals) -> anyhow::Result<Survey> {
         let config = globals.config()?;
         let mut present = PresentServers::listed(&config, config.client().timeout)?;
@@ -68,7 +70,8 @@ impl Survey {
         let has_reply = servers.iter().any(|server| server.status.is_ok());
         for server in servers {
             match server.status {
-                // A second request would wait as long again.
+                // Don't ask this server for its mappings, which would only make us wait for another
+                // timeout.
                 Err(no_status) if has_reply => {
                     survey.missing.push((server.id, no_status.error));
                     survey.reports.push(MappingsReport::default());
@@ -77,7 +80,8 @@ impl Survey {
             }
         }
         survey.allocations = match cluster.allocations() {
-            // Places are shown as addresses then.
+            // The metadata may be unavailable while servers are down. We then show plain addresses
+            // instead of names.
             Err(_) if !survey.missing.is_empty() => Vec::new(),
             allocations => allocations?,
         };
@@ -88,7 +92,7 @@ impl Survey {
         self.missing.iter().map(|(server, _)| *server).collect()
     }
 
-    /// Each pager with the server that reports it, by machine.
+    /// Returns all pagers, sorted by machine, each with the ID of the server that reported it.
     fn pagers(&self) -> Vec<(u32, &PagerReport)> {
         let reports = (0..).zip(&self.reports);
         let mut pagers: Vec<_> = reports
@@ -98,7 +102,8 @@ impl Survey {
         pagers
     }
 
-    /// An address as other commands accept it, by name if it has one.
+    /// Formats an address in a syntax that other commands accept: `name` or `name[offset:]` if it
+    /// lies in a named allocation, and a plain number otherwise.
     fn place(&self, addr: u64) -> String {
         let offset =
             |found: &Allocation| offset_in(found, addr).filter(|offset| *offset < found.size);
@@ -213,6 +218,7 @@ fn pager_row(server: u32, pager: &PagerReport) -> Vec<String> {
     ]
 }
 
+/// Whether the two machines that compete for this block access different addresses within it.
 fn is_false_sharing(block: &BusyBlock) -> bool {
     let [(_, one), (_, other)] = block.accesses;
     one != other
@@ -295,7 +301,8 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
             .filter(|pager| pager.poisoned_blocks > 0);
         let accepted = cluster.accept_lost_blocks(server)?;
         blocks += accepted;
-        // Otherwise the pagers have returned in between.
+        // If the server had no poisoned blocks left, these pagers must have reconnected since we
+        // listed them, and weren't expelled.
         if accepted > 0 {
             machines.extend(writers.map(|pager| pager.machine));
         }

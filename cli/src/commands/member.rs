@@ -1,4 +1,5 @@
-//! `mcomp member`: lists, moves and adds servers, recovers the metadata, and accepts the loss of
+//! `mcomp member`: manages the cluster's membership. It lists, adds, moves and removes servers,
+//! raises the cluster version, recovers the metadata log, and accepts the loss of a server's
 //! memory.
 
 mod add;
@@ -26,7 +27,7 @@ use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
 use crate::output;
 
-/// Time between two status requests while a change is in progress.
+/// How often we poll the servers while a membership change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[cfg_attr(
@@ -78,7 +79,7 @@ fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// A client of all servers, and the membership.
+/// Connects to the cluster in the admin role, and fetches its current membership.
 fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
     let cluster = admin(config)?;
     let report = cluster.members()?;
@@ -96,8 +97,8 @@ fn state(status: Option<ServerStatus>) -> String {
     status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state.to_string())
 }
 
-/// Fails unless these servers have their memory, at the size of `report`. `reason` says why they
-/// are needed.
+/// Fails unless all of the given `servers` are serving, and have caught up with the cluster size in
+/// `report`. `reason` goes into the error message, to explain why they are needed.
 fn check_serving(
     cluster: &Cluster,
     report: &MembersReport,
@@ -116,8 +117,8 @@ fn check_serving(
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Fails if the process that `stranger` reaches as server `id` belongs to another cluster with the
-/// same name.
+/// Fails if the new process for server `id`, which we reach through the client `stranger`, already
+/// belongs to a different cluster with the same name.
 fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<(), CliError> {
     let id_at = |cluster: &Cluster, server| cluster.dedicated(server).ok()?.welcome().cluster_id();
     let Some(theirs) = id_at(stranger, id) else {
@@ -135,7 +136,8 @@ fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<
     Err(CliError::new(Exit::CONFIG, "config", text))
 }
 
-/// The state of a server, unless it serves at the size of `report`.
+/// Returns the state that keeps a server from serving, such as "restarting". Returns `None` if it
+/// is serving and has caught up with the cluster size in `report`.
 fn problem_of(
     report: &MembersReport,
     status: Option<&Result<ServerStatus, Error>>,
@@ -147,7 +149,8 @@ fn problem_of(
     }
 }
 
-/// Ends the wait for a change that makes no progress within `--timeout`; without the flag, never.
+/// Detects when a membership change has made no progress for the duration of `--timeout`. Without
+/// that flag, the timer never expires.
 struct StallTimer {
     limit: Option<Duration>,
     state: String,
@@ -163,7 +166,8 @@ impl StallTimer {
         }
     }
 
-    /// Returns whether `state` has not changed for the time limit.
+    /// Records the latest progress message, and returns whether it has stayed the same for the
+    /// whole timeout.
     fn has_expired(&mut self, state: &str) -> bool {
         if state != self.state {
             self.state = state.to_owned();

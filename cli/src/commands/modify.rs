@@ -1,4 +1,5 @@
-//! `mcomp cas`, `add`, `swap`, `fill` and `copy`: changes that the servers make themselves.
+//! `mcomp cas`, `add`, `swap`, `fill` and `copy`: commands that have the servers modify memory
+//! without the user supplying the data.
 
 use serde_json::json;
 

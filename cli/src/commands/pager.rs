@@ -1,9 +1,11 @@
-//! `mcomp pager`: the service for all programs of a user, or with `--on-demand` the pager of one
-//! job.
+//! `mcomp pager`: runs a pager, the process that caches remote blocks for programs that map them.
+//! It runs either as a service for all of a user's programs or, with `--on-demand`, as the pager
+//! that the client library starts for one job.
 //!
-//! SIGTERM reaches all processes of a job at once, and its programs may still need their memory. So
-//! the first signal only makes the pager write back, and end after its last program. A second
-//! signal ends the mappings.
+//! A scheduler sends SIGTERM to all of a job's processes at once, while the programs may still need
+//! their memory. So the first signal only makes the pager write back its dirty blocks and exit
+//! after its last program. A second signal makes the service revoke the remaining mappings, whereas
+//! an on-demand pager ignores it.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,9 +26,9 @@ use crate::globals::Globals;
 use crate::output::LogFile;
 use crate::scratch_folder::ScratchFolder;
 
-/// Time without work after which the pager of a job ends.
+/// How long an on-demand pager stays idle before it exits.
 const IDLE_TIME: Duration = Duration::from_secs(1);
-/// Time after the first signal at which the service says why it still runs.
+/// If the pager service is still running this long after the first stop signal, it logs why.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
@@ -71,8 +73,11 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
     Ok(pager)
 }
 
-/// A scheduler may send these signals to all processes of a job, for example to ask for a
-/// checkpoint. Without SIGXFSZ, a cache that exceeds `ulimit -f` is an error for the program.
+/// Ignores signals that are meant for the user's programs. A batch scheduler may send them to all
+/// of a job's processes, for example to request a checkpoint.
+///
+/// We also ignore SIGXFSZ, so that a cache file that exceeds `ulimit -f` results in an error for
+/// the program instead of killing the pager.
 fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
     let mut signals = vec![SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ];
     if args.on_demand {
@@ -85,7 +90,8 @@ fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns `None` if the job has a pager already.
+/// Sets up an on-demand pager, using the options that the launching program sends on stdin. Returns
+/// `None` if the job already has a pager.
 fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     let PagerRequest { options, name } = PagerRequest::read(io::stdin())?;
     let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
@@ -95,32 +101,35 @@ fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
         .map_err(|error| CliError::io("leave the folder of the program", &error))?;
     use_all_cores();
     LogFile::replace_stderr(log_folder, prefix);
-    // The other programs of the job need the pager also if its first program has left.
+    // Ignore errors. The program that launched us may have exited, but the job's other programs
+    // still need the pager.
     let _ = PagerRequest::confirm(io::stderr());
     Ok(pager)
 }
 
-/// Lets this process end with its cluster, if that is a scratch cluster with a folder on this
-/// machine. Returns the folder.
+/// If `cluster` is a scratch (temporary) cluster with a folder on this machine, registers this
+/// process to be killed when the cluster is removed, and returns that folder.
 fn join_scratch(cluster: &str) -> Option<PathBuf> {
     let folder = ScratchFolder::of(cluster)?;
-    // The file stays open until the end of the process.
+    // The registration lasts while the file is open, so we leak it to keep it open until we exit.
     std::mem::forget(folder.register_pager().ok()?);
     Some(folder.path().to_owned())
 }
 
-/// The first program may be bound to one core, as by `mpirun`. The kernel still keeps the pager to
-/// the cores of its job.
+/// Resets our CPU affinity to all cores. We inherited it from the program that launched us, which
+/// may be pinned to one core, for example by `mpirun`. The kernel still confines us to the job's
+/// cpuset.
 fn use_all_cores() {
     let mut cores = CpuSet::new();
     for core in 0..CpuSet::MAX_CPU {
         cores.set(core);
     }
-    // After an error the pager is only slower.
+    // If this fails, the pager merely runs slower.
     let _ = sched_setaffinity(None, &cores);
 }
 
-/// Turns a name that another pager has into `None`.
+/// Converts the result of binding the pager's socket, returning `None` if another pager already
+/// owns its name.
 fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>, CliError> {
     match bound {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
@@ -130,15 +139,17 @@ fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>,
     }
 }
 
-/// Returns when the pager has ended, or after the second signal to the service.
+/// Handles stop signals. The first one makes the pager write back its dirty blocks and exit after
+/// its last program. A second one stops the pager service immediately. Returns once the pager has
+/// finished or been told to stop.
 fn handle_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
     if next_wakeup(signals, None) == Some(Wakeup::Woken) {
         return;
     }
     pager.drain();
     if args.on_demand {
-        // Programs may handle any number of signals to their job, and only SIGKILL ends it for
-        // certain.
+        // An on-demand pager ignores further signals. The job's programs might survive any number
+        // of them, and would still need their memory. Only SIGKILL is certain to end the job.
         while next_wakeup(signals, None) != Some(Wakeup::Woken) {}
         return;
     }
@@ -152,8 +163,8 @@ fn handle_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerA
     pager.stop();
 }
 
-/// Returns `None` at the deadline. Ignores SIGHUP, because a pager reads its keys again when a
-/// server rejects them.
+/// Waits for a stop signal or a wakeup, and returns `None` if the deadline passes first. SIGHUP is
+/// ignored: a pager needs no reload, because it rereads its keys whenever a server rejects them.
 fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
     while deadline.is_none_or(|deadline| Instant::now() < deadline) {
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));

@@ -1,5 +1,5 @@
-//! Code shared by the commands that run until a signal arrives: `server`, `snapshotter`, `gateway`
-//! and `pager`.
+//! Signal handling and startup helpers for the long-running commands: `server`, `snapshotter`,
+//! `gateway` and `pager`.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -25,32 +25,36 @@ use crate::globals::Globals;
 use crate::output;
 use crate::up::{end_with, stop_signals};
 
-/// Reason why a wait for signals has ended.
+/// The reason why [`StopSignals::next`] woke up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wakeup {
-    /// A signal stops the process. `may_linger` allows a delay for the sake of the cluster.
+    /// A signal has asked the process to stop. `may_linger` is set for a SIGTERM to a process that
+    /// `mcomp up` doesn't supervise. Such a process is allowed to delay its shutdown, for example
+    /// while the cluster still needs it.
     Stop { may_linger: bool },
-    /// SIGHUP asks for a reload.
+    /// SIGHUP has requested a configuration reload.
     Reload,
     /// Another thread has called [`Waker::wake`].
     Woken,
 }
 
-/// Signals that stop a process normally, and SIGHUP. They are caught from the creation of this
-/// value, so that a signal during the start is not lost.
+/// Receives the signals that request a graceful shutdown (SIGINT and SIGTERM) or a reload (SIGHUP).
+/// They are caught as soon as this value is created, so that a signal during startup isn't lost.
 #[derive(Debug)]
 pub(crate) struct StopSignals {
     signals: SignalDelivery<UnixStream, SignalOnly>,
     waker: Arc<Waker>,
-    /// Whether SIGHUP has arrived and was not returned yet.
+    /// Whether we have received a SIGHUP that we haven't reported as [`Wakeup::Reload`] yet.
     wants_reload: bool,
-    /// Whether a parent chooses the order in which processes stop.
+    /// Whether a parent such as `mcomp up` supervises this process, and so decides the order in
+    /// which processes stop.
     is_supervised: bool,
-    /// Whether the process has started on a terminal, and without `nohup`.
+    /// Whether closing the terminal should stop the process. This is true if it was started on a
+    /// terminal, without `nohup`.
     ends_with_terminal: bool,
 }
 
-/// Ends a wait for signals from another thread.
+/// Lets another thread wake the thread that is waiting in [`StopSignals::next`].
 #[derive(Debug)]
 pub(crate) struct Waker {
     socket: UnixStream,
@@ -60,19 +64,20 @@ pub(crate) struct Waker {
 impl Waker {
     pub(crate) fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {
-            // Without the other end, no thread waits.
+            // If the write fails, the reading end has been closed, so there is nobody to wake.
             let _ = (&self.socket).write(&[0]);
         }
     }
 
-    /// Returns whether there was a call of `wake` since the last call of this function.
+    /// Clears the wakeup flag, and returns whether it was set.
     pub(crate) fn reset(&self) -> bool {
         self.is_woken.swap(false, Ordering::SeqCst)
     }
 }
 
 impl StopSignals {
-    /// Catches the signals. With `parent`, the kernel also sends SIGTERM when the parent ends.
+    /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
+    /// to send us SIGTERM when our parent exits.
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
         let ends_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
         let caught = UnixStream::pair().and_then(|(read, write)| {
@@ -99,7 +104,7 @@ impl StopSignals {
         })
     }
 
-    /// Lets the process continue when its terminal is closed.
+    /// Keeps the process running when its terminal is closed.
     pub(crate) fn outlive_terminal(&mut self) {
         self.ends_with_terminal = false;
     }
@@ -108,13 +113,14 @@ impl StopSignals {
         Arc::clone(&self.waker)
     }
 
-    /// Waits for at most `timeout`. May return `None` earlier.
+    /// Waits for a signal or a wakeup, for at most `timeout`. Can spuriously return `None` before
+    /// the timeout.
     pub(crate) fn next(&mut self, timeout: Option<Duration>) -> Option<Wakeup> {
         if let Some(wakeup) = self.pending() {
             return Some(wakeup);
         }
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        // An interrupted wait is the same as one that ends early.
+        // Ignore errors such as EINTR, which callers just see as a spurious wakeup.
         let _ = poll(
             &mut [PollFd::new(self.signals.get_read(), PollFlags::IN)],
             timeout.as_ref(),
@@ -136,14 +142,16 @@ impl StopSignals {
         None
     }
 
-    /// Returns whether a signal has arrived that stops the process. Each signal is returned once.
+    /// Returns whether a stop signal has arrived, without blocking. This consumes the signal, so it
+    /// is reported only once.
     pub(crate) fn has_come(&mut self) -> bool {
         self.pending_stop().is_some()
     }
 
     fn pending_stop(&mut self) -> Option<Wakeup> {
         for signal in self.signals.pending() {
-            // A terminal that is closed sends SIGHUP too.
+            // SIGHUP normally requests a reload, but it is also sent when the terminal is closed.
+            // We tell the two apart by checking whether the terminal is still there.
             if signal != SIGHUP || (self.ends_with_terminal && !has_terminal()) {
                 tracing::info!(
                     signal = signal_name(signal).unwrap_or("a signal"),
@@ -166,7 +174,8 @@ fn has_terminal() -> bool {
     )
 }
 
-/// The configured id, or that of the only server whose address belongs to this machine.
+/// Determines this process's server ID. Validates `id` if one was given, and otherwise picks the
+/// only server in mcomp.cfg whose address belongs to this machine.
 pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigError> {
     match id {
         Some(id) => config.server(id).map(|_| id),
@@ -174,7 +183,8 @@ pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigErro
     }
 }
 
-/// Prints that the process is ready. Ignores a closed stdout.
+/// Prints a status line such as "ready" on stdout, using `fields` for `--json` and `text`
+/// otherwise. Errors are ignored, so that a closed stdout doesn't stop the process.
 pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) {
     let _ = if globals.json {
         output::ok(fields)
@@ -183,11 +193,12 @@ pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) 
     };
 }
 
-/// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs
-/// that call select(2), and is too low for the connections that mcomp.cfg allows.
+/// Raises the soft limit on open files to the hard limit. The default soft limit exists to protect
+/// programs that use select(2), and is too low for the number of connections that mcomp.cfg allows.
 pub(crate) fn raise_open_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // If this fails, a server prints how many connections it can serve.
+    // Failure isn't fatal. If the limit is too low, the server logs how many connections it can
+    // handle.
     let _ = setrlimit(
         Resource::Nofile,
         Rlimit {

@@ -1,4 +1,5 @@
-//! Data and buttons of the gateway's web page.
+//! The back end of the gateway's web page. It supplies the monitoring data and executes the actions
+//! behind the buttons.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,7 @@ use crate::flags::Buttons;
 use crate::globals::Globals;
 use crate::up::{self, ControlRequest, Role};
 
-/// Number of bytes that the page shows of an allocation.
+/// How many bytes from the start of an allocation the web page shows.
 const SHOWN_BYTES: u64 = 128;
 
 #[derive(Debug)]
@@ -31,20 +32,21 @@ struct LiveWithButtons<'a> {
     allowed: &'a [Buttons],
 }
 
-/// Allocations as columns, which take a fraction of the bytes of objects. Each extent of a split
-/// allocation has a row.
+/// The list of allocations in columnar form, which is much smaller as JSON than an array of
+/// objects. An allocation that is split across servers has one row per extent.
 #[derive(Default, Serialize)]
 struct Columns<'a> {
     revision: u64,
     addr: Vec<u64>,
     size: Vec<u64>,
     name: Vec<&'a str>,
-    /// Indices into `owners`.
+    /// Each row's owner, as an index into `owners`.
     owner: Vec<usize>,
     owners: Vec<String>,
-    /// Indices of the allocations with a lease.
+    /// The rows whose allocation has a lease.
     leased: Vec<usize>,
-    /// For each split allocation: the indices of its extents, in the order of its contents.
+    /// For each split allocation, the rows of its extents, in the order in which they make up its
+    /// contents.
     split: Vec<Vec<usize>>,
 }
 
@@ -61,7 +63,7 @@ impl ClusterDashboard {
         })
     }
 
-    /// Continues with the keys and settings of a reloaded mcomp.cfg.
+    /// Switches the monitor to the credentials and settings of a reloaded mcomp.cfg.
     pub(super) fn reload(&self, config: &Config) -> anyhow::Result<()> {
         Ok(self.monitor.reload(config)?)
     }

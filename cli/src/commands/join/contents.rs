@@ -1,4 +1,4 @@
-//! Reads a bundle, and checks everything in it that does not depend on this machine.
+//! Reads a bundle for `mcomp join`, and runs the checks that don't depend on this machine's state.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -21,23 +21,24 @@ use crate::commands::key_folder::failed;
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 
-/// A checked bundle.
+/// A bundle that has been parsed and validated.
 ///
-/// - The secret has the roles that the machine needs, and the certificate is valid now for its
-///   addresses.
-/// - `ids` is empty exactly for the bundle of clients.
+/// - Its secret contains keys for all roles that the machine needs, and its certificate is
+///   currently valid for the machine's addresses.
+/// - `ids` is empty if and only if it is the client bundle.
 pub(super) struct Contents {
     pub(super) bundle: Bundle,
     pub(super) keyring: Keyring,
-    /// mcomp.cfg for the destination, and its text. It names only the keys beside it.
+    /// The mcomp.cfg to install, both parsed and as text. Its credential paths have been rewritten
+    /// to refer to the files in the destination folder.
     pub(super) config: Config,
     pub(super) config_text: String,
-    /// The servers of its host.
+    /// The IDs of the servers that run on the bundle's host.
     pub(super) ids: Vec<u32>,
 }
 
 impl Contents {
-    /// Reads the bundle at `path`. Without one, or with `-`, it reads stdin.
+    /// Reads and validates the bundle at `path`. Reads from stdin if `path` is `None` or `-`.
     pub(super) fn read(
         globals: &Globals,
         path: Option<&Path>,
@@ -51,7 +52,8 @@ impl Contents {
             .with_context(|| format!("cannot use {}", name.display()))
     }
 
-    /// The processes of its host, the servers first.
+    /// Returns the processes that run on the bundle's host: first the servers, then the snapshot
+    /// processes.
     pub(super) fn processes(&self) -> impl Iterator<Item = ClusterProcess> {
         let snapshotters = self.ids.iter().map(|id| ClusterProcess::Snapshotter(*id));
         let all = self
@@ -62,8 +64,9 @@ impl Contents {
         all.filter(|process| self.address(*process).is_some())
     }
 
-    /// Whether a process that has started with `installed` needs a restart for this bundle. A
-    /// reload keeps its id, its entry and the snapshot master.
+    /// Whether a process that was started with the `installed` configuration has to be restarted,
+    /// rather than reloaded, to pick up this bundle. A reload can't change a process's own
+    /// `[[server]]` entry, or which snapshot process is the master.
     pub(super) fn needs_restart(&self, process: ClusterProcess, installed: &Config) -> bool {
         let has_new_entry =
             installed.server(process.id()).ok() != self.config.server(process.id()).ok();
@@ -72,7 +75,7 @@ impl Contents {
         has_new_entry || (is_snapshotter && has_new_master)
     }
 
-    /// The addresses of these processes.
+    /// Returns the addresses of all processes on the bundle's host.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &HostPort> {
         self.processes().filter_map(|process| self.address(process))
     }
@@ -133,7 +136,8 @@ impl Contents {
 
     fn check_certificate(&self, name: &Path) -> anyhow::Result<()> {
         let tls = Tls::of_bundle(&self.bundle, name)?;
-        // Each process is also a client of the others.
+        // The certificate must be valid for each listening address, and also as a client
+        // certificate (`None`), because the processes connect to each other.
         let mut uses = self
             .addresses()
             .map(|address| Some(address.as_str()))
@@ -162,7 +166,9 @@ fn read_stdin() -> Result<Vec<u8>, CliError> {
     read_limited(io::stdin()).map_err(failed("read", "stdin".as_ref()))
 }
 
-/// Any user may own the file, because root often installs the copy of an ordinary one.
+/// Reads a bundle file, after checking that other users can't have tampered with it. We don't
+/// require the file to belong to the current user, because root often installs a bundle that an
+/// ordinary user has copied to the machine.
 fn read_file(globals: &Globals, path: &Path) -> Result<Vec<u8>, CliError> {
     let is_callers = |file: &File| {
         let owner = file.metadata().map(|metadata| metadata.uid().to_string());
@@ -194,7 +200,8 @@ fn read_file(globals: &Globals, path: &Path) -> Result<Vec<u8>, CliError> {
     read_limited(file).map_err(failed("read", path))
 }
 
-/// A longer input loses its sum, so it is rejected as damaged.
+/// Reads at most `MAX_BYTES`. Truncating a longer input cuts off the bundle's checksum, so parsing
+/// will reject it as damaged.
 fn read_limited(input: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_BYTES).read_to_end(&mut bytes)?;

@@ -1,10 +1,10 @@
-//! The folder into which a bundle is installed, and the users that may read its keys.
+//! Decides where `mcomp join` installs a bundle, and who can read its keys.
 //!
-//! | user | folder | keys | snapshots and metadata |
+//! | run by | folder | keys are readable by | snapshots and metadata go to |
 //! |---|---|---|---|
-//! | root | /etc/mcomp | root, and the group `mcomp` if the package has made it | /var/lib/mcomp |
-//! | any other | ~/.config/mcomp | that user | in the folder |
-//! | any, with `--dir` | that folder | that user | in the folder |
+//! | root | /etc/mcomp | root, and the group `mcomp` if the package created it | /var/lib/mcomp |
+//! | another user | ~/.config/mcomp | that user | the same folder |
+//! | anyone, with `--dir` | the given folder | that user | the same folder |
 
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -19,11 +19,12 @@ use crate::commands::key_folder::{Access, KeyFolder, failed};
 use crate::exit::CliError;
 use crate::output::shell_quoted;
 
-/// User and group of the units.
+/// The user and group that our systemd units run as.
 const SERVICE_USER: &str = "mcomp";
-/// The only folder for data that is not read-only in all units.
+/// Where a system-wide installation keeps its data. The systemd units are sandboxed, and this is
+/// the only data folder that all of them can write to.
 const DATA_FOLDER: &str = "/var/lib/mcomp";
-/// Keys of the paths that processes write, with their defaults.
+/// The keys of mcomp.cfg that name a path that our processes write to, each with its default value.
 const DATA_PATHS: [(&str, Option<&str>); 4] = [
     ("snapshot.dir", Some("snapshots")),
     ("metadata.dir", Some("metadata")),
@@ -31,16 +32,18 @@ const DATA_PATHS: [(&str, Option<&str>); 4] = [
     ("trace.op_log", None),
 ];
 
-/// Place of the files of a bundle.
+/// The folder into which `mcomp join` installs a bundle.
 pub(super) struct Destination {
-    /// Absolute path of the folder.
+    /// The folder's absolute path.
     path: PathBuf,
-    /// Ids of the user and the group of the units, if the folder is theirs.
+    /// The user ID and group ID that the systemd units run as. `None` unless this is the
+    /// system-wide folder and that user exists.
     service: Option<(u32, u32)>,
 }
 
 impl Destination {
-    /// The folder `dir`, or else the one in which commands of this user look.
+    /// Chooses `dir` if it is given. Otherwise chooses the folder in which the current user's
+    /// `mcomp` commands look for their configuration.
     pub(super) fn choose(dir: Option<&Path>) -> Result<Destination, CliError> {
         let file = match dir {
             Some(dir) => std::path::absolute(dir)
@@ -66,12 +69,14 @@ impl Destination {
         &self.path
     }
 
-    /// Whether the units read this folder.
+    /// Whether this is the system-wide folder, /etc/mcomp, from which the systemd units read their
+    /// configuration.
     pub(super) fn is_system(&self) -> bool {
         self.path.join(CONFIG_FILE) == Path::new(SYSTEM_FILE)
     }
 
-    /// Id of the user that runs the servers, if it is not this one.
+    /// Returns the ID of the dedicated user that runs the servers, or `None` if they run as the
+    /// current user.
     pub(super) fn service_user(&self) -> Option<u32> {
         self.service.map(|(user, _)| user)
     }
@@ -85,7 +90,8 @@ impl Destination {
         KeyFolder::open_locked(&self.path, if self.is_system() { 0o755 } else { 0o700 })
     }
 
-    /// Makes the relative paths of data begin in the folder for data.
+    /// In a system-wide installation, moves relative data paths (snapshots, metadata and so on)
+    /// into [`DATA_FOLDER`]. They would otherwise be resolved below /etc.
     pub(super) fn adapt(&self, draft: &mut Draft) {
         if !self.is_system() {
             return;
@@ -98,7 +104,8 @@ impl Destination {
         }
     }
 
-    /// Creates the folder for data, which the user of the servers cannot do.
+    /// Creates [`DATA_FOLDER`] and hands it to the service user, who lacks the permission to create
+    /// it.
     pub(super) fn create_data_folder(&self) -> Result<(), CliError> {
         let Some((user, group)) = self.service else {
             return Ok(());
@@ -110,7 +117,8 @@ impl Destination {
         created.map_err(failed("create", DATA_FOLDER.as_ref()))
     }
 
-    /// The step by which further programs get access, if they need one.
+    /// Returns a hint on how other programs can get access to the cluster, unless they will find
+    /// this folder on their own.
     pub(super) fn advice(&self) -> Option<String> {
         let file = self.path.join(CONFIG_FILE);
         if self.is_system() {
@@ -133,7 +141,7 @@ impl Destination {
     }
 }
 
-/// The ids of a user and of its group in the text of /etc/passwd.
+/// Looks up a user in the contents of /etc/passwd, and returns the user ID and primary group ID.
 fn ids_of(name: &str, passwd: &str) -> Option<(u32, u32)> {
     let line = passwd
         .lines()

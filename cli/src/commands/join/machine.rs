@@ -1,5 +1,5 @@
-//! Checks that a bundle fits this machine: its address, the installed files, and the processes that
-//! listen.
+//! Checks that a bundle is safe to install on this machine, given the machine's addresses, the
+//! files already installed, and the ports in use.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,8 @@ use crate::commands::key_folder::KeyFolder;
 use crate::exit::{CliError, Exit};
 use crate::secret_file;
 
-/// Fails if the bundle is for another machine.
+/// Fails if the bundle is meant for another machine, that is, if any of its processes' addresses
+/// isn't local.
 pub(super) fn check_host(contents: &Contents) -> anyhow::Result<()> {
     for address in contents.addresses() {
         if !address.resolve()?.into_iter().any(is_local) {
@@ -30,8 +31,8 @@ pub(super) fn check_host(contents: &Contents) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails unless the bundle may replace the files of `folder`. Returns the installed configuration,
-/// if there is one.
+/// Fails if `folder` contains files that the bundle must not overwrite, such as another cluster's
+/// configuration or newer keys. Returns the currently installed configuration, if any.
 pub(super) fn check_files(
     folder: &KeyFolder,
     contents: &Contents,
@@ -71,7 +72,8 @@ pub(super) fn check_files(
     Ok(installed)
 }
 
-/// The keys do not tell which of two rotations is the later one.
+/// The error for a bundle that belongs to the installed cluster but shares no client key with it.
+/// One of the two has missed key rotations, and the keys don't tell us which is newer.
 fn missed_rotation(folder: &KeyFolder) -> CliError {
     let text = format!(
         "{} has the keys of another rotation, and nothing was changed: if this is the newest \
@@ -81,7 +83,8 @@ fn missed_rotation(folder: &KeyFolder) -> CliError {
     CliError::new(Exit::CONFIG, "config", text)
 }
 
-/// The reason why servers of `installed` cannot continue with `new`.
+/// Returns the reason why servers that run with the `installed` configuration can't switch to
+/// `new`, or `None` if they can.
 fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
     if installed.name() != new.name() {
         return Some(format!(
@@ -95,8 +98,9 @@ fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
         .then(|| "has a cluster with a different k, replicas or metadata.dir".to_owned())
 }
 
-/// The reason why the keys `new` are not a successor of `installed`. A rotation keeps the key in
-/// use.
+/// Returns the reason why the `new` keys can't replace the `installed` ones, or `None` if they can.
+/// A rotation keeps the previous key, so a legitimate update still contains each role's current
+/// key.
 fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
     let is_kept = |role: &Role| {
         installed
@@ -115,8 +119,9 @@ fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
     }
 }
 
-/// Fails if another process has an address of the bundle, or if the bundle would leave a running
-/// server without its entry or its certificate.
+/// Fails if an unrelated process is already listening on one of the bundle's addresses. Also fails
+/// if a server is running here that the bundle doesn't list, because installing it would remove
+/// that server's configuration entry or certificate.
 pub(super) fn check_addresses(
     contents: &Contents,
     installed: Option<&Config>,
@@ -166,7 +171,8 @@ pub(super) fn check_addresses(
     Ok(())
 }
 
-/// A warning if a server of a new installation would continue with old metadata.
+/// Returns a warning if a metadata file already exists for one of the bundle's servers. In a fresh
+/// installation, it may be left over from an earlier cluster, and the server would pick it up.
 pub(super) fn old_metadata(contents: &Contents) -> Option<String> {
     let file = contents
         .ids

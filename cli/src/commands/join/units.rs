@@ -1,10 +1,11 @@
-//! The systemd units of a host.
+//! Enables, starts and reloads this host's systemd units for `mcomp join`.
 //!
-//! A host with one server runs `mcomp-server` and `mcomp-snapshotter`. One with several runs
-//! `mcomp-server@ID` and `mcomp-snapshotter@ID`. A change between the two restarts the first
-//! server, which keeps its memory.
+//! A host with one server runs `mcomp-server` and `mcomp-snapshotter`. A host with several runs
+//! `mcomp-server@ID` and `mcomp-snapshotter@ID`. Switching between the two forms restarts the
+//! existing server, which keeps its memory.
 //!
-//! systemd limits the time of each start and stop.
+//! We call `systemctl` without a timeout, because systemd already limits how long each start and
+//! stop can take.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -19,21 +20,24 @@ use crate::exit::{CliError, Exit};
 
 const GATEWAY: &str = "mcomp-gateway";
 
-/// Names of the units of this machine.
+/// The names of this machine's systemd units, grouped by what `mcomp join` has to do with them.
 pub(super) struct Units {
-    /// Those that the bundle needs.
+    /// The units that the bundle needs.
     wanted: Vec<String>,
-    /// Those of them that a reload would not bring up to date.
+    /// The wanted units that need a restart, because a reload wouldn't apply their new
+    /// configuration.
     changed: Vec<String>,
-    /// Enabled ones of servers and snapshot processes that it does not need.
+    /// Server and snapshot process units that are enabled, but that the bundle no longer needs.
     obsolete: Vec<String>,
 }
 
 impl Units {
-    /// `None` without a running systemd, or without the units of the package.
+    /// Works out which units the bundle needs. Returns `None` if systemd isn't running or mcomp's
+    /// unit files aren't installed.
     pub(super) fn find(contents: &Contents, installed: Option<&Config>) -> Option<Units> {
         systemctl(&["cat"], &["mcomp-server".to_owned()]).ok()?;
-        // A plain unit finds its id by the addresses of the machine.
+        // A unit without an `@ID` suffix infers its server ID from the machine's addresses, which
+        // only works if the machine has a single server.
         let needs_ids = contents.config.server_ids_local(is_local).len() > 1;
         let name = |process: ClusterProcess| {
             let instance = if needs_ids {
@@ -59,12 +63,13 @@ impl Units {
         })
     }
 
-    /// The units that [`Units::start`] starts.
+    /// Returns the names of the units that [`Units::start`] starts.
     pub(super) fn names(&self) -> Vec<String> {
         self.wanted.clone()
     }
 
-    /// Fails if one of the units runs. Without an mcomp.cfg, it can only belong to another cluster.
+    /// Fails if any of the units is running. We call this when no mcomp.cfg is installed yet, so a
+    /// running unit must belong to another cluster.
     pub(super) fn check_stopped(&self) -> Result<(), CliError> {
         let running = running(self.wanted.iter().chain(&self.obsolete))?.join(" ");
         if running.is_empty() {
@@ -77,7 +82,9 @@ impl Units {
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
 
-    /// Enables and starts the units. Running ones are reloaded or restarted if they have new files.
+    /// Enables and starts the wanted units, and disables the obsolete ones. If `has_new_files` is
+    /// set, units that are already running are reloaded or restarted to pick up the new
+    /// configuration.
     pub(super) fn start(&self, has_new_files: bool) -> Result<(), CliError> {
         let gateway = GATEWAY.to_owned();
         let stale = if has_new_files {
@@ -95,7 +102,7 @@ impl Units {
     }
 }
 
-/// The enabled units of servers and snapshot processes.
+/// Returns the names of the enabled server and snapshot process units.
 fn enabled() -> Vec<String> {
     let is_of_package = |unit: &String| {
         let template = unit.split('@').next().unwrap_or_default();
@@ -113,7 +120,7 @@ fn enabled() -> Vec<String> {
     units.filter(is_of_package).collect()
 }
 
-/// Those of the units that have a process.
+/// Filters `units` down to those whose main process is running.
 fn running<'a>(units: impl Iterator<Item = &'a String>) -> Result<Vec<String>, CliError> {
     let mut running = Vec::new();
     for unit in units {
@@ -128,13 +135,14 @@ fn running<'a>(units: impl Iterator<Item = &'a String>) -> Result<Vec<String>, C
     Ok(running)
 }
 
-/// Runs systemctl if there are units, and returns its output.
+/// Runs `systemctl` on the given units and returns its stdout. Does nothing if `units` is empty.
 fn systemctl(arguments: &[&str], units: &[String]) -> Result<String, CliError> {
     if units.is_empty() {
         return Ok(String::new());
     }
     let mut command = Command::new("systemctl");
-    // In a chroot, systemctl would otherwise succeed without any effect.
+    // In a chroot, systemctl normally reports success without doing anything. `SYSTEMD_OFFLINE=0`
+    // turns that off.
     command.env("SYSTEMD_OFFLINE", "0").stdin(Stdio::null());
     let output = command
         .args(arguments)

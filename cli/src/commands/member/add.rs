@@ -1,4 +1,4 @@
-//! `mcomp member add`: adds a server, and with it address space.
+//! `mcomp member add`: adds a server to the cluster, which extends the address space.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +14,10 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Maximum time without a reply while the servers restart.
+/// How long we keep retrying the membership query while the servers restart.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time in which a removed server that was started again replaces its memory.
+/// How long we give a previously removed server, once it has been started again, to discard its old
+/// memory.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyhow::Result<Exit> {
@@ -57,7 +58,8 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
 
-/// The id of the server, and whether the request to add it is still to be sent.
+/// Returns the ID for the server at `address`, and whether we still have to request its addition.
+/// We don't if an earlier run of this command already did.
 fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bool)> {
     let at = report
         .servers
@@ -65,7 +67,9 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
         .position(|record| record.location.address == address.as_str())
         .map(|id| id as u32);
     if let Some(id) = at {
-        // The server was added before, but the change may not be complete.
+        // The address is already a member's. If that server was added later, rather than being one
+        // of the original servers, treat this command as a retry and wait for the addition to
+        // complete.
         return if id >= report.first_servers {
             Ok((id, false))
         } else {
@@ -80,11 +84,13 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
         );
         return Err(CliError::new(Exit::TRY_AGAIN, "locked", text).into());
     }
-    // If the last added server has not connected yet, this command gives it another address.
+    // If an earlier addition is pending but its server has never connected, we reuse its ID. That
+    // lets the operator correct a wrong address.
     Ok((report.shape.n, true))
 }
 
-/// A client whose server `id` is the process at `address`.
+/// Creates a client that talks to the process at `address` as server `id`, even though that process
+/// isn't a cluster member yet.
 fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<Cluster> {
     let too_many = || {
         CliError::usage(format!(
@@ -93,7 +99,7 @@ fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<C
         ))
     };
     let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
-    // The client asks only the last of these addresses.
+    // The list needs an entry for every server ID, but we only ever contact the last one.
     let servers = vec![address.to_string(); id as usize + 1];
     Ok(Cluster::with_options(Options {
         space,
@@ -103,7 +109,8 @@ fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<C
     })?)
 }
 
-/// Fails unless a process of this cluster runs as server `id` at `address`. Returns its status.
+/// Checks that a process with this cluster's configuration is running as server `id` at `address`,
+/// and returns its status.
 pub(super) fn check_new(
     config: &Config,
     report: &MembersReport,
@@ -112,7 +119,8 @@ pub(super) fn check_new(
 ) -> anyhow::Result<ServerStatus> {
     let stranger = stranger_at(config, id, address)?;
     let has_old_memory = |segment| report.removed.iter().any(|old| old.memory == Some(segment));
-    // A server that was down at its removal deletes that memory as soon as it reaches another one.
+    // A server that was down when it was removed starts up with its old memory. It deletes that
+    // memory and restarts as soon as it reaches another server, so we retry for a while.
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
     let mut was_old = false;
     let error = loop {
@@ -139,7 +147,8 @@ pub(super) fn check_new(
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
 }
 
-/// Requests the membership until a server replies, because all servers restart after each step.
+/// Fetches the membership, retrying transient errors for up to [`TIMEOUT`]. They are expected,
+/// because all servers restart after each step of adding or removing a server.
 pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -154,8 +163,8 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     }
 }
 
-/// Waits until all servers are ready with the new address space. Returns false if nothing changes
-/// for the time limit.
+/// Waits until all servers are ready with the enlarged address space. Returns false if there is no
+/// progress for the duration of `--timeout`.
 fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
@@ -169,13 +178,15 @@ fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> an
             return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
         }
         let statuses = cluster.statuses();
-        // A late server is ready with the size of an earlier step, and has another restart ahead.
+        // Being ready isn't enough. A lagging server can be ready with the cluster size of an
+        // earlier step, and still has to restart once more.
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;
         let is_ready = statuses
             .iter()
             .all(|status| status.as_ref().is_ok_and(has_grown));
 
-        // The server itself reports its zone and its snapshot process, together with its versions.
+        // Also wait for the new server to describe itself. It reports its zone, its snapshot
+        // address and its supported versions together, so checking the versions covers all three.
         let is_described = report
             .servers
             .get(id as usize)

@@ -1,7 +1,9 @@
-//! The last step of `mcomp member add`, `replace` and `remove`: the warning of zones, and the list
-//! in the folder of `mcomp init`.
+//! The final step of `mcomp member add`, `replace` and `remove`. It warns if one zone now holds a
+//! majority of replicas or voters, and updates the server list in the folder that `mcomp init`
+//! created.
 //!
-//! The change is committed by then, so a failure here is only a note.
+//! The membership change has already been committed at this point, so a failure here only prints a
+//! note.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +17,11 @@ use crate::commands::config::zone_warning;
 use crate::exit::Exit;
 use crate::globals::Globals;
 
-/// Time in which a new server that is ready reports its zone and its snapshot process.
+/// How long we wait for a new server, once it is ready, to report its zone and snapshot address.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Takes the exit code of the change, and returns it.
+/// Runs the follow-up work for a membership change. `exit` is the change's exit code, which is
+/// returned unchanged even if the follow-up fails.
 pub(super) fn finish(globals: &Globals, exit: Exit, no_wait: bool) -> Exit {
     if let Err(error) = check(globals, exit == Exit::DONE && !no_wait) {
         globals.note(format_args!(
@@ -47,12 +50,14 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a server has reported its own location. Until then, its record has only its address.
+/// Whether a server has reported its zone, snapshot address and versions. Until it does, its record
+/// contains only the address that the operator gave.
 fn is_described(record: &ServerRecord) -> bool {
     record.versions.is_some()
 }
 
-/// The zones after the move in progress. The leader has yet to choose the voters for them.
+/// Returns the servers' zones as they will be once any move in progress has completed. We leave the
+/// Raft voters unknown, because the leader has yet to choose them for the new zones.
 fn future_topology(config: &Config, report: &MembersReport) -> Topology {
     let zone = |(id, record): (u32, &ServerRecord)| {
         let record = match &report.moving {

@@ -1,4 +1,5 @@
-//! `mcomp member ls`: the record and the state of each server. It needs no leader.
+//! `mcomp member ls`: lists each server's membership record and current state. It works even when
+//! the metadata has no Raft leader.
 
 use mcomp_client::meta::{ConsensusReport, Member, MembersReport};
 use mcomp_client::{Cluster, Error, ServerStatus};
@@ -31,7 +32,8 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     let has_leader = consensus
         .as_ref()
         .is_some_and(|consensus| consensus.leader.is_some());
-    // The leader may have died just now.
+    // Without a leader, fall back to the list that the servers have locally. We also do so if the
+    // query fails, because the leader may have died since we saw it.
     let report = if has_leader && let Ok(report) = cluster.members() {
         report
     } else {
@@ -69,8 +71,8 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// The Raft status of a server that has replied. Other servers learn of a change after the leader,
-/// so that one comes first.
+/// Fetches the Raft status from a reachable server. We prefer the leader's view, because followers
+/// learn of membership changes later.
 fn request_consensus(
     cluster: &Cluster,
     statuses: &[Result<ServerStatus, Error>],
@@ -96,12 +98,13 @@ fn adding(report: &MembersReport) -> Option<u32> {
     (report.shape.step > 0).then_some(report.shape.n)
 }
 
-/// One server of a report.
+/// One server's row in the output of `mcomp member ls`.
 struct Row<'a> {
     server: u32,
     report: &'a MembersReport,
     state: String,
-    /// `None` if it is unknown, or if the server is no member of Raft yet.
+    /// "voter" or "learner". `None` if the role is unknown, or if the server isn't a Raft member
+    /// yet.
     role: Option<&'static str>,
 }
 
@@ -157,7 +160,8 @@ impl Row<'_> {
         self.report.members.get(&self.server)
     }
 
-    /// As text, because JSON numbers lose the low bits of a random u64.
+    /// Returns the server's disk ID, a random `u64`, in hex. As a JSON number, it would lose its
+    /// low bits in many parsers.
     fn disk(&self) -> Option<String> {
         self.report.servers[self.server as usize]
             .disk

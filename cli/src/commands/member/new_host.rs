@@ -1,8 +1,9 @@
-//! The bundle for the new host of `mcomp member add` and `replace`, and the list of servers in the
-//! folder of `mcomp init`.
+//! Prepares a new host for `mcomp member add` and `replace` by writing its bundle, the file that
+//! `mcomp join` installs. Also keeps the server list up to date in the folder that `mcomp init`
+//! created.
 //!
-//! Both exist only where the authority is. Elsewhere, an operator prepares the files of the new
-//! host by hand.
+//! Both only happen when the command runs in that folder, which contains the certificate authority.
+//! Anywhere else, the operator has to prepare the new host's files by hand.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -19,18 +20,19 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{CERTIFICATE_DAYS, ZoneFlag};
 use crate::globals::Globals;
 
-/// Time for which an addition waits for the operator, unless `--timeout` names another.
+/// How long `mcomp member add` waits for the operator to start the new server, unless `--timeout`
+/// is given.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The new server, as the command line names it.
+/// The new server's address and zone, as given on the command line.
 #[derive(Clone, Copy)]
 struct NewServer<'a> {
     address: &'a HostPort,
     zone: Option<&'a str>,
 }
 
-/// Writes the bundle of a server that is to be added, and waits until it runs. The cluster is
-/// unchanged until then.
+/// Writes the bundle for a server that is about to be added, and waits until the operator has
+/// installed it and the server is running. This doesn't change the cluster.
 pub(super) fn prepare_addition(
     globals: &Globals,
     address: &HostPort,
@@ -73,8 +75,8 @@ pub(super) fn prepare_addition(
     Ok(())
 }
 
-/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that
-/// host. Returns whether there is a bundle.
+/// Writes the bundle for the host that server `id` is about to move to, and returns whether it
+/// wrote one. We don't wait for the host here, because the move itself does.
 pub(super) fn prepare_move(
     globals: &Globals,
     id: u32,
@@ -97,9 +99,12 @@ pub(super) fn prepare_move(
     Ok(is_new)
 }
 
-/// Writes the present servers to mcomp.cfg and client.bundle in the folder of `mcomp init`, which
-/// would otherwise lose their last seeds some day. An mcomp.cfg with comments or another layout
-/// stays.
+/// Writes the cluster's current server list (`present`) to mcomp.cfg and client.bundle in the
+/// folder that `mcomp init` created. Otherwise, after enough moves, those files would no longer
+/// name any live server.
+///
+/// We don't touch mcomp.cfg if it has been edited by hand, because rewriting it would lose the
+/// operator's comments and layout.
 pub(super) fn update_list(
     globals: &Globals,
     config: &Config,
@@ -148,8 +153,8 @@ fn has_address(config: &Config, address: &HostPort) -> bool {
         .any(|server| server.address == *address)
 }
 
-/// Writes the bundle in which server `id` is the new one. Prints and returns the command that
-/// installs it.
+/// Writes the bundle for a new host, with a configuration in which `new` is server `id`. Prints the
+/// command that installs the bundle, and also returns it.
 fn write_bundle(
     globals: &Globals,
     maker: &BundleMaker,
@@ -167,7 +172,7 @@ fn write_bundle(
     let future = bundle::check(&draft, listed.path())?;
     let host = new.address.host();
     let command = bundle::join_command(&host, &maker.write(&draft, &host, CERTIFICATE_DAYS)?);
-    // The operator can still choose another host.
+    // Warn about unbalanced zones now, while the operator can still choose another host.
     if let Some(warning) = zone_warning(&Topology::listed(&future)) {
         globals.note(warning);
     }
@@ -177,8 +182,9 @@ fn write_bundle(
     Ok(command)
 }
 
-/// The entry of mcomp.cfg with the new address. Without one, a new entry in the zone of the other
-/// servers of its host.
+/// Returns the `[[server]]` entry for the new server. If mcomp.cfg already lists its address, we
+/// use that entry. Otherwise we create one, which defaults to the zone of any other server on the
+/// same host.
 fn entry(
     listed: &Config,
     present: &Config,

@@ -1,8 +1,15 @@
-//! `mcomp member recover`: begins a new metadata log from the best one that is left.
+//! `mcomp member recover`: bootstraps a new Raft log for the metadata from the best surviving log,
+//! after a majority has been lost for good.
 //!
-//! The command first only looks at all servers. Then all leave their logs, and the one with the
-//! best log founds the next one. It uses connections of its own, because the servers may disagree
-//! about their number.
+//! 1. We inspect every server without changing anything, and check that each one has either replied
+//!    or been declared `--gone`.
+//! 2. Every process abandons its current log.
+//! 3. We tell every process which server has the most advanced log, and that server bootstraps the
+//!    new log from it.
+//! 4. We wait until all servers follow the new log.
+//!
+//! We open our own connections instead of using the client library, because the servers may
+//! disagree about the size of the cluster.
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
@@ -22,15 +29,17 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output;
 
-/// Time for a step that writes to a disk, and for the election in the new log.
+/// Timeout for a recovery step that writes to disk, and for electing a leader in the new log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(35);
-/// Time in which a process that is no server gets the new log. The leader does not wait for it.
+/// How long we wait for processes that are no longer servers to receive the new log. The leader
+/// doesn't wait for them either.
 const FORMER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Server ids, each with the reason why one of its addresses has not replied.
+/// The addresses that didn't reply, each as a server ID and an error message.
 type Failures = Vec<(u32, String)>;
 
-/// A process that has replied.
+/// A connection to a server process, together with its report on its log and its view of the
+/// membership.
 struct Process {
     connection: Connection,
     report: LogReport,
@@ -50,7 +59,8 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         let chosen = process_of(report.server, &newest, &looks);
         report.server < servers && chosen.is_some_and(|chosen| chosen.location == report.location)
     };
-    // A process that only waits for its move or its addition continues to wait.
+    // Leave out processes that have neither a log nor memory and are just waiting to be added or
+    // moved to. They can keep waiting.
     let has_part =
         |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
     processes.retain(|process| is_server(&process.report) || has_part(&process.report));
@@ -168,8 +178,8 @@ impl Process {
     }
 }
 
-/// Asks each address of mcomp.cfg and of the servers' lists. Returns the processes by server id,
-/// and the failures.
+/// Contacts every address in mcomp.cfg, and then every further address that the servers know of.
+/// Returns the processes that replied, sorted by server ID, and the failures.
 fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
     let mut open: Vec<(u32, String)> = (0..)
         .zip(config.servers())
@@ -223,7 +233,8 @@ fn newest_list<'a>(
         })
 }
 
-/// Fails unless each server has replied or is `gone`. Returns the number of servers.
+/// Fails unless every server has either replied or been declared `gone`, because a missing server
+/// might have the best log. Returns the number of servers in the cluster.
 fn check_complete(
     processes: &[Process],
     newest: &MembersReport,
@@ -266,7 +277,9 @@ fn check_complete(
     )))
 }
 
-/// The number of the new log. Fails if the present one works, and no server waits for a later one.
+/// Chooses the new Raft log's number, which must be higher than that of any earlier log. Fails if
+/// there is nothing to recover: the current log has a leader, and no server is waiting for an
+/// interrupted recovery to finish.
 fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     let reports = || processes.iter().map(|process| &process.report);
     let present = reports()
@@ -283,8 +296,8 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
             "the metadata has a leader, so there is nothing to recover: see `mcomp health`",
         ));
     }
-    // Servers that are gone, and running programs, may know a higher number than any log that is
-    // left.
+    // Lost servers and running clients may have seen a higher log number than any surviving server
+    // has. Using at least the current Unix time puts us above those too.
     let by_clock = SystemTime::UNIX_EPOCH
         .elapsed()
         .unwrap_or_default()
@@ -292,7 +305,8 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
-/// Waits until the processes follow the new log. `left` has their replies to the step Leave.
+/// Waits until the processes follow the new Raft log. `left` contains the reports that they
+/// returned when they abandoned their old logs.
 fn await_processes(
     globals: &Globals,
     config: &Config,
@@ -322,8 +336,11 @@ fn await_processes(
     Ok(())
 }
 
-/// Whether a process follows the new log before the deadline. A server may restart before, if the
-/// log has other servers than its mcomp.cfg. A former process may end.
+/// Polls a process until it follows the new Raft log, and returns false if the deadline passes
+/// first.
+///
+/// We reconnect for every poll, because a server restarts if the new log's membership differs from
+/// its mcomp.cfg. A process that is no longer a server may exit instead, which counts as success.
 fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Instant) -> bool {
     let follows = |now: &LogReport| {
         let has_applied = !matches!(now.memory.contents, Contents::Open(_))
@@ -342,7 +359,9 @@ fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Inst
     }
 }
 
-/// Prints the result. `source` is the server with the best log, and `last` its last entry.
+/// Prints the result of the recovery. `source` is the server whose log was kept, and `last` is the
+/// index of that log's last entry. `lost` is the number of later entries that had already been
+/// applied to memory.
 fn print(
     globals: &Globals,
     log_number: u64,

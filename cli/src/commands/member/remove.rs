@@ -1,7 +1,8 @@
-//! `mcomp member remove`: removes the last server, and with it the end of the address space.
+//! `mcomp member remove`: removes the last server, which shrinks the address space.
 //!
-//! The servers do all the work after the first entry (`crates/meta/src/removal.rs`). So the command
-//! may be interrupted, and a repetition only waits.
+//! The command only submits the first Raft log entry, and the servers do the rest on their own (see
+//! `crates/meta/src/removal.rs`). It is therefore safe to interrupt, and running it again just
+//! resumes waiting.
 
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, ServerState, ServerStatus};
@@ -40,7 +41,8 @@ pub(super) fn remove(
         }
         in_time = await_check(globals, &cluster, id)?;
     }
-    // Without replicas, a server that is down has no part in the removal.
+    // Without replication, no blocks move between servers, so we don't have to wait for servers
+    // that are down.
     let is_awaited = |server: &u32| {
         config.replicas() > 1 || statuses.get(*server as usize).is_some_and(is_serving)
     };
@@ -101,7 +103,8 @@ fn is_serving(status: &Result<ServerStatus, Error>) -> bool {
         .is_ok_and(|status| status.state == ServerState::Serving)
 }
 
-/// The server of a removal that is in progress. A repeated command must not remove the next one.
+/// Returns the ID of the server whose removal is still in progress, if any. Rerunning the command
+/// without an ID must wait for that removal, rather than remove yet another server.
 fn unfinished_removal(
     report: &MembersReport,
     statuses: &[Result<ServerStatus, Error>],
@@ -119,7 +122,9 @@ fn is_leaving(report: &MembersReport, id: u32) -> bool {
     report.leaving.iter().any(|(server, _)| *server == id)
 }
 
-/// Fails unless the servers can check the memory of the last one, and rebuild its replicas.
+/// Fails unless the servers that the removal depends on are serving. With replication, all
+/// remaining servers are needed to rebuild the last server's replicas. Without it, the last server
+/// has to check its memory for data, unless `discard` is set.
 fn check_servers(
     cluster: &Cluster,
     report: &MembersReport,
@@ -143,8 +148,8 @@ fn check_servers(
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Waits until the servers have looked for written blocks, and fails unless that has removed the
-/// server. Returns false if nothing changes for the time limit.
+/// Waits while the servers check that server `id` holds no written blocks, and fails if they then
+/// reject the removal. Returns false if the check outlasts `--timeout`.
 fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
@@ -179,8 +184,8 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
     Err(CliError::new(exit, "locked", text).into())
 }
 
-/// Waits until the cluster is ready without the server. Returns false if nothing changes for the
-/// time limit.
+/// Waits until the cluster is ready again without the removed server. Returns false if there is no
+/// progress for the duration of `--timeout`.
 fn await_end(
     globals: &Globals,
     cluster: &Cluster,
@@ -201,7 +206,8 @@ fn await_end(
     Ok(true)
 }
 
-/// A server that has not finished its part, with its state.
+/// Returns the ID and state of a server that the removal is still waiting for, or `None` if it is
+/// complete.
 fn blocker(
     cluster: &Cluster,
     report: &MembersReport,
@@ -209,7 +215,8 @@ fn blocker(
     awaited: &[u32],
 ) -> Option<(u32, String, f64)> {
     let are_all = awaited.len() as u32 == report.shape.servers();
-    // A late server is ready with the former size, and has a restart ahead.
+    // Being ready isn't enough. A lagging server can be ready with the old cluster size, and still
+    // has to restart.
     let is_done = |status: &ServerStatus| {
         status.cluster_size == report.shape && (status.is_ready() || !are_all)
     };
@@ -221,7 +228,8 @@ fn blocker(
         let fraction = rebuilt_fraction(status.as_ref());
         (server, state(status), fraction)
     });
-    // The removed process leaves only when all servers have stored the voters.
+    // The removed process leaves the Raft group only after all servers have persisted the new set
+    // of voters. So we wait for that only if all of them are up.
     if busy.is_none() && are_all && is_leaving(report, id) {
         return Some((id, "leaving the metadata".to_owned(), 0.0));
     }

@@ -1,7 +1,9 @@
-//! `mcomp member replace`: announces the move of a server, and watches it.
+//! `mcomp member replace`: moves a server to a new address. The old process is called the *source*,
+//! and the new one the *target*.
 //!
-//! The servers do the rest. So a command that is killed leaves a move that ends by itself. Only
-//! SIGINT cancels the move.
+//! The command only announces the move in the Raft log and then watches its progress. The servers
+//! do the work, so the move completes even if the command is killed. Ctrl-C (SIGINT) is the only
+//! signal that cancels it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,13 +25,15 @@ use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Time for which the command waits for programs that map the memory in place, after all else is
-/// copied.
+/// A move can't complete while a local program maps the old server's memory directly. This is how
+/// long we wait for such programs before we report them and exit.
 const IN_PLACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the status of the target, which may not run yet.
+/// Timeout for status requests to the move's target. It is short because that process may not be
+/// running yet.
 const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// `has_bundle` says that the operator was told to join the new host.
+/// Runs `mcomp member replace`. `has_bundle` means that we have already written a bundle for the
+/// new host, and told the operator how to install it.
 pub(super) fn replace(
     globals: &Globals,
     args: &ReplaceArgs,
@@ -65,23 +69,24 @@ pub(super) fn replace(
     })
 }
 
-/// One move as the command sees it.
+/// Announces one server move and follows its progress.
 struct Watch<'a> {
     globals: &'a Globals,
     args: &'a ReplaceArgs,
     cluster: Cluster,
-    /// A client that reaches the target in place of the server.
+    /// A client whose requests for the moving server go to its new address.
     target: Cluster,
     has_replicas: bool,
     interrupts: Signals,
     is_announced: bool,
-    /// The notes that were printed.
+    /// The notes that we have already printed, so that polling doesn't repeat them.
     noted: BTreeSet<String>,
-    /// Time since which only mappings in place prevent the move.
+    /// Since when the move has been blocked by local programs that map the old server's memory
+    /// directly.
     mapped_since: Option<Instant>,
 }
 
-/// A line of the progress bar, and the finished fraction.
+/// The progress bar's label, and the completed fraction from 0 to 1.
 type MoveState = (String, f64);
 
 impl<'a> Watch<'a> {
@@ -113,7 +118,9 @@ impl<'a> Watch<'a> {
         })
     }
 
-    /// Fails if the memory of the server cannot reach the target.
+    /// Fails if the new process would have no way to get the server's memory, either from the other
+    /// replicas or from the old process. Also rejects `--discard` when the memory doesn't have to
+    /// be lost.
     fn check(&self, report: &MembersReport) -> anyhow::Result<()> {
         let id = self.args.id;
         if self.has_replicas && self.args.discard {
@@ -166,7 +173,8 @@ impl<'a> Watch<'a> {
         self.cluster.session()?.move_server(id, Some(address))?;
         self.is_announced = true;
         if !has_bundle {
-            // The person must start the new server, so this is printed also without a progress bar.
+            // The operator has to start the new server, so we print this as a note, which appears
+            // even when the progress bar is hidden.
             self.note(format!(
                 "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does \
                  not run"
@@ -195,7 +203,8 @@ impl<'a> Watch<'a> {
         Ok(())
     }
 
-    /// Cancels the move of the server in this list, if there is one. The switch may come first.
+    /// Cancels this server's move, if `report` shows one in progress. This has no effect if the new
+    /// process takes over first.
     fn cancel(&self, report: &MembersReport) -> Result<(), Error> {
         if let Some(moving) = &report.moving
             && moving.server == self.args.id
@@ -205,8 +214,8 @@ impl<'a> Watch<'a> {
         Ok(())
     }
 
-    /// Waits until the server has moved and has its memory. Returns false if nothing changes for
-    /// the time limit.
+    /// Waits until the server is serving at its new address. Returns false if there is no progress
+    /// for the duration of `--timeout`.
     fn wait(&mut self) -> anyhow::Result<bool> {
         let mut bar = progress::share(self.globals);
         let mut timer = StallTimer::new(self.globals);
@@ -232,7 +241,8 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Cancels the move, and returns the error that tells the result.
+    /// Handles Ctrl-C by trying to cancel the move. Returns an error for the user that says whether
+    /// the move was cancelled or had already happened.
     fn interrupt(&self) -> Result<CliError, Error> {
         let id = self.args.id;
         let address = self.args.address.as_str();
@@ -249,7 +259,8 @@ impl<'a> Watch<'a> {
         Ok(CliError::new(Exit::of_signal(SIGINT), "interrupted", text))
     }
 
-    /// The state of the move, or `None` at its end.
+    /// Returns the move's current progress, or `None` once it is complete. With `--discard`, this
+    /// also makes the new process take over as soon as it has joined.
     fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<MoveState>> {
         let id = self.args.id;
         let address = self.args.address.as_str();
@@ -284,8 +295,9 @@ impl<'a> Watch<'a> {
         Ok(copy.or_else(|| Some((format!("waiting for server {id} at {address}"), 0.0))))
     }
 
-    /// Says why a target that runs cannot join. The target of the only server founds a cluster of
-    /// its own first.
+    /// If the move's new process is running but can't join, prints the reason. In a single-server
+    /// cluster, that process first bootstraps a cluster of its own, so a different cluster ID is
+    /// expected there.
     fn note_rejected_target(&mut self) {
         let id = self.args.id;
         let reason = match self.target.status(id) {
@@ -301,7 +313,8 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The state of the copy, if it has begun.
+    /// Returns the progress of copying the memory from the old process to the new one, or `None` if
+    /// the copy hasn't begun.
     fn look_at_copy(&mut self, attempt: u64) -> Result<Option<MoveState>, CliError> {
         let id = self.args.id;
         let progress_at = |cluster: &Cluster| {
@@ -332,6 +345,8 @@ impl<'a> Watch<'a> {
         )))
     }
 
+    /// Fails once the move has been blocked for [`IN_PLACE_TIMEOUT`] by local programs that map the
+    /// old server's memory directly.
     fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
         let is_mapped = !source.in_place.is_empty() && !source.blocker.is_empty();
         if !is_mapped {
@@ -352,7 +367,8 @@ impl<'a> Watch<'a> {
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
 
-    /// The state of a server that has its new address, or `None` at the end.
+    /// Returns the remaining progress after the server has switched to its new address, or `None`
+    /// if there is nothing left to wait for.
     fn after_switch(&mut self, report: &MembersReport) -> Option<MoveState> {
         let id = self.args.id;
         let status = self.cluster.status(id).ok();
@@ -429,7 +445,8 @@ impl<'a> Watch<'a> {
         Ok(())
     }
 
-    /// Notes the work that a move leaves to the operator. `before` has the servers from before it.
+    /// Tells the operator what remains to be done by hand after a move. `before` is the
+    /// configuration from before the move.
     fn note_next_steps(&mut self, before: &Config) {
         let id = self.args.id;
         if !self.has_replicas && !self.args.discard {
@@ -460,7 +477,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Prints a note once.
+    /// Prints a note, unless we have printed the same text before.
     fn note(&mut self, text: String) {
         if self.noted.insert(text.clone()) {
             self.globals.note(text);

@@ -1,5 +1,5 @@
-//! `mcomp member upgrade`: raises the cluster version. The state machine decides whether all
-//! servers can run the next one.
+//! `mcomp member upgrade`: raises the cluster version, which selects the wire and disk formats, by
+//! one. The metadata state machine rejects the upgrade unless all servers support the new version.
 
 use mcomp_client::Cluster;
 use mcomp_client::meta::MembersReport;
@@ -31,8 +31,9 @@ pub(super) fn upgrade(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Whether a server can run a higher version. Its record may not have that yet, if it has just
-/// started.
+/// Whether any server supports a higher cluster version than the active one. We ask the running
+/// servers as well as the membership records, because a server that has just restarted may not have
+/// updated its record yet.
 fn has_newer_server(cluster: &Cluster, report: &MembersReport) -> bool {
     let recorded = report
         .processes()
@@ -47,8 +48,8 @@ fn has_newer_server(cluster: &Cluster, report: &MembersReport) -> bool {
         .any(|versions| versions.max > report.version)
 }
 
-/// Fails unless each server runs the release of its record. A server that is down may be about to
-/// return to the old one.
+/// Fails unless every server is reachable and runs the release that its membership record shows. A
+/// server that is down might be in the middle of a rollback to the old release.
 fn check_all_reply(cluster: &Cluster, report: &MembersReport) -> anyhow::Result<()> {
     for (status, record) in cluster.statuses().into_iter().zip(&report.servers) {
         let status = status?;

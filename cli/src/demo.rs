@@ -1,12 +1,11 @@
-//! `mcomp demo`: demonstrates the main features on a temporary cluster within seconds.
+//! `mcomp demo`: shows off the main features on a temporary cluster, in a few seconds.
 //!
-//! Promises
-//! - Each step checks its result with real processes and a real file. The first wrong result ends
-//!   the demo with an error.
-//! - Everything is removed at the end, also after an error, a signal or a panic. Only SIGKILL
-//!   leaves segments and a folder, and the next demo of the same user removes them.
-//! - Other clusters are not affected. Name, ports and folder are new, and mcomp.cfg and `MCOMP_*`
-//!   variables are ignored.
+//! - Each step uses real processes and a real file, and checks its own result. The first wrong
+//!   result ends the demo with an error.
+//! - The demo cleans up after itself, even after an error, a signal or a panic. Only SIGKILL leaves
+//!   segments and a folder behind, and the same user's next demo removes those.
+//! - Other clusters are unaffected. The demo uses a fresh name, ports and folder, and ignores
+//!   mcomp.cfg and the `MCOMP_*` environment variables.
 
 mod cluster;
 mod layout;
@@ -32,7 +31,7 @@ use report::DemoReport;
 use scratch::Scratch;
 use steps::DemoSteps;
 
-/// Runs the demo.
+/// Runs the demo or, with `--program`, one of the child programs that the demo starts.
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     if let Some(program) = args.program {
         if let Some(parent) = args.parent.die_with {
@@ -51,7 +50,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
                 "mcomp demo: stopped by {}; everything was removed",
                 signal_name(signal)
             ));
-            // The parent process can then see that a signal ended this one.
+            // Re-raise the signal, so that our parent can see that we were terminated by it.
             let _ = emulate_default_handler(signal);
             Ok(Exit::TRY_AGAIN)
         }
@@ -59,7 +58,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     }
 }
 
-/// Runs all steps, and removes everything that they create.
+/// Runs all demo steps, and then removes everything that they created.
 fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
     print_removed(globals, &leftovers::remove(&std::env::temp_dir()));
     let scratch = Scratch::create()?;
@@ -67,7 +66,7 @@ fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
     let mut report = DemoReport::new(globals.json);
     let result = DemoSteps::new(&context).and_then(|steps| steps.run(&mut report));
     if result.is_err() && events.stop_signal().is_none() {
-        // The messages of the processes may explain the error.
+        // Print the child processes' stderr output, which may explain the failure.
         for line in &context.messages() {
             let _ = writeln!(std::io::stderr(), "{line}");
         }

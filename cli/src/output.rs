@@ -1,11 +1,11 @@
-//! Output of commands: results on stdout, as text or JSON; notes, log events and progress on
-//! stderr.
+//! The output of all commands. Results go to stdout, as text or JSON. Notes, log events and
+//! progress bars go to stderr.
 //!
-//! Text, JSON and log events pass through [`mcomp_wire::printable`]. Only [`Stdout`] itself writes
-//! raw bytes.
+//! Text, JSON and log events are all escaped with [`mcomp_wire::printable`], so that untrusted
+//! strings can't inject terminal control sequences. Only [`Stdout`] itself writes raw bytes.
 //!
-//! Nothing here panics when a stream is closed. Writing to a closed stdout returns an error that
-//! contains [`ReaderGone`].
+//! Unlike `println!`, nothing here panics when a stream is closed. Writing to a closed stdout
+//! returns an error that wraps [`ReaderGone`].
 
 mod hexdump;
 mod log_file;

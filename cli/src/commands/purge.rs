@@ -1,7 +1,9 @@
-//! `mcomp purge`: deletes the segments and metadata files of the cluster on this machine.
+//! `mcomp purge`: deletes the cluster's shared memory segments and metadata files on this machine.
 //!
-//! Without ids, it deletes none of these while one of the servers runs, because the others may
-//! still be needed with it. On a terminal, it asks first. It also deletes unused copies of objects.
+//! Unless specific server IDs are given, we delete none of them while any local server is running,
+//! because the live cluster may still need the stopped servers' data. On a terminal, we ask for
+//! confirmation first. The command also deletes the Python package's unused cached copies of
+//! objects.
 
 mod copies;
 mod metadata;
@@ -82,11 +84,13 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         .map_or(Exit::DONE, |rejection| rejection.error.exit))
 }
 
-/// Deletes the segment and the metadata of a removed server, which has stopped.
+/// Deletes the segment and metadata files of a server that was removed from the cluster. The server
+/// must have stopped.
 pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
     for result in mcomp_shm::purge_those(config.name(), |listed| listed.id == id)? {
         match result.outcome {
-            // The mappings have ended, and a stopped program may still have the file.
+            // A suspended program still has the segment mapped. Its mapping is no longer valid, so
+            // we unlink the file anyway.
             PurgeOutcome::Failed(ShmError::Mapped { path }) => std::fs::remove_file(path)?,
             PurgeOutcome::Failed(error) => return Err(error.into()),
             PurgeOutcome::Removed | PurgeOutcome::Busy { .. } | PurgeOutcome::Foreign { .. } => {}
@@ -99,7 +103,7 @@ pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks the user, if one of the chosen servers has files.
+/// Asks the user to confirm the deletion, unless the chosen servers have no files to delete.
 fn confirm(
     config: &Config,
     idle: &[SegmentInfo],
@@ -119,7 +123,7 @@ fn confirm(
     confirmation::ask(&question, "nothing was deleted")
 }
 
-/// Result of a purge.
+/// The files that a purge deleted, and those that it had to leave.
 #[derive(Default)]
 struct PurgeSummary {
     removed: Vec<PurgeResult>,
@@ -127,14 +131,14 @@ struct PurgeSummary {
     rejections: Vec<Rejection>,
 }
 
-/// Deletes the files of the chosen servers, except those in use.
+/// Deletes the segments and metadata files of the chosen servers, except for files that are in use.
 fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> anyhow::Result<PurgeSummary> {
     let purged = mcomp_shm::purge_those(config.name(), |listed| is_chosen(listed.id))?;
     let (removed, left): (Vec<_>, Vec<_>) = purged
         .into_iter()
         .partition(|segment| matches!(segment.outcome, PurgeOutcome::Removed));
     let mut rejections: Vec<Rejection> = left.iter().map(Rejection::of_segment).collect();
-    // A server that keeps its memory also keeps its metadata.
+    // If we couldn't delete a server's segment, we keep its metadata too.
     let is_left = |id: u32| left.iter().any(|segment| segment.id == id);
     let (metadata, open) = metadata::purge(config, |id| is_chosen(id) && !is_left(id))?;
     rejections.extend(open.into_iter().map(|(file, error)| Rejection {
@@ -149,7 +153,7 @@ fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> anyhow::Result<Pur
     })
 }
 
-/// A file that was not deleted, and the reason.
+/// A file that we couldn't delete, and the reason.
 struct Rejection {
     id: u32,
     path: PathBuf,
@@ -211,7 +215,7 @@ fn removed_metadata_line(file: &MetadataFile) -> String {
     )
 }
 
-/// Reason why a segment was not deleted.
+/// Builds the error that explains why a segment wasn't deleted.
 fn rejection_error(segment: &PurgeResult) -> ErrorReport {
     let path = segment.path.display();
     let error = match &segment.outcome {

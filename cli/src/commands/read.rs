@@ -1,4 +1,5 @@
-//! `mcomp read`: copies bytes from the memory to stdout or a file, in parts of bounded size.
+//! `mcomp read`: streams bytes from the cluster's memory to stdout or a file, using a bounded
+//! amount of local memory.
 
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -16,7 +17,7 @@ use crate::globals::Globals;
 use crate::output::{self, Hexdump, Replacement, Stdout, Text, progress};
 use crate::position::Position;
 
-/// Maximum number of bytes in a JSON object.
+/// The most bytes that we print with `--json`, which has to hold them all in one object.
 const JSON_LEN_MAX: u64 = 1 << 20;
 
 pub(crate) fn run(globals: &Globals, args: &ReadArgs) -> anyhow::Result<Exit> {
@@ -28,7 +29,7 @@ pub(crate) fn run(globals: &Globals, args: &ReadArgs) -> anyhow::Result<Exit> {
     save(globals, place, args.output.as_deref(), args.format)
 }
 
-/// Copies the bytes to the file `path`, or to stdout.
+/// Copies the memory at `place` to the file `path`, or to stdout if there is no path.
 pub(crate) fn save(
     globals: &Globals,
     place: OpenPlace,
@@ -44,7 +45,7 @@ pub(crate) fn save(
     Ok(Exit::DONE)
 }
 
-/// Bytes to read.
+/// The memory to read, and the output format that the user asked for.
 struct ReadRange {
     place: OpenPlace,
     format: Option<Format>,
@@ -56,7 +57,8 @@ impl ReadRange {
     }
 }
 
-/// Prints bytes as in a terminal, and ends the last line.
+/// Prints the memory at `place` for the REPL. Text output always ends with a newline, even if
+/// stdout isn't a terminal.
 pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyhow::Result<Exit> {
     let range = ReadRange {
         place,
@@ -133,7 +135,8 @@ fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
     })
 }
 
-/// Copies the bytes to `out`. On a terminal, text ends with a newline.
+/// Streams the memory to `out` in the given format. If `is_terminal` is set, text output gets a
+/// final newline when it lacks one.
 fn stream(
     range: &ReadRange,
     format: Format,

@@ -1,8 +1,9 @@
-//! `mcomp restore`: restores the whole memory from a snapshot. Module `prefix` restores some names.
+//! `mcomp restore`: restores the cluster's entire memory from a snapshot. The `prefix` submodule
+//! restores selected allocations instead.
 //!
-//! The file is checked before any memory changes. The servers then reject other requests until the
-//! restore is complete. An interrupted restore leaves them closed until another one succeeds, so no
-//! program sees mixed memory.
+//! We verify the snapshot before changing any memory. The servers then reject all other requests
+//! until the restore is complete. If it is interrupted, they keep rejecting requests until another
+//! restore succeeds, so that no program sees a mix of old and restored memory.
 
 mod prefix;
 
@@ -24,10 +25,12 @@ use crate::globals::Globals;
 use crate::operations::check_fence;
 use crate::output::{self, progress};
 
-/// The word that stands for the newest snapshot of all places.
+/// Given in place of a file name, this selects the newest snapshot across all snapshot folders and
+/// the backup.
 const LATEST: &str = "latest";
 
-/// Checks the file, prints the plan, and restores unless `--dry-run` is set.
+/// Verifies the snapshot, prints what would be restored, and then restores it unless `--dry-run` is
+/// given.
 pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     if !args.dry_run {
@@ -51,7 +54,8 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
         return Ok(Exit::DONE);
     }
     globals.note_on_terminal(plan_text(&plan));
-    // The check of the files may have taken minutes.
+    // Check again that we still hold the lock, because verifying the snapshot may have taken
+    // minutes.
     check_lock(globals)?;
     let restored = run_guarded(globals, restore)?;
     if globals.json {
@@ -75,7 +79,7 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     Ok(Exit::DONE)
 }
 
-/// Finds and checks the snapshot.
+/// Finds the snapshot for a full restore, and verifies all of its contents.
 fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
     let Some(path) = named_path(globals, args)? else {
         return latest(globals, config, args);
@@ -88,8 +92,8 @@ fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Re
     )?)
 }
 
-/// Finds the snapshot, and checks its signatures. The chunks of a named file are checked only when
-/// they are read.
+/// Opens the snapshot for a `--prefix` restore, and checks its signatures. If the user named a
+/// file, its chunks aren't verified until they are read.
 fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Chain> {
     let mut chain = match named_path(globals, args)? {
         Some(path) => Chain::open(path)?,
@@ -102,7 +106,7 @@ fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Resul
     Ok(chain)
 }
 
-/// Path of the snapshot. `None` for the latest one.
+/// Returns the path of the snapshot that the user named, or `None` if the user asked for `latest`.
 fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<PathBuf>> {
     if args.file.as_os_str() == LATEST {
         return Ok(None);
@@ -139,8 +143,9 @@ fn options(args: &RestoreArgs) -> RestoreOptions {
     }
 }
 
-/// Rejects a snapshot of another cluster, unless `--foreign` is set. Without a server that replies,
-/// and in a dry run, only the names are compared.
+/// Rejects a snapshot that was taken from another cluster, unless `--foreign` is given. We compare
+/// both the cluster name and the cluster ID. In a dry run, or if no server reports the ID, we
+/// compare only the name.
 fn check_origin(
     globals: &Globals,
     config: &Config,
@@ -168,8 +173,9 @@ fn check_origin(
     Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into())
 }
 
-/// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the
-/// memory may be closed by an interrupted restore, which this one ends.
+/// Fails if `--fence` was given and its lock or lease has been lost. We ignore all other errors,
+/// because the servers may be rejecting requests after an interrupted restore, which this restore
+/// is meant to repair.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
     match check_fence(&globals.cluster()?, globals.fence, 0) {
         Err(error @ Error::Rejected(Status::Fenced, _)) => Err(error.into()),
@@ -190,7 +196,7 @@ fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> 
     Ok(restored?)
 }
 
-/// The plan as text, one fact on each line.
+/// Describes what the restore will do, as one labelled line per fact.
 fn plan_text(plan: &RestorePlan) -> String {
     let mut facts = vec![
         (
@@ -244,7 +250,8 @@ fn missing(plan: &RestorePlan) -> Option<String> {
     missing_text(&plan.missing, plan.missing.len())
 }
 
-/// Describes the poisoned blocks with their remedies, if there are any.
+/// Describes the snapshot's poisoned (unreadable) blocks, and what the user can do about them.
+/// Returns `None` if there are none.
 fn poisoned(plan: &RestorePlan) -> Option<String> {
     let poisoned = poisoned_text(plan.poisoned_blocks)?;
     let other = match &plan.newest_unpoisoned {
@@ -279,7 +286,7 @@ fn allocations(plan: &RestorePlan) -> String {
     }
 }
 
-/// The plan and the result as JSON.
+/// Formats the restore plan and its result as JSON. `restored` is `None` in a dry run.
 fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
     json!({
         "outcome": "ok",

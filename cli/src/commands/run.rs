@@ -1,8 +1,10 @@
-//! `mcomp run`: runs an unmodified program with memory of the cluster.
+//! `mcomp run`: runs an unmodified program so that its shared memory, and optionally its heap, live
+//! in the cluster.
 //!
-//! It checks the program, starts the keeper (crate `keeper`), and runs the program with the
-//! preloaded library (crate `preload`). It then waits until the servers have the stores, and ends
-//! as the program has.
+//! We first check that a library can be preloaded into the program. Then we start the *keeper* (the
+//! `keeper` crate), a helper process that holds the program's allocations, and run the program with
+//! the `preload` crate's library. When it exits, we wait until its last stores have reached the
+//! servers, and exit with the same status.
 
 mod keeper;
 mod library;
@@ -53,7 +55,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     if started != Exit::DONE {
         return Ok(started);
     }
-    // The keeper stays while this is open.
+    // The keeper process keeps running for as long as this connection is open.
     let channel = Channel::connect(&settings.keeper).map_err(unavailable)?;
     let mut command = Command::new(program);
     command
@@ -80,7 +82,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     Ok(end_like(status))
 }
 
-/// A failure that this command finds before the program starts.
+/// Builds the error for a problem that we detect before starting the program.
 fn setup_error(message: impl Into<String>) -> CliError {
     CliError::new(Exit::CONFIG, "config", message)
 }
@@ -89,8 +91,11 @@ fn unavailable(error: KeeperError) -> CliError {
     CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string())
 }
 
-/// Programs read files into their heap all the time. Few do that with shared memory, and they get
-/// an error.
+/// Checks whether userfaultfd can handle page faults inside system calls, which otherwise fail with
+/// EFAULT.
+///
+/// `--heap` requires that, because programs read files into their heap all the time. Few programs
+/// pass shared memory to system calls, so without `--heap` we only warn.
 fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
     match available_userfault().map_err(|error| setup_error(error.to_string()))? {
         UserfaultLevel::Full => Ok(()),
@@ -106,7 +111,8 @@ fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
     }
 }
 
-/// The library comes first, so that it sees each call.
+/// Builds the new value of `$LD_PRELOAD`. Our library goes before any existing entries, so that it
+/// intercepts every call.
 fn preloaded(mut libraries: OsString) -> OsString {
     if let Some(others) = std::env::var_os(PRELOAD_VARIABLE).filter(|others| !others.is_empty()) {
         libraries.extend([":".into(), others]);
@@ -114,8 +120,9 @@ fn preloaded(mut libraries: OsString) -> OsString {
     libraries
 }
 
-/// The program gets the signals of this process while it runs. Afterwards they end this process,
-/// which may wait for a server.
+/// Runs the program and waits for it to exit, forwarding our signals to it in the meantime.
+/// Afterwards, signals terminate this process again, so that the user can interrupt us if we get
+/// stuck waiting for a server.
 fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let running = Arc::new(Mutex::new(None));
     let mut starting = running.lock();
@@ -125,7 +132,8 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
         None => drop(emulate_default_handler(caught.signal)),
     };
     forward::catch(pass).map_err(|error| CliError::io("listen for signals", &error))?;
-    // With SIGCHLD ignored, the kernel would discard the exit code.
+    // Install a handler in case we inherited SIGCHLD as ignored, which would make the kernel
+    // discard the child's exit status.
     let _ = signal_hook::flag::register(signal_hook::consts::SIGCHLD, Arc::default());
     let mut child = command
         .spawn()
@@ -139,9 +147,11 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
         .map_err(|error| CliError::io("wait for the program", &error))
 }
 
-/// A shell ends a loop only if its command has died of the signal.
+/// Exits the same way as the program did. If it was killed by a signal, we raise that signal on
+/// ourselves, because a shell only breaks out of a loop if its command really died of the signal.
 fn end_like(status: ExitStatus) -> Exit {
-    // The program has written its own core file.
+    // Don't dump core. The program has already written its own core file, which is the interesting
+    // one.
     let no_core_dump = Rlimit {
         current: Some(0),
         maximum: Some(0),
@@ -149,7 +159,8 @@ fn end_like(status: ExitStatus) -> Exit {
     if let Some(signal) = status.signal()
         && setrlimit(Resource::Core, no_core_dump).is_ok()
     {
-        // It fails for a signal without a name, which the exit code tells then.
+        // This fails for signals that `signal_hook` doesn't know. We then report the signal through
+        // the exit code instead.
         let _ = emulate_default_handler(signal);
     }
     Exit::of_command(status)
@@ -157,7 +168,7 @@ fn end_like(status: ExitStatus) -> Exit {
 
 fn print(globals: &Globals, args: &RunArgs, report: &Report) {
     if globals.json {
-        // The standard output belongs to the program.
+        // Even the JSON report goes to stderr, because stdout belongs to the program.
         return globals.note(serde_json::json!(report));
     }
     for (name, size) in &report.shared {

@@ -1,4 +1,5 @@
-//! `mcomp secret`: creates, changes and shows the keys of the cluster. It never prints a key.
+//! `mcomp secret`: creates, rotates and exports the cluster's secret, a file with an authentication
+//! key for each role. It prints only fingerprints, never the keys themselves.
 
 use std::path::{Path, PathBuf};
 
@@ -32,7 +33,7 @@ pub(crate) fn run(globals: &Globals, args: &SecretArgs) -> anyhow::Result<Exit> 
     }
 }
 
-/// Path of the secret, and whether mcomp.cfg names a secret.
+/// The path of the secret file to operate on, and whether mcomp.cfg already refers to a secret.
 struct SecretPath {
     path: PathBuf,
     is_configured: bool,
@@ -42,7 +43,8 @@ impl SecretPath {
     fn find(globals: &Globals, typed: Option<&Path>) -> anyhow::Result<SecretPath> {
         let config = match (globals.config(), typed) {
             (Ok(config), _) => Some(config),
-            // Keys can be created before the configuration.
+            // With an explicit path we don't need mcomp.cfg, so the secret can be created before
+            // the configuration exists.
             (Err(_), Some(_)) => None,
             (Err(error), None) => return Err(error.into()),
         };
@@ -61,7 +63,8 @@ impl SecretPath {
         })
     }
 
-    /// The steps that bring new keys to all machines.
+    /// Returns instructions for distributing changed keys to all machines. They depend on whether
+    /// the cluster was set up with bundles.
     fn distribution(&self) -> &'static str {
         if self.path.with_file_name("client.bundle").exists() {
             "run `mcomp bundle`, and `mcomp join` on every machine"

@@ -1,6 +1,9 @@
-//! `mcomp server`: runs a memory server until a signal arrives or the server has moved to another
-//! machine. When a server is added to the cluster, or a reload needs it, this one restarts in the
-//! same process.
+//! `mcomp server`: runs a memory server until it is stopped by a signal, moves to another machine,
+//! or is removed from the cluster.
+//!
+//! The server restarts inside the same process when the cluster's size changes, or when a
+//! configuration reload requires it. It keeps its listening sockets across such a restart, so new
+//! clients wait instead of being refused.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,11 +29,14 @@ use crate::flags::ServerArgs;
 use crate::globals::Globals;
 use crate::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
-/// Time after which the server tells that it waits for other servers.
+/// If the server isn't ready after this long because it needs other servers or the operator, it
+/// prints the reason.
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
-/// Time after which the server tells that it is not ready for any other reason.
+/// If the server still isn't ready after this long, it prints the reason whatever that is, for
+/// example that it is rebuilding its memory.
 const WAIT_FOR_MEMORY: Duration = Duration::from_secs(30);
-/// Problems that do not end by themselves.
+/// Problems that the server can't resolve on its own, because they need another server or the
+/// operator.
 const NEEDS_HELP: [ProblemKind; 6] = [
     ProblemKind::Restoring,
     ProblemKind::MemoryLost,
@@ -40,7 +46,7 @@ const NEEDS_HELP: [ProblemKind; 6] = [
     ProblemKind::Certificate,
 ];
 
-/// Time between two checks for a signal while a long request ends.
+/// How often we check for a stop signal while waiting for slow requests to finish at shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
@@ -71,7 +77,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             on_invited: Some(on_invited(&is_invited, &daemon.signals)),
             is_invited: is_invited.swap(false, Ordering::SeqCst),
         };
-        // Calls of the server before this one are stale.
+        // Discard any wakeup left over from the previous server instance in this process.
         daemon.signals.waker().reset();
         let mut server = daemon.start(move |config| start(config, &options))?;
         is_first = false;
@@ -95,7 +101,9 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         };
         if !server.stop() {
             tracing::warn!("a connection did not close in time: the next start checks the segment");
-            // The process keeps the memory until the connection ends.
+            // Wait for the remaining requests if we are about to restart the server, or if its
+            // segment file was deleted and we have to save the memory. Another stop signal abandons
+            // the wait.
             while (!ends || server.lost_name().is_some())
                 && !server.wait_for_requests(POLL_INTERVAL)
             {
@@ -119,13 +127,15 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if moved_to.get().is_some() {
             server.free_moved_memory()?;
         }
-        // The thread keeps the segment open. It ends when the server stops.
+        // Join the announcer thread, because it keeps the segment open. It returns as soon as the
+        // server has stopped.
         is_announced = announcer.join().unwrap_or(true);
         if let Some(was_there) = was_there {
             drop(server);
             purge::delete_files_of(daemon.config(), id)?;
-            // A server that was away at its removal has been started since, so an operator wants to
-            // add it again.
+            // Normally, a removed server exits. But if it was down during its removal and hasn't
+            // been ready since, an operator must have started it in order to add it again. In that
+            // case we restart it empty.
             if was_there || is_announced {
                 say_ready(
                     globals,
@@ -140,14 +150,16 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             );
         }
         if ends || daemon.signals.has_come() {
-            // The next server needs the addresses as soon as it has the segment.
+            // Close the listening sockets before we release the segment. A new server process binds
+            // these addresses as soon as it has the segment.
             drop(listeners);
             return Ok(Exit::DONE);
         }
     }
 }
 
-/// Starts the server. The time limits of systemd do not count while saved memory is loaded.
+/// Starts the server. Loading memory that was saved to disk can take a long time, so in that case
+/// we keep extending systemd's timeouts.
 fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
     let is_saved = SavedMemory::beside(&config.metadata_file(options.id))
         .path()
@@ -176,7 +188,8 @@ impl Service for Server {
                 .is_none_or(|name| ["hold_max", "time_limit"].contains(&name))
         };
         let lost_name = self.lost_name();
-        // A new start gives the segment its name again.
+        // If the segment's file was deleted from /dev/shm, a restart puts it back, so we restart
+        // even if no setting has changed.
         let must_restart = changed.iter().any(concerns_server) || lost_name.is_some();
         if let Some(problem) =
             lost_name.filter(|problem| problem.kind == ProblemKind::SegmentStranded)
@@ -191,7 +204,9 @@ impl Service for Server {
             )
             .into());
         }
-        // Also before a new start, which would fail with both the new and the old settings.
+        // Reopen the operation log, even if we are about to restart. If its file can't be opened,
+        // we want to reject the reload now, because the restart would fail with both the new and
+        // the old settings.
         if !changed.contains(&"trace.op_log") {
             self.reopen_op_log()?;
         }
@@ -199,12 +214,12 @@ impl Service for Server {
     }
 }
 
-/// The first lines of a server on stdout.
+/// Prints a starting server's status on stdout, where `mcomp up` and scripts wait for it.
 struct Announcement {
     globals: Globals,
     installation: Installation,
     line: ReadyLine,
-    /// Bytes of its memory.
+    /// The size of the server's memory, in bytes.
     k: u64,
 }
 
@@ -235,9 +250,11 @@ impl Announcement {
         })
     }
 
-    /// Prints the ready line when the server is ready. If that takes long, first prints the reason,
-    /// so that scripts which start one server after the other can go on. Returns false if the
-    /// server stops before it is ready.
+    /// Waits until the server is ready, and then prints the ready line. Returns false if the server
+    /// stops first.
+    ///
+    /// If the wait is long, we first print a "not ready" line with the reason. Otherwise, a script
+    /// that waits for each server's first line before it starts the next server could hang forever.
     fn print(&self, ready: &ReadyWait) -> bool {
         let began = Instant::now();
         let mut deadline = Some(began + WAIT_FOR_OTHERS);
@@ -291,29 +308,35 @@ impl Announcement {
     }
 }
 
-/// Stores the new address of the server, and ends the wait for signals.
+/// Returns the callback for when the server has moved to another machine. It records the new
+/// address and wakes the main thread.
 fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved {
     let moved_to = Arc::clone(moved_to);
     let waker = signals.waker();
     OnMoved::new(move |address| {
-        // This is called again for each applied entry.
+        // The callback fires again for every log entry applied afterwards, so the address may
+        // already be set.
         let _ = moved_to.set(address.to_owned());
         waker.wake();
     })
 }
 
-/// Stores whether the server has seen its removal in its own log, and ends the wait for signals.
+/// Returns the callback for when the server has been removed from the cluster. It wakes the main
+/// thread, after recording whether the server saw the removal in its own Raft log (`true`) or was
+/// down at the time.
 fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved {
     let removed = Arc::clone(removed);
     let waker = signals.waker();
     OnRemoved::new(move |was_there| {
-        // This is called again for each list of servers.
+        // The callback fires again for every server list received afterwards, so the value may
+        // already be set.
         let _ = removed.set(was_there);
         waker.wake();
     })
 }
 
-/// Ends the wait for signals, so that the server restarts as the target of a move.
+/// Returns the callback for when the only server of another cluster wants to move to this process.
+/// It wakes the main thread, which restarts our server empty to receive that memory.
 fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited {
     let is_invited = Arc::clone(is_invited);
     let waker = signals.waker();
@@ -323,7 +346,8 @@ fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited 
     })
 }
 
-/// Ends the wait for signals, so that the server restarts with the new number of servers.
+/// Returns the callback for when a server has been added to or removed from the cluster. It wakes
+/// the main thread, which restarts our server with the new cluster size.
 fn on_grown(signals: &StopSignals) -> OnGrown {
     let waker = signals.waker();
     OnGrown::new(move || waker.wake())

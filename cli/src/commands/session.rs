@@ -1,4 +1,4 @@
-//! `mcomp session`: lists and ends sessions.
+//! `mcomp session`: lists the clients' sessions, or forcibly ends them.
 
 use mcomp_client::{Cluster, Options, Role};
 use mcomp_config::format_duration;

@@ -1,7 +1,7 @@
-//! `mcomp snapshot`: creates, lists, checks, exports and deletes snapshots.
+//! `mcomp snapshot`: creates, lists, verifies, exports and prunes snapshots.
 //!
-//! Only `create` and `prune --backup` need running servers. Commands with a path work without
-//! mcomp.cfg; with it, they check signatures.
+//! Only `create` and `prune --backup` need running servers. Subcommands that are given a file's
+//! path also work without mcomp.cfg, but then they can't check the file's signature.
 
 mod describe;
 pub(crate) mod origin;
@@ -34,10 +34,10 @@ use crate::globals::Globals;
 use crate::operations::SnapshotReply;
 use crate::output::{self, SignalCleanup, progress};
 
-/// Time after which `create` says why it waits for the backup.
+/// If `snapshot create` has run this long and is only waiting for the backup, it prints the
+/// backup's error, if there is one.
 const NOTE_AFTER: Duration = Duration::from_secs(5);
 
-/// Runs a subcommand.
 pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit> {
     let which = args.folder;
     match &args.command {
@@ -50,11 +50,14 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
     }
 }
 
-/// Returns the path of a file: `file` itself, or the file with this name in the snapshot folder.
+/// Resolves a snapshot argument to a path. An argument that contains a `/` is used as a path, and a
+/// bare name is looked up in the snapshot folder (or in the backup, with `--backup`).
 pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyhow::Result<PathBuf> {
-    // No other place can replace a file that was named.
+    // The user asked for this particular file, so we have nothing to fall back on. If the object
+    // store is down, keep retrying instead of failing fast.
     wait_for_object_store();
-    // With --backup, the path of a snapshot stands for its copy.
+    // With `--backup`, a path refers to that snapshot's copy in the backup, so we use only its file
+    // name.
     let file = match file.file_name() {
         Some(name) if which.backup => Path::new(name),
         _ => file,
@@ -88,7 +91,8 @@ fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Resu
     }
 }
 
-/// An error for a wrong path. It does not suggest `snapshot ls`, which lists another folder.
+/// Builds the error for a path that doesn't exist. It doesn't suggest `mcomp snapshot ls`, which
+/// would list the snapshot folder rather than the path's folder.
 fn not_found(path: &Path) -> CliError {
     let text = format!(
         "there is no file {}; only names without / refer to the snapshot folder",
@@ -97,7 +101,7 @@ fn not_found(path: &Path) -> CliError {
     CliError::new(Exit::NEGATIVE, "not_found", text)
 }
 
-/// Path of the snapshot folder or of the backup.
+/// Returns the configured path of the snapshot folder, or of the backup if `--backup` was given.
 fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
     let missing = || {
         let text = format!(
@@ -116,13 +120,15 @@ fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
     }
 }
 
-/// Returns `path`, which refers to the object store of `config` from now on.
+/// Points this process's `s3://` paths at the object store configured in `config`, and returns
+/// `path` unchanged.
 fn in_store_of<'a>(config: &Config, path: &'a Path) -> &'a Path {
     use_object_store(config);
     path
 }
 
-/// The snapshot folder or the backup, if it exists.
+/// Opens the snapshot folder, or the backup if `--backup` was given. Returns `None` if it doesn't
+/// exist.
 fn folder(config: &Config, which: FolderFlag) -> anyhow::Result<Option<Folder>> {
     match Folder::open(folder_path(config, which)?) {
         Ok(folder) => Ok(Some(if which.backup {
@@ -170,7 +176,8 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     Ok(Exit::DONE)
 }
 
-/// Prints the error of the master's backup. Returns whether there is one.
+/// Asks the master snapshot process whether copying to the backup is failing, and prints the error
+/// if so. Returns whether there was an error.
 fn note_backup_error(globals: &Globals, config: &Config) -> bool {
     if config.snapshot().backup.is_none() {
         return false;
@@ -186,7 +193,8 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
     !error.is_empty()
 }
 
-/// Warning about the blocks and the allocations that a new snapshot lacks, if there are any.
+/// Returns a warning if a new snapshot is incomplete, because it has poisoned (unreadable) blocks
+/// or lacks some allocations.
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
     let poisoned = poisoned_text(created.poisoned_blocks)
         .map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
@@ -194,7 +202,7 @@ pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
     warnings.reduce(|first, second| format!("{first}; {second}"))
 }
 
-/// Describes the poisoned blocks of a snapshot. `None` if there are none.
+/// Describes a snapshot's number of poisoned (unreadable) blocks. Returns `None` if there are none.
 pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
     (blocks > 0).then(|| {
         format!(
@@ -216,7 +224,8 @@ fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
     ))
 }
 
-/// Describes `count` missing allocations by the first of their names. `None` if there are none.
+/// Describes the `count` allocations that are missing from a snapshot because they changed while it
+/// was taken, listing the first few `names`. Returns `None` if `count` is zero.
 pub(crate) fn missing_text(names: &[impl ToString], count: usize) -> Option<String> {
     const MAX_SHOWN: usize = 20;
     let mut shown: Vec<String> = names
@@ -336,12 +345,13 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
     Ok(Exit::DONE)
 }
 
-/// Id of the cluster, from the first server that knows it.
+/// Asks each server in turn for the cluster's ID, and returns the first answer.
 pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
     (0..cluster.space().n()).find_map(|id| cluster.dedicated(id).ok()?.welcome().cluster_id())
 }
 
-/// Like [`known_cluster_id`], for the backup, which needs the id.
+/// Like [`known_cluster_id`], but fails if no server answers. We need the ID to tell which files in
+/// the backup belong to this cluster.
 fn cluster_id(config: &Config) -> anyhow::Result<u64> {
     let cluster = Cluster::connect(config)?;
     let unknown = || {
@@ -364,7 +374,8 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
     let mut broken = Vec::new();
     let mut unfinished = Vec::new();
     if let Some(folder) = folder(&config, which)? {
-        // Clusters with the same name may share a backup.
+        // Several clusters with the same name can share a backup, so we prune only the files with
+        // our cluster's ID.
         let folder = if which.backup {
             folder.owned_by(cluster_id(&config)?)
         } else {
@@ -409,7 +420,7 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
     Ok(Exit::DONE)
 }
 
-/// Reason why an entry is broken, with the name of the file.
+/// Formats a damaged snapshot's file name, followed by what is wrong with it.
 fn reason(entry: &SnapshotEntry) -> String {
     match &entry.state {
         SnapshotState::Broken(why) => format!("{}: {why}", entry.name),
@@ -431,8 +442,8 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
         return export_to_stdout(&chain, &mut bar);
     }
     let folder = folder_of(&args.out);
-    // Deletes unfinished files of killed exports. If that fails, the export itself reports the
-    // error.
+    // Delete partial files that killed exports have left behind. We ignore errors here, because the
+    // export itself will report an unusable folder.
     if let Ok(folder) = Folder::open(&folder) {
         let _ = folder.sweep();
     }
@@ -464,7 +475,8 @@ fn export_to_stdout(chain: &Chain, bar: &mut dyn FnMut(u64, u64)) -> anyhow::Res
     Ok(Exit::DONE)
 }
 
-/// Fails if an image on stdout makes no sense.
+/// Refuses to export a binary memory image to stdout if that is a terminal, or if `--json` needs
+/// stdout too.
 fn check_target(to_stdout: bool, globals: &Globals) -> Result<(), CliError> {
     if to_stdout && globals.json {
         return Err(CliError::usage(
@@ -479,7 +491,7 @@ fn check_target(to_stdout: bool, globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Folder of the image.
+/// Returns the folder that contains the output file.
 fn folder_of(out: &Path) -> PathBuf {
     match out.parent() {
         Some(parent) if parent != Path::new("") => parent.to_owned(),

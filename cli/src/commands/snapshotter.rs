@@ -1,5 +1,5 @@
-//! `mcomp snapshotter`: runs a snapshot process until a signal arrives, or until its server has
-//! left the machine.
+//! `mcomp snapshotter`: runs a server's snapshot process until it is stopped by a signal, or until
+//! that server is removed or moves to another machine.
 
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;

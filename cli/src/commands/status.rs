@@ -1,4 +1,5 @@
-//! `mcomp status`: status of every server and snapshot process, also of those that do not reply.
+//! `mcomp status`: prints a row for every server and snapshot process, including those that don't
+//! reply.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use crate::globals::Globals;
 use crate::hint;
 use crate::output;
 
-/// Time after the start of a server in which it joins the others and they elect a leader, in
-/// milliseconds.
+/// The grace period after a server starts, in milliseconds. The servers need this long to connect
+/// and elect a leader, so being down during it doesn't count as a failure.
 const START_MS: u64 = 5000;
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
@@ -33,8 +34,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(exit(&status))
 }
 
-/// Success if every server replied, and the cluster is not down. If all missing replies are
-/// rejections of the secret or certificate, the servers run, and the exit code is "not permitted".
+/// Chooses the exit code: success if every server replied and the cluster is neither down nor
+/// missing memory. If the only failures are rejections of our secret or certificate, the servers
+/// are running, so we report "not permitted" rather than "unavailable".
 fn exit(status: &ClusterStatus) -> Exit {
     let missing: Vec<&NoStatus> = status
         .servers
@@ -69,7 +71,7 @@ fn exit(status: &ClusterStatus) -> Exit {
     }
 }
 
-/// Command that starts the cluster, if no server replies.
+/// If no server replied, returns a hint such as the command that starts the cluster.
 fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<String> {
     let errors = status
         .servers

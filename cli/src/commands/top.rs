@@ -1,4 +1,5 @@
-//! `mcomp top`: the live picture of the cluster in a terminal.
+//! `mcomp top`: shows a live view of the cluster in the terminal. Without a terminal, or with
+//! `--json`, it prints a single frame.
 
 mod line;
 mod screen;
@@ -21,7 +22,8 @@ use crate::globals::Globals;
 use crate::output;
 use screen::Screen;
 
-/// Time for which rates are measured before a single picture.
+/// When printing a single frame, we first observe the cluster for this long to measure the request
+/// rates.
 const MEASURING: Duration = Duration::from_secs(1);
 
 enum TopEvent {
@@ -52,7 +54,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Draws until a key or a signal ends it.
+/// Runs the interactive view, redrawing on every update until the user quits or a signal arrives.
 fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
@@ -82,7 +84,8 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
             Ok(TopEvent::Suspend) => {
                 drop(terminal);
                 io::stdout().flush()?;
-                // A terminal in raw mode sends no signal. The call returns when the job continues.
+                // In raw mode, the terminal doesn't turn Ctrl-Z into a signal, so we send SIGTSTP
+                // ourselves. The call returns when the job is resumed.
                 kill_current_process_group(Signal::TSTP)?;
                 terminal = take_terminal()?;
             }
@@ -91,14 +94,16 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     }
 }
 
-/// The whole terminal. The drop restores its screen and its mode.
+/// Switches the terminal to raw mode and the alternate screen, and hides the cursor. Dropping the
+/// result undoes all three.
 fn take_terminal() -> io::Result<impl Write> {
     Ok(HideCursor::from(
         io::stdout().into_raw_mode()?.into_alternate_screen()?,
     ))
 }
 
-/// Waits for keys. The parser of termion is not used, because it panics at some escape sequences.
+/// Blocks until keys are pressed, and translates them into an event. We parse them ourselves,
+/// because termion's parser panics on some escape sequences.
 fn read_keys() -> TopEvent {
     const CTRL_C: u8 = 3;
     const CTRL_Z: u8 = 0x1a;
@@ -106,7 +111,8 @@ fn read_keys() -> TopEvent {
     let mut buffer = [0; 256];
     let mut keys = match io::stdin().read(&mut buffer) {
         Ok(0) | Err(_) => return TopEvent::Quit,
-        // Alone it is the key; otherwise it begins the sequence of another key.
+        // A lone escape byte is the Esc key. If more bytes follow, it starts the escape sequence of
+        // another key.
         Ok(1) if buffer[0] == ESCAPE => return TopEvent::Quit,
         Ok(len) => &buffer[..len],
     };
@@ -124,10 +130,11 @@ fn read_keys() -> TopEvent {
     }
 }
 
-/// Overwrites each cell of the terminal. It is not cleared first, because that flickers.
+/// Draws a frame by overwriting every cell of the terminal. Clearing the screen first would cause
+/// flicker.
 fn draw(terminal: &mut impl Write, screen: &Screen<'_>) -> io::Result<()> {
     let (width, height) = match termion::terminal_size()? {
-        // Serial lines and some containers do not know their size.
+        // Serial consoles and some containers report a terminal size of zero.
         (0, _) | (_, 0) => (80, 24),
         size => size,
     };
@@ -141,7 +148,8 @@ fn draw(terminal: &mut impl Write, screen: &Screen<'_>) -> io::Result<()> {
     terminal.flush()
 }
 
-/// Sends the events of a blocking source from a thread of its own.
+/// Spawns a thread that calls the blocking function `next` in a loop, and sends each resulting
+/// event to the main loop.
 fn forward(
     sender: &SyncSender<TopEvent>,
     mut next: impl FnMut() -> TopEvent + Send + 'static,

@@ -1,5 +1,5 @@
-//! `mcomp watch`: prints the words of a range that change. It fails when the allocation of a name
-//! ends.
+//! `mcomp watch`: monitors a range of memory, and prints each 8-byte word that changes. If the
+//! range was given by an allocation's name, the command fails when that allocation is freed.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::globals::Globals;
 use crate::output;
 use crate::position::Position;
 
-/// Maximum length of the range, which is read again and again.
+/// The largest range that can be watched. We limit it because every poll rereads the whole range.
 const MAX_LEN: u64 = 16 << 20;
 
 pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
@@ -27,7 +27,8 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
         let text = format!("cannot watch {len} bytes: LEN must be from 1 to {MAX_LEN}");
         return Err(CliError::usage(text).into());
     }
-    // Rejects an unaligned address before the first message.
+    // This wait returns immediately. We only call it to reject an unaligned address before we print
+    // "watching".
     memory.wait(offset, 0, Duration::ZERO)?;
     let mut before = read_words(&memory, offset, len)?;
     let first = Position::of(&place);

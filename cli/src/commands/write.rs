@@ -1,4 +1,4 @@
-//! `mcomp write`: copies bytes of the command line, a file or stdin to the memory.
+//! `mcomp write`: copies bytes from the command line, a file or stdin into the cluster's memory.
 
 use std::fs::File;
 use std::io::{self, BufRead, Read, StdinLock};
@@ -19,15 +19,17 @@ use crate::globals::Globals;
 use crate::output::{self, progress};
 use crate::position::Position;
 
-/// Bytes of a source of unknown length that are read before the first write. If the source is
-/// shorter and does not fit, nothing is written.
+/// How much we buffer from an input of unknown length, such as a pipe, before writing anything. If
+/// the input overflows the target within this many bytes, we fail without having changed the
+/// memory.
 const LOOK_AHEAD: u64 = 4 << 20;
 
 pub(crate) fn run(globals: &Globals, args: WriteArgs) -> anyhow::Result<Exit> {
     store(globals, &args.addr, args.source.into_source(), None)
 }
 
-/// Writes a source to a place; of a file, only the first `part` bytes if given.
+/// Writes the bytes of `source` to the memory at `place`. If the source is a file, `part`
+/// optionally limits the write to that many bytes from its start.
 pub(crate) fn store(
     globals: &Globals,
     place: &AddressArg,
@@ -78,7 +80,8 @@ fn from_file(
         return Err(CliError::usage(text).into());
     }
     let len = part.unwrap_or(metadata.len());
-    // Files in /proc have content although their length is 0, so empty files are read like pipes.
+    // Files in /proc report a length of 0 although they have contents, so we stream apparently
+    // empty files just like pipes.
     if part.is_none() && (!metadata.is_file() || len == 0) {
         return from_stream(globals, target, file, &name);
     }
@@ -97,17 +100,19 @@ fn from_file(
     Ok(written)
 }
 
-/// Number of unread bytes of stdin, if it is a file.
+/// Returns the number of unread bytes on stdin, or `None` if stdin isn't a regular file.
 fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
     let file = fstat(&stdin)
         .ok()
         .filter(|facts| FileType::from_raw_mode(facts.st_mode).is_file())?;
-    // In a REPL, the buffer may contain bytes after the command line.
+    // Include the bytes in stdin's buffer, because the REPL may have read ahead past the command
+    // line.
     let buffered = stdin.fill_buf().ok()?.len() as u64;
     Some(buffered + (file.st_size as u64).saturating_sub(tell(&stdin).ok()?))
 }
 
-/// Writes all bytes of `reader`.
+/// Writes everything from `reader`, whose length isn't known in advance, to `target`. Returns the
+/// number of bytes written.
 fn from_stream(
     globals: &Globals,
     target: &OpenPlace,
@@ -140,8 +145,8 @@ fn from_stream(
     Ok(written)
 }
 
-/// Writes up to `len` bytes. If a signal interrupts the write, the message contains the number of
-/// written bytes.
+/// Copies up to `len` bytes from `reader` to `target`. If a signal interrupts the copy, the process
+/// exits with a message that says how many bytes were written.
 fn copy_guarded(
     globals: &Globals,
     target: &OpenPlace,
@@ -150,7 +155,7 @@ fn copy_guarded(
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<u64> {
     let first = Position::of(target);
-    // Relaxed: the counter orders no other memory.
+    // Relaxed ordering is enough, because the counter doesn't guard any other data.
     let written = Arc::new(AtomicU64::new(0));
     let interrupted_at = Arc::clone(&written);
     let _guard = InterruptGuard::new(globals, move || {
@@ -175,16 +180,16 @@ fn interrupted(first: &Position, written: u64) -> String {
     )
 }
 
-/// Returns whether `reader` has no more bytes. An error counts as the end, because all requested
-/// bytes were read.
+/// Returns whether `reader` is exhausted. We treat a read error as the end, because the caller
+/// already has all the bytes that it needs.
 fn is_at_end(reader: &mut impl Read) -> bool {
     reader.take(1).read_to_end(&mut Vec::new()).unwrap_or(0) == 0
 }
 
-/// A reader that returns no bytes after its first end.
+/// Wraps a reader so that it keeps returning EOF after the first time.
 ///
 /// On a terminal, Ctrl-D ends only one read, and the next read waits for more input. Without this
-/// wrapper, a read after the end, which checks that nothing follows, would need another Ctrl-D.
+/// wrapper, our final check for trailing bytes would make the user press Ctrl-D a second time.
 #[derive(Debug)]
 pub(super) struct UntilEnd<R> {
     reader: R,

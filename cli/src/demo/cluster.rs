@@ -1,4 +1,5 @@
-//! The temporary cluster: child processes, and a client.
+//! Starts and stops the demo's temporary cluster, whose servers and snapshot processes are our
+//! child processes.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,28 +16,30 @@ use crate::up::{
     Events, Launch, LaunchError, Messages, Role, Supervisor, SupervisorEvent, signal_name,
 };
 
-/// Time limit for the start of the processes.
+/// How long we wait for the child processes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Number of attempts with other ports if another program takes one.
+/// How many times we try to start the cluster, with new ports each time, if another program grabs
+/// one of our ports.
 const PORT_TRIES: u32 = 5;
 
-/// Prefix of the variables that configure mcomp. Except for that of the log, they must not affect
-/// the demo.
+/// The prefix of the environment variables that configure mcomp. We hide them from the demo's child
+/// processes, except for `MCOMP_LOG`.
 const OUR_VARIABLES: &str = "MCOMP_";
 const LOG_VARIABLE: &str = "MCOMP_LOG";
 
-/// State shared by all clusters of a demo.
+/// The state shared by the demo's two clusters, the one before the restore and the one after it.
 #[derive(Debug)]
 pub(super) struct DemoContext<'e> {
     pub(super) scratch: &'e Scratch,
     events: &'e Events,
     program: PathBuf,
-    /// Lines that the processes wrote to stderr.
+    /// The lines that the child processes have written to stderr.
     messages: Arc<Mutex<Vec<String>>>,
 }
 
-/// A running cluster. Dropping it kills the processes; the memory stays.
+/// A running demo cluster and a client for it. Dropping this kills the processes, but leaves their
+/// memory in /dev/shm.
 #[derive(Debug)]
 pub(super) struct DemoCluster<'e> {
     pub(super) config: Config,
@@ -59,8 +62,8 @@ impl<'e> DemoContext<'e> {
         })
     }
 
-    /// Starts `n` servers with `k_bytes` each, and their snapshot processes. Call this from the
-    /// main thread.
+    /// Starts `n` servers with `k_bytes` of memory each, and their snapshot processes. Must be
+    /// called from the main thread, because the children die with the thread that started them.
     pub(super) fn start(&self, n: u32, k_bytes: u64) -> anyhow::Result<DemoCluster<'e>> {
         let mut tries = 1;
         loop {
@@ -85,7 +88,8 @@ impl<'e> DemoContext<'e> {
         }
     }
 
-    /// The command `mcomp demo` for a child that uses the cluster of `config`.
+    /// Builds an `mcomp demo` command for a child process that uses the cluster described by
+    /// `config`.
     pub(super) fn child_command(&self, config: &Config) -> Command {
         self.launch(config).child_command(&["demo"])
     }
@@ -98,7 +102,7 @@ impl<'e> DemoContext<'e> {
         }
     }
 
-    /// Lines that the processes have written to stderr.
+    /// Returns the lines that the child processes have written to stderr.
     pub(super) fn messages(&self) -> Vec<String> {
         self.messages
             .lock()
@@ -124,8 +128,8 @@ impl<'e> DemoContext<'e> {
     }
 }
 
-/// Returns whether another attempt may help. The name of the cluster is new, so only a port can be
-/// in use.
+/// Whether a child failed to start because its port was taken. It only tells us that something was
+/// busy, but that can't be the segment, since the cluster's name is new.
 fn is_taken_port(error: &LaunchError) -> bool {
     error.exit_code_of_child() == Some(Exit::TRY_AGAIN.code())
 }
@@ -139,15 +143,15 @@ fn interrupted(signal: i32) -> CliError {
 }
 
 impl DemoCluster<'_> {
-    /// Number of running processes.
+    /// Returns the number of running child processes.
     pub(super) fn processes(&self) -> usize {
         self.supervisor.running().count()
     }
 
-    /// Waits. Fails if a process dies or a signal arrives during the wait.
+    /// Sleeps for `pause`. Fails early if a child process dies or a signal arrives.
     pub(super) fn pause(&mut self, pause: Duration) -> Result<(), CliError> {
         match self.supervisor.next_before(Instant::now() + pause) {
-            // The demo has no control socket.
+            // The demo has no control socket, so control events never actually occur.
             None | Some(SupervisorEvent::Control(_)) => Ok(()),
             Some(SupervisorEvent::Exited(exit)) => Err(CliError::new(
                 Exit::UNAVAILABLE,
@@ -158,10 +162,10 @@ impl DemoCluster<'_> {
         }
     }
 
-    /// Stops all processes, and returns their number.
+    /// Stops all child processes, and returns how many there were.
     pub(super) fn stop(mut self) -> usize {
         let processes = self.processes();
-        // The client disconnects first, so that no server waits for it.
+        // Disconnect the client first, so that the servers don't wait for it while shutting down.
         drop(self.cluster);
         self.supervisor.stop();
         processes

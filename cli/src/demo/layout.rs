@@ -1,43 +1,46 @@
-//! Addresses of the data of the demo.
+//! Where the demo stores its data in the cluster's address space. Each of the three servers
+//! contributes k bytes.
 //!
 //! ```text
 //! 0       64 KiB                                                3k - 64 KiB    3k
 //! | counters | the file, on all three servers     | unused           | counters |
 //! ```
 
-/// Number of servers before and after the restore.
+/// The number of servers in the demo's first cluster, and in the second cluster that it restores
+/// the snapshot to.
 pub(super) const SERVERS_BEFORE: u32 = 3;
 pub(super) const SERVERS_AFTER: u32 = 2;
 
-/// Number of counters that a writer increments, one after the other.
+/// The number of counters that each writer thread increments in sequence.
 pub(super) const COUNTERS: usize = 4;
 
 const BLOCK_BYTES: u64 = 4096;
-/// Space for counters at each end of the memory.
+/// The space reserved for counters at each end of the address space.
 const ROOM_BYTES: u64 = 64 << 10;
 const K_MIN_BYTES: u64 = 1 << 20;
 
-/// Sizes and addresses.
+/// The memory sizes and addresses that the demo uses.
 ///
-/// - The file and the counters do not overlap, and are inside the memory.
-/// - Consecutive counters lie on different servers.
-/// - `k_after_bytes` is larger than `k_bytes`, and two of it can hold three of `k_bytes`.
+/// - The stored file and the counters lie inside the address space and don't overlap.
+/// - Consecutive counters are on different servers.
+/// - The second cluster's two servers have at least as much memory in total as the first cluster's
+///   three.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout {
-    /// Memory of each of three servers.
+    /// Memory per server in the first cluster, which has three servers.
     pub(super) k_bytes: u64,
-    /// Memory of each of two servers after the restore.
+    /// Memory per server in the second cluster, which has two servers.
     pub(super) k_after_bytes: u64,
-    /// First address of the file.
+    /// The address at which the demo stores the file.
     pub(super) file_addr: u64,
-    /// Size of the file.
     pub(super) file_bytes: u64,
-    /// Addresses of the counters, in the order in which a writer increments them.
+    /// The counters' addresses, in the order in which a writer increments them.
     pub(super) counters: [u64; COUNTERS],
 }
 
 impl Layout {
-    /// The layout for a file of this size. The file fills about 2.4 servers.
+    /// Computes the layout for a file of the given size. We size the servers so that the file fills
+    /// about 2.4 of the three.
     pub(super) fn of(file_bytes: u64) -> Layout {
         let k_bytes = (file_bytes * 5)
             .div_ceil(12)
@@ -55,7 +58,7 @@ impl Layout {
         }
     }
 
-    /// Number of bytes of the file on each of the first servers.
+    /// Returns how many bytes of the file each server of the first cluster stores, by server ID.
     pub(super) fn shares(&self) -> impl Iterator<Item = (u32, u64)> {
         let start = self.file_addr;
         let end = self.file_addr + self.file_bytes;
@@ -66,9 +69,9 @@ impl Layout {
         })
     }
 
-    /// Space needed in /dev/shm: three segments, each with k bytes of memory, up to as many shadow
-    /// pages during a snapshot, the block table (64 bytes for each block), and some pages around
-    /// it.
+    /// Estimates the space that the demo needs in /dev/shm. Each of the three segments has
+    /// `k_bytes` of memory, a block table (64 bytes per block) and a few header pages. During a
+    /// snapshot, copy-on-write can take up to another `k_bytes` per segment.
     pub(super) fn shared_memory_bytes(&self) -> u64 {
         let segment = 2 * self.k_bytes + self.k_bytes / 64 + (1 << 20);
         u64::from(SERVERS_BEFORE) * segment

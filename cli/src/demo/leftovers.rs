@@ -1,7 +1,8 @@
-//! Removes the segments and folders of killed demos of the same user.
+//! Cleans up the segments and folders that this user's earlier demos left behind when they were
+//! killed.
 //!
-//! The names contain the process id of the demo. They are removed only if no process has this id,
-//! and if no process serves the segment.
+//! Their names contain the demo's PID. We remove them only if no process with that PID exists, and
+//! we never remove a segment that a server is still using.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,18 +12,19 @@ use std::path::{Path, PathBuf};
 use mcomp_shm::PurgeOutcome;
 use rustix::process::{Pid, geteuid, test_kill_process};
 
-/// Folder of the segments, and the prefix of their names.
+/// The folder that contains the shared memory segments, and the prefix of their file names.
 const SEGMENTS: &str = "/dev/shm";
 const SEGMENT_PREFIX: &str = "mcomp.";
 
-/// Number of removed segments, and removed folders.
+/// What the cleanup removed: the number of segments, and the paths of the folders.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct RemovedLeftovers {
     pub(super) segments: usize,
     pub(super) folders: Vec<PathBuf>,
 }
 
-/// Removes the leftovers. Errors are ignored, because they do not affect this demo.
+/// Removes the segments of killed demos, and their folders in `temporary`. Errors are ignored,
+/// because leftovers don't affect this demo.
 pub(super) fn remove(temporary: &Path) -> RemovedLeftovers {
     let mut removed = RemovedLeftovers::default();
     for cluster in dead_clusters() {
@@ -44,7 +46,7 @@ pub(super) fn remove(temporary: &Path) -> RemovedLeftovers {
     removed
 }
 
-/// Clusters of dead demos that have segments.
+/// Returns the names of demo clusters that still have segments although their demo process is gone.
 fn dead_clusters() -> BTreeSet<String> {
     let cluster = |name: &String| {
         let (cluster, _id) = name.strip_prefix(SEGMENT_PREFIX)?.rsplit_once('.')?;
@@ -56,7 +58,8 @@ fn dead_clusters() -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns whether a name has the form `demo-<process id>-<8 digits>`, and no process has this id.
+/// Whether a cluster name has the form `demo-<PID>-<8 hex digits>`, and no process with that PID
+/// exists.
 fn is_dead_demo(cluster: &str) -> bool {
     let parts = cluster
         .strip_prefix("demo-")
@@ -65,7 +68,8 @@ fn is_dead_demo(cluster: &str) -> bool {
         return false;
     };
     let is_random = random.len() == 8 && random.chars().all(|c| c.is_ascii_hexdigit());
-    // A sign or a leading zero shows that the name is not from a demo.
+    // Accept the PID only in canonical form. A demo never writes it with a plus sign or leading
+    // zeros.
     let pid = pid
         .parse()
         .ok()
@@ -74,7 +78,7 @@ fn is_dead_demo(cluster: &str) -> bool {
     is_random && pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH))
 }
 
-/// Returns whether a path is a folder of this user, and not a link.
+/// Whether `path` is a real folder (not a symlink) that belongs to the current user.
 fn is_own_folder(path: &Path) -> bool {
     path.symlink_metadata()
         .is_ok_and(|facts| facts.is_dir() && facts.uid() == geteuid().as_raw())

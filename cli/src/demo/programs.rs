@@ -1,9 +1,9 @@
-//! Two programs that share an array through pointers, each with a pager of its own as on two
-//! machines.
+//! The demo's mapping step, in which two programs share an array through ordinary pointers. Each
+//! program has its own pager, as if they ran on different machines.
 //!
-//! Each program stores squares in one half of the array, meets the other one at a barrier, and sums
-//! the other half. The programs are children that run `mcomp demo --program`. Their pagers are
-//! threads of the demo, so they end with it.
+//! Each program fills one half of the array with squares, waits for the other program at a barrier,
+//! and then sums the other half. The programs are child processes that run `mcomp demo --program`.
+//! Their pagers are threads in the demo process, so they can't outlive it.
 
 use std::ops::Range;
 use std::process::{Child, Command, Stdio};
@@ -18,23 +18,24 @@ use super::writers::wrong;
 use crate::exit::{CliError, Exit};
 use crate::output;
 
-/// Number of programs.
+/// The number of child programs that share the array.
 pub(super) const PROGRAMS: usize = 2;
-/// Numbers that each program stores.
+/// How many numbers each program stores in its half of the array.
 pub(super) const NUMBERS_EACH: usize = 32 << 10;
-/// Index of the first number. The barrier has the first block for itself.
+/// The array index of the first number. The first 4 KiB block is reserved for the barrier.
 const FIRST: usize = 512;
 const NAME: &str = "squares";
-/// Time limit of each wait of a program.
+/// Timeout for each wait in a child program, such as the one at the barrier.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether programs can use a pager. Otherwise they map the memory of the servers in place.
+/// Whether the child programs can use pagers, which requires userfaultfd. If not, they map the
+/// servers' segments directly.
 pub(super) fn can_use_pagers() -> bool {
     available_userfault().is_ok()
 }
 
-/// Runs the programs, and returns their checked sums. `command` makes a command `mcomp demo`. Call
-/// this from the main thread.
+/// Runs the child programs, checks the sums that they print, and returns those sums. `command`
+/// builds the `mcomp demo` command for one child. Must be called from the main thread.
 pub(super) fn run_all(
     config: &Config,
     cluster: &Cluster,
@@ -61,7 +62,7 @@ pub(super) fn run_all(
         let children: Vec<_> = (0..PROGRAMS)
             .map(|program| spawn(command(), program))
             .collect();
-        // Each child is waited for, also after the failure of another one.
+        // Collect in two steps, so that we wait for every child even if an earlier one has failed.
         let sums: Vec<_> = children.into_iter().map(|child| sum_of(child?)).collect();
         sums.into_iter().collect::<Result<Vec<u64>, CliError>>()
     })?;
@@ -77,7 +78,8 @@ pub(super) fn run_all(
     Ok(sums)
 }
 
-/// Runs one program, and prints its sum.
+/// The main function of a child program: fills its half of the shared array, waits for the other
+/// program, and prints the sum of the other half.
 pub(super) fn run_one(config: &Config, program: usize) -> anyhow::Result<Exit> {
     let array = client(config, program)?.open(NAME)?;
     let mapping = array.map_range(0, array.size())?;
@@ -94,7 +96,8 @@ pub(super) fn run_one(config: &Config, program: usize) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Indices of the numbers that a program stores. The first program follows the last one.
+/// Returns the array indices that a program fills. `program` wraps around, so `program + 1` always
+/// gives the other program's half.
 fn half(program: usize) -> Range<usize> {
     let start = FIRST + program % PROGRAMS * NUMBERS_EACH;
     start..start + NUMBERS_EACH
@@ -138,7 +141,7 @@ fn spawn(mut command: Command, program: usize) -> Result<Child, CliError> {
         .map_err(|error| CliError::io("start a program", &error))
 }
 
-/// Waits for a program, and returns the sum that it has printed.
+/// Waits for a child program to exit, and returns the sum that it printed.
 fn sum_of(child: Child) -> Result<u64, CliError> {
     let ended = child
         .wait_with_output()
@@ -156,7 +159,7 @@ fn sum_of(child: Child) -> Result<u64, CliError> {
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Ends the threads of the pagers when it is dropped.
+/// A guard that stops the pager threads when it is dropped.
 struct StopPagers<'a>(&'a [MachinePager]);
 
 impl Drop for StopPagers<'_> {

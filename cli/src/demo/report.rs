@@ -1,4 +1,4 @@
-//! Output of the demo: one line for each step, or one JSON object at the end.
+//! Prints the demo's results: a line after each step or, with `--json`, a single object at the end.
 
 use std::time::{Duration, Instant};
 
@@ -7,19 +7,19 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// Result of a step.
+/// What a successful demo step reports.
 #[derive(Debug)]
 pub(super) struct StepResult {
-    /// One line of text.
+    /// A one-line summary.
     pub(super) text: String,
-    /// Further lines.
+    /// Additional lines, printed below the summary.
     pub(super) details: Vec<String>,
-    /// Numbers as a JSON object.
+    /// The step's numbers, as a JSON object for `--json`.
     pub(super) figures: Value,
 }
 
 impl StepResult {
-    /// A result without details.
+    /// Creates a result that has only a summary line.
     pub(super) fn new(text: String, figures: Value) -> StepResult {
         StepResult {
             text,
@@ -29,7 +29,7 @@ impl StepResult {
     }
 }
 
-/// Results of the steps so far.
+/// Times the demo's steps and collects their results.
 #[derive(Debug)]
 pub(super) struct DemoReport {
     json: bool,
@@ -46,7 +46,7 @@ impl DemoReport {
         }
     }
 
-    /// Runs a step and prints its result. An error names the step.
+    /// Runs a demo step and prints its result. If it fails, the step's name is added to the error.
     pub(super) fn step(
         &mut self,
         name: &'static str,
@@ -64,7 +64,7 @@ impl DemoReport {
         Ok(())
     }
 
-    /// Prints the end of a successful demo.
+    /// Prints the final line after all steps have succeeded, or the whole report with `--json`.
     pub(super) fn finish(self) -> anyhow::Result<()> {
         let took = self.began.elapsed();
         if self.json {

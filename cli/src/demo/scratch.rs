@@ -1,5 +1,5 @@
-//! The temporary folder of the demo, with its configuration and secret. Dropping [`Scratch`]
-//! removes the folder and the memory.
+//! The demo's temporary folder, which contains the cluster's configuration and secret. Dropping
+//! [`Scratch`] deletes the folder and the cluster's memory.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder};
@@ -14,12 +14,12 @@ use mcomp_shm::PurgeResult;
 use crate::exit::CliError;
 use crate::secret_file;
 
-/// Prefix of the folder's name; the name of the cluster follows.
+/// The temporary folder's name is this prefix followed by the cluster's name.
 pub(super) const FOLDER_PREFIX: &str = "mcomp-";
-/// Default folder of the metadata.
+/// The subfolder in which servers store their metadata by default.
 const METADATA: &str = "metadata";
 
-/// Folder and name of the cluster. No other process uses them.
+/// The demo's temporary folder and cluster name, both unique to this process.
 #[derive(Debug)]
 pub(super) struct Scratch {
     folder: PathBuf,
@@ -27,11 +27,13 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Creates the folder, which only its owner can open, and the secret in it.
+    /// Creates the temporary folder, accessible only to its owner, and generates the cluster's
+    /// secret in it.
     pub(super) fn create() -> anyhow::Result<Scratch> {
         let cluster = format!("demo-{}-{:08x}", std::process::id(), fastrand::u32(..));
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{cluster}"));
-        // `create` fails if the path exists, even as a link of another user.
+        // `create` fails if the path already exists, so another user can't redirect us with a
+        // planted symlink.
         let made = DirBuilder::new().mode(0o700).create(&folder);
         made.map_err(|error| {
             CliError::io(
@@ -44,7 +46,7 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Writes the configuration of `n` servers on free ports.
+    /// Writes an mcomp.cfg for `n` servers on free ports, and returns the parsed configuration.
     pub(super) fn configure(&self, n: u32, k_bytes: u64) -> Result<Config, CliError> {
         let ports = free_ports(2 * n as usize)
             .map_err(|error| CliError::io("find free ports on 127.0.0.1", &error))?;
@@ -52,17 +54,17 @@ impl Scratch {
         let path = self.folder.join("mcomp.cfg");
         fs::write(&path, &text)
             .map_err(|error| CliError::io(format_args!("write {}", path.display()), &error))?;
-        // `MCOMP_*` variables are ignored, because they belong to another cluster.
+        // We don't apply the `MCOMP_*` environment variables, because the user set them for some
+        // other cluster.
         Ok(Config::parse(&text, &path, &Overrides::default())
             .expect("the configuration of the demo is valid"))
     }
 
-    /// Path of the folder.
     pub(super) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Removes the memory and the metadata.
+    /// Deletes the demo cluster's segments and metadata, but keeps the rest of its folder.
     pub(super) fn purge(&self) -> anyhow::Result<Vec<PurgeResult>> {
         let metadata = self.folder.join(METADATA);
         if metadata.exists() {
@@ -72,12 +74,12 @@ impl Scratch {
         Ok(mcomp_shm::purge(&self.cluster)?)
     }
 
-    /// Number of segments.
+    /// Returns how many of the demo cluster's segments exist in /dev/shm.
     pub(super) fn segments(&self) -> anyhow::Result<usize> {
         Ok(mcomp_shm::list(&self.cluster)?.len())
     }
 
-    /// Removes the folder and its files.
+    /// Deletes the temporary folder and everything in it.
     pub(super) fn remove_folder(&self) -> Result<(), CliError> {
         fs::remove_dir_all(&self.folder)
             .map_err(|error| CliError::io(format_args!("remove {}", self.folder.display()), &error))
@@ -86,15 +88,15 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // After a successful demo, everything is removed already. After a failure, its own error
-        // matters more.
+        // Ignore errors. A successful demo has already removed everything, and after a failure the
+        // original error matters more.
         let _ = mcomp_shm::purge(&self.cluster);
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
-/// Returns different free ports. Another process may take one before its server starts; the demo
-/// then tries other ports.
+/// Finds `count` distinct free ports. Another process could grab one before our server binds it, in
+/// which case the demo retries with new ports.
 fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let held: Vec<TcpListener> = (0..count).map(bind).collect::<io::Result<_>>()?;

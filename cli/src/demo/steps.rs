@@ -1,4 +1,4 @@
-//! Steps of the demo, in order. Each checks its own result.
+//! The steps of the demo, in order. Each step checks its own result.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -19,31 +19,33 @@ use super::report::{DemoReport, StepResult};
 use super::writers::{Counts, WRITERS, Writers, check_instant, read_counts, wrong};
 use crate::exit::{CliError, Exit};
 
-/// Duration of the writes before and after the snapshot.
+/// How long the writer threads run before the snapshot, and again after it.
 const WRITING: Duration = Duration::from_millis(300);
 
-/// Bytes of the file that are compared at once.
+/// How many bytes of the stored file we compare at a time.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Input of all steps.
+/// The inputs that all demo steps share.
 #[derive(Debug)]
 pub(super) struct DemoSteps<'c, 'e> {
     context: &'c DemoContext<'e>,
-    /// This executable. The open file stays the same even if the path gets a new one.
+    /// Our own executable, which serves as the demo's sample data. We keep it open, so that its
+    /// contents stay the same even if a new version is installed meanwhile.
     file: File,
     layout: Layout,
 }
 
-/// The snapshot of the demo.
+/// The snapshot that the demo took, and what we need to check it after the restore.
 struct TakenSnapshot {
     path: PathBuf,
-    /// Counters before and after the snapshot.
+    /// The counter values just before and just after the snapshot. The restored values must lie in
+    /// between.
     before: Counts,
     after: Counts,
 }
 
 impl<'c, 'e> DemoSteps<'c, 'e> {
-    /// Opens the file, and fails if /dev/shm has too little space.
+    /// Opens our own executable as the sample data. Fails if /dev/shm is too small to store it.
     pub(super) fn new(context: &'c DemoContext<'e>) -> anyhow::Result<DemoSteps<'c, 'e>> {
         let path = crate::arguments::executable()
             .map_err(|error| CliError::io("find this executable", &error))?;
@@ -59,8 +61,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         })
     }
 
-    /// Runs all steps. Call this from the main thread, because the processes die with the thread
-    /// that started them.
+    /// Runs all demo steps. Must be called from the main thread, because child processes die with
+    /// the thread that started them.
     pub(super) fn run(&self, report: &mut DemoReport) -> anyhow::Result<()> {
         let mut first = None;
         self.step(report, "start", || self.start(&mut first))?;
@@ -326,8 +328,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         ))
     }
 
-    /// Compares the stored file with the original. Returns the CRC-32 of the original, which must
-    /// be equal to the one that the servers compute.
+    /// Reads the file back from the cluster and compares it with the original. Also checks that the
+    /// servers compute the same CRC-32 as we do, and returns that checksum.
     fn compare_file(&self, cluster: &Cluster) -> anyhow::Result<u32> {
         let Layout {
             file_addr,
@@ -362,7 +364,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         }
     }
 
-    /// Removes the memory. Returns the paths of the segments, and their size.
+    /// Deletes the stopped cluster's memory and metadata. Returns the paths of the deleted segments
+    /// and their total size.
     fn purge(&self) -> anyhow::Result<(Vec<String>, u64)> {
         let purged = self.context.scratch.purge()?;
         if let Some(kept) = purged
@@ -384,8 +387,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
     }
 }
 
-/// Fails unless each counter is equal to the number of rounds of the stopped writers. Returns the
-/// sum of the counters.
+/// Checks that no increment was lost: after the writers have stopped, every counter must equal
+/// their total number of `rounds`. Returns the sum of the counters.
 fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Result<u64> {
     let counts = read_counts(cluster, &layout.counters)?;
     if counts.iter().all(|count| *count == rounds) {
@@ -398,7 +401,8 @@ fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Re
     }
 }
 
-/// Fails unless the counters of the snapshot are between those before and after it.
+/// Checks that each restored counter lies between its values just before and just after the
+/// snapshot.
 fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError> {
     let TakenSnapshot { before, after, .. } = taken;
     let is_between = |i: usize| (before[i]..=after[i]).contains(&counts[i]);
@@ -419,7 +423,7 @@ fn check_free_memory(layout: &Layout) -> Result<(), CliError> {
         .map_err(|error| CliError::io("examine /dev/shm", &error.into()))?;
     let needed = layout.shared_memory_bytes();
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-    // A tmpfs without a size limit reports 0 blocks.
+    // A tmpfs without a size limit reports a total of 0 blocks.
     if stat.f_blocks == 0 || needed <= free {
         return Ok(());
     }
@@ -434,7 +438,7 @@ fn check_free_memory(layout: &Layout) -> Result<(), CliError> {
     Err(CliError::new(Exit::FULL, "full", text))
 }
 
-/// Throughput since `began`.
+/// Formats the throughput of transferring `bytes` in the time since `began`.
 fn rate(bytes: u64, began: Instant) -> String {
     let seconds = began.elapsed().as_secs_f64().max(1e-6);
     format!("{}/s", BinaryBytes((bytes as f64 / seconds) as u64))

@@ -1,9 +1,10 @@
-//! Threads that write during the snapshot, and the check that the snapshot is a consistent cut.
+//! Threads that keep writing while the demo takes its snapshot, and the check that the snapshot
+//! captured a single instant.
 //!
-//! Each of four threads increments a chain of counters, which are alternately on two servers. At
-//! any instant, each counter is at least as large as the next one, and the first is ahead of the
-//! last by at most the number of threads. This also holds for a consistent cut, but not for a
-//! snapshot that saves one server after the other.
+//! Each of four threads repeatedly increments a sequence of counters, which alternate between two
+//! servers. At any instant, each counter is therefore at least as large as the next, and the first
+//! exceeds the last by at most the number of threads. A consistent snapshot preserves this
+//! invariant, whereas one that saved the servers at different times would violate it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,14 +15,14 @@ use mcomp_client::{Cluster, Error};
 use super::layout::COUNTERS;
 use crate::exit::{CliError, Exit};
 
-/// Number of threads.
+/// The number of writer threads.
 pub(super) const WRITERS: u64 = 4;
 
-/// Values of all counters, in the order of the chain.
+/// The values of all counters, in the order in which a writer increments them.
 pub(super) type Counts = [u64; COUNTERS];
 
-/// Reads all counters, the last one first. Concurrent writes can then only increase the distances
-/// in the chain.
+/// Reads all counters in reverse order. Concurrent increments then can't make a counter appear
+/// smaller than the one after it.
 pub(super) fn read_counts(cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<Counts, Error> {
     let mut counts = [0; COUNTERS];
     for (count, addr) in counts.iter_mut().zip(addrs).rev() {
@@ -32,7 +33,7 @@ pub(super) fn read_counts(cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<
     Ok(counts)
 }
 
-/// Fails if the counters cannot have these values at the same instant.
+/// Fails if the counters can't have had these values at any single instant.
 pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
     let falls = counts.is_sorted_by(|a, b| a >= b);
     let is_close = counts[0].saturating_sub(counts[COUNTERS - 1]) <= WRITERS;
@@ -46,19 +47,20 @@ pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
     }
 }
 
-/// A wrong result: a bug in mcomp.
+/// Builds the error for a demo step that got a wrong result, which means that mcomp has a bug.
 pub(super) fn wrong(text: impl Into<String>) -> CliError {
     CliError::new(Exit::BUG, "bug", text)
 }
 
-/// Running threads.
+/// The running writer threads. Dropping this tells them to stop.
 #[derive(Debug)]
 pub(super) struct Writers {
     shared: Arc<WriterState>,
     threads: Vec<JoinHandle<Result<u64, Error>>>,
 }
 
-/// Relaxed: the flag and the counter order no other memory.
+/// The state that the writer threads share. Relaxed ordering is enough, because these atomics don't
+/// guard any other data.
 #[derive(Debug, Default)]
 struct WriterState {
     is_stopped: AtomicBool,
@@ -66,7 +68,7 @@ struct WriterState {
 }
 
 impl Writers {
-    /// Starts the threads.
+    /// Starts the writer threads, which increment the counters at `addrs` until they are stopped.
     pub(super) fn start(cluster: &Cluster, addrs: [u64; COUNTERS]) -> std::io::Result<Writers> {
         let mut writers = Writers {
             shared: Arc::default(),
@@ -83,12 +85,13 @@ impl Writers {
         Ok(writers)
     }
 
-    /// Number of acknowledged increments.
+    /// Returns the number of increments that the servers have acknowledged so far.
     pub(super) fn increments(&self) -> u64 {
         self.shared.increments.load(Ordering::Relaxed)
     }
 
-    /// Stops the threads, and returns the number of their rounds.
+    /// Stops the writer threads, and returns the total number of rounds that they completed. A
+    /// round increments every counter once.
     pub(super) fn stop(mut self) -> Result<u64, Error> {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads);
@@ -106,7 +109,8 @@ impl Drop for Writers {
 }
 
 impl WriterState {
-    /// Increments all counters until the threads are stopped. Returns the number of rounds.
+    /// A writer thread's main loop, which increments each counter in turn until it is told to stop.
+    /// Returns the number of completed rounds.
     fn write(&self, cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<u64, Error> {
         let mut rounds = 0;
         while !self.is_stopped.load(Ordering::Relaxed) {

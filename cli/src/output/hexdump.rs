@@ -1,27 +1,28 @@
-//! Streaming hexdump in the format of `hexdump -C`.
+//! A streaming hexdump in the format of `hexdump -C`.
 //!
-//! It has its own code because it shows memory addresses, keeps the width of their column, and
-//! prints repeated rows once.
+//! We implement it ourselves because we need it to label rows with cluster addresses, keep the
+//! address column at a steady width, and collapse repeated rows.
 
 use std::io::{self, Write};
 
 const ROW_LEN: usize = 16;
 
-/// Converts written bytes to rows of text. [`Hexdump::finish`] prints the last row.
+/// A writer that formats the bytes written to it as a hexdump. Call [`Hexdump::finish`] to print
+/// the last row.
 #[derive(Debug)]
 pub(crate) struct Hexdump<W> {
     out: W,
     /// Address of the first byte of `row`.
     addr: u64,
-    /// Bytes of an incomplete row: fewer than 16.
+    /// The bytes of the current, incomplete row. Always fewer than 16.
     row: Vec<u8>,
     last: Option<[u8; ROW_LEN]>,
-    /// Whether a star was printed for rows equal to `last`.
+    /// Whether we have already printed the `*` that stands for repetitions of the row `last`.
     starred: bool,
 }
 
 impl<W: Write> Hexdump<W> {
-    /// `addr` is the address of the first byte.
+    /// Creates a hexdump that labels its first byte with the address `addr`.
     pub(crate) fn new(out: W, addr: u64) -> Hexdump<W> {
         Hexdump {
             out,
@@ -32,7 +33,7 @@ impl<W: Write> Hexdump<W> {
         }
     }
 
-    /// Prints the incomplete row, and the address after the last byte.
+    /// Prints the final partial row, if any, followed by the end address.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         let rest = std::mem::take(&mut self.row);
         if !rest.is_empty() {

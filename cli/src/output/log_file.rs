@@ -1,9 +1,10 @@
-//! The log of the pagers that the library starts. Their stderr leads to their first program, which
-//! reads it only during the start.
+//! The log file for pagers that the client library starts on demand. They can't log to stderr,
+//! because that is connected to the program that launched them, which reads it only during startup.
 //!
-//! All pagers of a user append to one file in the folder for temporary files, or in that of their
-//! scratch cluster. The first line creates it, so quiet pagers leave nothing behind. A full file
-//! begins anew. Any user can take its name first, and the lines are dropped then.
+//! All of a user's pagers append to one file in the temporary folder, or in the folder of their
+//! scratch (temporary) cluster. The file is created on the first write, so quiet pagers leave
+//! nothing behind, and it is truncated when it gets too large. If another user has created a file
+//! with that name first, we drop the log lines.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,22 +15,22 @@ use std::sync::OnceLock;
 use mcomp_net::own_user;
 use rustix::fs::{Mode, OFlags};
 
-/// Size at which the file begins anew.
+/// The log file is truncated when it would grow beyond this size.
 const MAX_BYTES: u64 = 1 << 20;
 
 static LOG_FILE: OnceLock<LogFile> = OnceLock::new();
 
-/// A file that takes the place of stderr.
+/// A log file that this process writes to instead of stderr.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     path: PathBuf,
-    /// Beginning of each line, which tells the processes apart.
+    /// Prepended to each line, to identify this process among the others that share the file.
     prefix: String,
 }
 
 impl LogFile {
-    /// Sends all further log events and messages of this process to the file of its user in
-    /// `folder`.
+    /// Redirects all further log events and messages of this process to the current user's log file
+    /// in `folder`.
     pub(crate) fn replace_stderr(folder: PathBuf, prefix: String) {
         let folder = if folder.is_absolute() {
             folder
@@ -40,13 +41,13 @@ impl LogFile {
         LOG_FILE.get_or_init(|| LogFile { path, prefix });
     }
 
-    /// The file, if it has replaced stderr.
+    /// Returns the log file, or `None` if this process still logs to stderr.
     pub(crate) fn current() -> Option<&'static LogFile> {
         LOG_FILE.get()
     }
 
-    /// Appends a line with its newline. It opens the file each time, because the system removes old
-    /// temporary files.
+    /// Appends `line`, which must include its newline. We reopen the file for every line, because
+    /// the system may have deleted it as an old temporary file.
     pub(crate) fn append(&self, line: &[u8]) -> io::Result<()> {
         let line = [self.prefix.as_bytes(), line].concat();
         let mut file = open_private(&self.path)?;
@@ -57,7 +58,8 @@ impl LogFile {
     }
 }
 
-/// Opens or creates a plain file that only this user can read, and that has no other name.
+/// Opens or creates the log file. Its folder may be shared with other users, so we refuse anything
+/// but a regular file that is private to us and has no other hard links.
 fn open_private(path: &Path) -> io::Result<File> {
     let for_strangers = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::CLOEXEC | for_strangers;

@@ -1,7 +1,7 @@
-//! Log events on stderr, one on each line.
+//! Sets up logging to stderr, with one line per event.
 //!
-//! Leaves out the messages of libraries that use the crate `log`. Strangers can make rustls log as
-//! often as they like, and ureq logs the headers of requests.
+//! We deliberately don't forward messages from libraries that use the `log` crate. Unauthenticated
+//! peers could make rustls flood the log, and ureq logs request headers.
 
 use std::env;
 use std::fmt;
@@ -19,14 +19,15 @@ use crate::flags::LogFormat;
 use crate::globals::Globals;
 use crate::output::LossyStderr;
 
-/// Variable with a filter such as `warn,mcomp_server=debug`.
+/// The environment variable that sets a log filter, such as `warn,mcomp_server=debug`.
 const VARIABLE: &str = "MCOMP_LOG";
 
-/// The filter, unless a flag or the variable has chosen it.
+/// A handle for changing the log filter at runtime. It stays unset if a flag or `$MCOMP_LOG` chose
+/// the filter, so that mcomp.cfg can't override them.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Starts logging to stderr. `$MCOMP_LOG` overrides `-q` and `-v` for the targets that it names, or
-/// for all if it has a bare level.
+/// Starts logging to stderr, at the level chosen by `-q` and `-v`. `$MCOMP_LOG` overrides that
+/// level for the targets that it names, or for all targets if it contains a bare level.
 pub(crate) fn start(globals: &Globals) {
     let level = match (globals.quiet, globals.verbose) {
         (true, _) => "error",
@@ -47,8 +48,8 @@ pub(crate) fn start(globals: &Globals) {
     let log = tracing_subscriber::fmt::layer()
         .with_writer(|| LossyStderr)
         .with_ansi(colours);
-    // By default, tracing prints failed writes with eprintln, which panics, for example if the disk
-    // of the log is full.
+    // By default, tracing reports a failed write with `eprintln!`. That panics if stderr itself is
+    // failing, for example because the log's disk is full.
     let log = log.log_internal_errors(false);
     match globals.log_format {
         LogFormat::Text => Registry::default()
@@ -62,7 +63,8 @@ pub(crate) fn start(globals: &Globals) {
     }
 }
 
-/// Sets the level of mcomp.cfg. Flags and the variable have precedence.
+/// Applies the log level from mcomp.cfg. Does nothing if a flag or `$MCOMP_LOG` has already chosen
+/// a level.
 pub(crate) fn set_level(level: &str) {
     if let Some(filter) = FILTER.get() {
         filter
@@ -71,12 +73,12 @@ pub(crate) fn set_level(level: &str) {
     }
 }
 
-/// Parses the variable. `None` if it is empty or invalid.
+/// Parses the value of `$MCOMP_LOG`. Returns `None` if it is empty or invalid.
 ///
-/// `level` applies to the targets that the variable does not name. So a misspelled level, which
-/// reads as a target, hides no warning.
+/// Targets that the filter doesn't name get the default `level`. That matters because a misspelled
+/// level parses as a target name, and would otherwise turn off all other logging.
 fn parse(filter: &str, level: &str) -> Option<Targets> {
-    // `Targets` would take an empty part for the level `error`.
+    // Drop empty entries, which `Targets` would interpret as the level `error`.
     let parts: Vec<&str> = filter
         .split(',')
         .map(str::trim)
@@ -85,7 +87,7 @@ fn parse(filter: &str, level: &str) -> Option<Targets> {
     if parts.is_empty() {
         return None;
     }
-    // The later of two levels wins.
+    // The last bare level wins, so one in the user's filter overrides the default.
     format!("{level},{}", parts.join(",")).parse().ok()
 }
 
@@ -97,7 +99,8 @@ fn from_level(level: &str) -> Targets {
     )
 }
 
-/// The message and the fields of an event as one line. The colours around them stay.
+/// Formats a log event's message and fields as one line, with control characters escaped. The
+/// colour codes of the timestamp and level are added elsewhere, and aren't affected.
 struct PrintableFields;
 
 impl<'w> FormatFields<'w> for PrintableFields {
@@ -108,7 +111,8 @@ impl<'w> FormatFields<'w> for PrintableFields {
     }
 }
 
-/// Stderr for events as JSON. Each write is one event.
+/// A stderr writer for JSON log events that escapes characters that are unsafe for a terminal. Each
+/// write must be one complete event.
 struct PrintableJson;
 
 impl Write for PrintableJson {

@@ -1,18 +1,18 @@
-//! Parts of sentences: counted nouns, lists of ids, and quoted paths.
+//! Helpers for composing messages: pluralized counts, lists of IDs, and shell-quoted paths.
 
 use std::path::Path;
 
-/// `1 file` or `2 files`.
+/// Formats a number with a pluralized noun, such as `1 file` or `2 files`.
 pub(crate) fn count(number: usize, noun: &str) -> String {
     count_of(number, noun, &format!("{noun}s"))
 }
 
-/// The number and the noun, for nouns with an irregular plural.
+/// Like [`count`], for nouns with an irregular plural.
 pub(crate) fn count_of(number: usize, singular: &str, plural: &str) -> String {
     format!("{number} {}", if number == 1 { singular } else { plural })
 }
 
-/// `server 3` or `servers 0, 1, 2`.
+/// Formats a noun followed by a list of IDs, such as `server 3` or `servers 0, 1, 2`.
 pub(crate) fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
     let list: Vec<String> = ids.iter().map(u32::to_string).collect();
     format!(
@@ -22,7 +22,7 @@ pub(crate) fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
     )
 }
 
-/// A path as an argument for a shell.
+/// Quotes a path, if necessary, so that it can be pasted into a shell command.
 pub(crate) fn shell_quoted(path: &Path) -> String {
     mcomp_wire::shell_word(&path.to_string_lossy())
 }

@@ -8,25 +8,26 @@ use crate::globals::Globals;
 const TEMPLATE: &str =
     "{msg} {bar:24} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
 const SHARE_TEMPLATE: &str = "{msg} {bar:24} {percent:>3} % {eta}";
-/// Template for narrow terminals: a bar that wraps cannot be erased.
+/// The template for narrow terminals, where the full bar would wrap and could then no longer be
+/// erased.
 const NARROW_TEMPLATE: &str = "{msg} {percent:>3} %";
 
-/// Columns of the longest line of [`TEMPLATE`].
+/// The terminal width that [`TEMPLATE`] needs in the worst case.
 const COLUMNS_WANTED: u16 = 80;
 
-/// Length of a bar that shows a fraction.
+/// The number of steps into which a bar from [`share`] is divided.
 const SHARES: u64 = 1000;
 
-/// Returns a function that draws a bar from the numbers of finished and of all bytes. The bar is
-/// erased when the function is dropped. Without a terminal, and with `--quiet` or `--json`, nothing
-/// is drawn.
+/// Returns a function that updates a progress bar, given the bytes done and the total bytes.
+/// Dropping the function erases the bar. Nothing is drawn without a terminal, or with `--quiet` or
+/// `--json`.
 pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<> {
     let bar = new_bar(TEMPLATE, label, None, globals);
     move |done, total| {
-        // The closure must own the whole guard, not only its field, so that dropping it erases the
-        // bar.
+        // This makes the closure capture the whole guard rather than just its field, so that
+        // dropping the closure erases the bar.
         let ErasedBar(bar) = &bar;
-        // A bar without a length looks full.
+        // Wait until the total is known, because a bar of length zero would be drawn as full.
         if total > 0 {
             bar.set_length(total);
             bar.set_position(done);
@@ -34,8 +35,7 @@ pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<
     }
 }
 
-/// Returns a function that draws a bar from a label and the finished fraction, from 0 to 1.
-/// Otherwise like [`bar`].
+/// Like [`bar`], but the returned function takes a label and the completed fraction, from 0 to 1.
 pub(crate) fn share(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
     let bar = new_bar(SHARE_TEMPLATE, "", Some(SHARES), globals);
     move |label, part| {
@@ -45,7 +45,7 @@ pub(crate) fn share(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
     }
 }
 
-/// A bar that appears with its first update.
+/// Creates a progress bar, which stays invisible until its first update.
 fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> ErasedBar {
     let target = if globals.shows_progress() {
         ProgressDrawTarget::stderr()
@@ -66,12 +66,12 @@ fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> 
     ErasedBar(bar)
 }
 
-/// Width of the terminal.
+/// Returns the width of the terminal on stderr.
 fn columns() -> u16 {
     tcgetwinsize(std::io::stderr()).map_or(COLUMNS_WANTED, |size| size.ws_col)
 }
 
-/// A bar that is erased when it is dropped.
+/// A progress bar that is erased from the terminal when it is dropped.
 struct ErasedBar(ProgressBar);
 
 impl Drop for ErasedBar {

@@ -1,8 +1,9 @@
-//! Replaces a file as a whole or not at all.
+//! Replaces a file atomically.
 //!
-//! Bytes go to a temporary file in the same folder, which is renamed at the end. After an error or
-//! a signal, the temporary file is deleted and an old file is unchanged. Devices and pipes, such as
-//! `/dev/null`, are written directly. The new file has the owner, group and mode of the old one.
+//! We write to a temporary file in the same folder, and rename it over the target at the end. After
+//! an error or a signal, the temporary file is deleted and any existing file is left unchanged. The
+//! new file inherits the old one's owner, group and mode. Devices and pipes, such as `/dev/null`,
+//! are written directly.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,14 +14,15 @@ use mcomp_net::private::{check_not_planted, inherit_access};
 
 use super::SignalCleanup;
 
-/// Maximum number of temporary names to try.
+/// How many random names we try for the temporary file before giving up.
 const NAMES_MAX: usize = 100;
 
-/// The new file while it is written.
+/// A file that is being written, and that replaces its target when [`Replacement::finish`] is
+/// called.
 #[derive(Debug)]
 pub(crate) struct Replacement {
     file: File,
-    /// None if the target is written directly.
+    /// `None` if the target is a device or pipe, which we write directly.
     temporary: Option<Temporary>,
 }
 
@@ -32,7 +34,8 @@ struct Temporary {
 }
 
 impl Replacement {
-    /// Opens the temporary file for `target`. A symbolic link is followed.
+    /// Creates the temporary file that will replace `target`. If `target` is a symlink, the file
+    /// that it points to is replaced.
     pub(crate) fn create(target: &Path) -> io::Result<Replacement> {
         check_not_planted(target)?;
         let target = fs::canonicalize(target).unwrap_or_else(|_| target.to_owned());
@@ -44,7 +47,8 @@ impl Replacement {
                 temporary: None,
             });
         }
-        // Other users must not open the file before it has the mode of the old one.
+        // When replacing a file, start out private. Other users must not be able to open the new
+        // file before it has inherited the old one's permissions.
         let (file, path) = create_new_beside(&target, if old.is_some() { 0o600 } else { 0o666 })?;
         let unfinished = path.clone();
         let _signals = match SignalCleanup::new(move || remove(&unfinished)) {
@@ -66,7 +70,8 @@ impl Replacement {
         })
     }
 
-    /// Like [`Replacement::finish`], but a power failure leaves the old or the new contents.
+    /// Like [`Replacement::finish`], but syncs the data first, so that a power failure leaves
+    /// either the old or the new contents.
     #[cfg(feature = "tls")]
     pub(crate) fn finish_synced(self) -> io::Result<()> {
         self.file.sync_all()?;
@@ -85,7 +90,7 @@ impl Replacement {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // After `finish`, this name does not exist any more.
+        // If `finish` has already renamed the file, this does nothing.
         remove(&self.path);
     }
 }
@@ -124,7 +129,7 @@ fn create_new_beside(target: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
     }
 }
 
-/// Ignores errors: the file may not exist.
+/// Deletes a file, ignoring errors because it may already be gone.
 fn remove(path: &Path) {
     let _ = fs::remove_file(path);
 }

@@ -1,4 +1,4 @@
-//! Cleanup before a signal ends the process, for example of unfinished files.
+//! Runs cleanup code, such as deleting a partial file, before a signal terminates the process.
 
 use std::io;
 use std::thread;
@@ -7,12 +7,13 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 use signal_hook::low_level::emulate_default_handler;
 
-/// Runs a cleanup if a signal ends the process while this value exists.
+/// A guard that runs a cleanup function if SIGHUP, SIGINT or SIGTERM arrives while it exists.
 #[derive(Debug)]
 pub(crate) struct SignalCleanup(Handle);
 
 impl SignalCleanup {
-    /// `cleanup` runs in a thread of its own. The signal then ends the process as usual.
+    /// Installs the signal handler. When a signal arrives, `cleanup` runs on a separate thread, and
+    /// the signal then terminates the process as usual.
     pub(crate) fn new(cleanup: impl Fn() + Send + 'static) -> io::Result<SignalCleanup> {
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
         let handle = signals.handle();

@@ -1,8 +1,8 @@
-//! Lines on stderr for which no thread waits.
+//! Writes to stderr without blocking, dropping lines if necessary.
 //!
-//! A reader of stderr may be stuck, for example a pipe to a frozen program. A thread that waits for
-//! it would hold the lock of stderr, so every thread with a line would wait, and a server would not
-//! even stop.
+//! Stderr can be a pipe whose reader is stuck. A thread that blocked on that pipe would hold the
+//! stderr lock, so every other thread that logs would block too, and a server couldn't even shut
+//! down.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +11,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::log_file::LogFile;
 
-/// Bytes that a pipe accepts without a wait if it accepts any (PIPE_BUF).
+/// `PIPE_BUF`: once poll(2) reports a pipe as writable, we can write this many bytes without
+/// blocking.
 const PART_BYTES: usize = 4096;
 
-/// Lines that were dropped since the last one that was written. Relaxed: it is a count.
+/// The number of lines dropped since the last successful write. Relaxed ordering is enough for a
+/// plain counter.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Stderr for log events and messages of a server. Each write is one line. It is dropped if stderr
-/// is full, and counted.
+/// A stderr writer for log events and server messages that doesn't block. Each write must be one
+/// line. If stderr is full, the line is dropped, and the next successful write reports how many
+/// lines are missing.
 #[derive(Debug)]
 pub(crate) struct LossyStderr;
 
@@ -27,7 +30,8 @@ impl Write for LossyStderr {
         if let Some(file) = LogFile::current() {
             return file.append(line).map(|()| line.len());
         }
-        // Held, so that no other thread of this process fills the pipe in between.
+        // Hold the lock throughout, so that another thread can't fill the pipe between our poll and
+        // our write.
         let mut stderr = io::stderr().lock();
         let dropped = DROPPED.swap(0, Ordering::Relaxed);
         let note = format!("mcomp: {dropped} lines are missing here, because stderr was full\n");
@@ -47,7 +51,7 @@ impl Write for LossyStderr {
     }
 }
 
-/// Whether a write succeeds or fails at once.
+/// Whether a write to stderr would return immediately, either succeeding or failing.
 fn is_ready(stderr: &io::StderrLock<'_>) -> bool {
     let now = Timespec {
         tv_sec: 0,

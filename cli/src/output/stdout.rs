@@ -1,4 +1,4 @@
-//! Standard output, which its reader may close at any time.
+//! Writes to stdout, allowing for its reader to close it at any time, as `head` does.
 
 use std::fmt;
 use std::io::{self, IsTerminal, StdoutLock, Write};
@@ -8,16 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mcomp_wire::printable;
 use serde::Serialize;
 
-/// Whether output is suppressed. Relaxed: it orders no other memory.
+/// Whether [`suppress`] has turned stdout off. Relaxed ordering is enough, because the flag doesn't
+/// guard any other data.
 static SUPPRESSED: AtomicBool = AtomicBool::new(false);
 
-/// Makes all writes to stdout fail as if it were closed, until this is called with `false`.
+/// Makes all writes to stdout fail as if it were closed, until this is called again with `false`.
+/// The REPL uses this to abort a command's output on Ctrl-C.
 pub(crate) fn suppress(yes: bool) {
     SUPPRESSED.store(yes, Ordering::Relaxed);
 }
 
-/// Returns whether `path` is stdout: `-`, or the file to which stdout is redirected. Replacing that
-/// file would lose other output.
+/// Whether `path` refers to stdout, either as `-` or as the file that stdout is redirected to.
+/// Callers must not replace that file, because other output to it would be lost.
 pub(crate) fn is_stdout(path: &Path) -> bool {
     if path.as_os_str() == "-" {
         return true;
@@ -28,8 +30,8 @@ pub(crate) fn is_stdout(path: &Path) -> bool {
     }
 }
 
-/// Inner error of an [`io::Error`] of [`Stdout`] if the reader has closed stdout, as after
-/// `| head`.
+/// The error inside the [`io::Error`] that [`Stdout`] returns when its reader has closed the pipe,
+/// as `| head` does.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReaderGone;
 
@@ -41,8 +43,8 @@ impl fmt::Display for ReaderGone {
 
 impl std::error::Error for ReaderGone {}
 
-/// Locked standard output without a buffer, so that no old output follows the next prompt of the
-/// REPL. Its errors name stdout.
+/// A locked stdout whose errors say that it was stdout that failed. It is unbuffered, so that an
+/// interrupted command's leftover output can't appear after the REPL's next prompt.
 #[derive(Debug)]
 pub(crate) struct Stdout(StdoutLock<'static>);
 
@@ -73,13 +75,13 @@ impl Write for Stdout {
 fn describe(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::BrokenPipe => io::Error::new(io::ErrorKind::BrokenPipe, ReaderGone),
-        // The callers repeat an interrupted write.
+        // Pass this error through unchanged, because callers such as `write_all` just retry.
         io::ErrorKind::Interrupted => error,
         kind => io::Error::new(kind, format!("cannot write to stdout: {error}")),
     }
 }
 
-/// JSON of a successful command: `"outcome": "ok"` and the fields of an object.
+/// The JSON output of a successful command: `"outcome": "ok"`, followed by the fields of `T`.
 #[derive(Debug, Serialize)]
 pub(crate) struct OkReply<T> {
     outcome: &'static str,
@@ -96,18 +98,19 @@ impl<T: Serialize> OkReply<T> {
     }
 }
 
-/// Prints text and a newline. Its newlines stay, so foreign parts of it must come from
-/// [`printable::line`] or a table.
+/// Prints `text` and a newline, escaping all control characters except newlines. To keep untrusted
+/// strings from faking extra lines, the caller must first pass them through [`printable::line`] or
+/// a table.
 pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
     Stdout::lock().write_all(printable::lines(&format!("{text}\n")).as_bytes())
 }
 
-/// Prints the reply of a successful command as one line of JSON.
+/// Prints a successful command's result as one line of JSON, adding `"outcome": "ok"`.
 pub(crate) fn ok(reply: impl Serialize) -> io::Result<()> {
     json(&OkReply::with(reply))
 }
 
-/// Prints one line of JSON.
+/// Prints a value as one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     let text = printable::json(&serde_json::to_string(value)?) + "\n";
     Stdout::lock().write_all(text.as_bytes())

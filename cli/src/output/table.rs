@@ -1,9 +1,10 @@
-//! Tables without lines between the columns, easy to read and to cut.
+//! Formats tables without borders, so that they are easy to read and to process with shell tools.
 
 use comfy_table::{ContentArrangement, Table, presets};
 use mcomp_wire::printable;
 
-/// A table without trailing spaces and without a newline at its end.
+/// Formats a table with aligned columns, escaping control characters in the cells. The result has
+/// no trailing spaces and no final newline.
 pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table

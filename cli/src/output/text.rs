@@ -1,17 +1,18 @@
-//! Streaming conversion of bytes to text that is safe for a terminal.
+//! Converts a stream of bytes to text that is safe to print on a terminal.
 //!
-//! UTF-8 is unchanged, including newlines and tabs. Unsafe characters and invalid bytes become
-//! `\xNN`.
+//! Valid UTF-8 passes through, including newlines and tabs. Other control characters, and bytes
+//! that aren't valid UTF-8, are escaped as `\xNN`.
 
 use std::io::{self, Write};
 
 use mcomp_wire::printable;
 
-/// Converts written bytes to text. [`Text::finish`] prints the rest.
+/// A writer that converts the bytes written to it into terminal-safe text. Call [`Text::finish`] at
+/// the end.
 #[derive(Debug)]
 pub(crate) struct Text<W> {
     out: W,
-    /// Start of an incomplete character: at most 3 bytes.
+    /// The start of a UTF-8 character that was split across writes. At most 3 bytes.
     incomplete: Vec<u8>,
     ends_line: bool,
 }
@@ -25,7 +26,8 @@ impl<W: Write> Text<W> {
         }
     }
 
-    /// Prints an incomplete character as `\xNN`. With `end_line`, also ends the last line.
+    /// Prints any incomplete UTF-8 character as `\xNN`, and flushes. If `end_line` is set, also
+    /// adds a final newline unless there already is one.
     pub(crate) fn finish(mut self, end_line: bool) -> io::Result<()> {
         let incomplete = std::mem::take(&mut self.incomplete);
         self.ends_line &= incomplete.is_empty();
@@ -81,7 +83,8 @@ fn escaped(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
-/// Returns whether these bytes can be the start of a character.
+/// Whether these bytes are the valid beginning of a UTF-8 character whose remaining bytes are
+/// missing.
 fn is_incomplete(bytes: &[u8]) -> bool {
     matches!(std::str::from_utf8(bytes), Err(error) if error.error_len().is_none())
 }

@@ -1,8 +1,9 @@
-//! Deletes the copies of objects that `mcomp.get` of the Python package keeps in /dev/shm, except
-//! those in use.
+//! Deletes unused object copies. These are the files in /dev/shm in which the Python package's
+//! `mcomp.get` caches immutable objects.
 //!
-//! A copy holds no data of its own, so it is deleted also while servers run. Each of its users has
-//! a shared lock on it. `python/python/mcomp/_objects/_copies.py` has the names and the rules.
+//! A copy only duplicates data from the cluster, so it is safe to delete even while servers are
+//! running. Every process that uses a copy holds a shared lock on it.
+//! `python/python/mcomp/_objects/_copies.py` defines the file names and the locking rules.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,14 +17,14 @@ use crate::exit::CliError;
 
 const FOLDER: &str = "/dev/shm";
 
-/// A copy that was deleted.
+/// The path and size of a cached object copy that we deleted.
 #[derive(Debug, Serialize)]
 pub(super) struct ObjectCopy {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
 }
 
-/// Deletes this user's unused copies of the objects of a cluster.
+/// Deletes the current user's cached copies of this cluster's objects, except for those in use.
 pub(super) fn purge(cluster: &str) -> Result<Vec<ObjectCopy>, CliError> {
     let user = rustix::process::geteuid().as_raw();
     let prefix = format!("mcomp.{cluster}.copy-{user}-");
@@ -35,7 +36,8 @@ pub(super) fn purge(cluster: &str) -> Result<Vec<ObjectCopy>, CliError> {
             .file_name()
             .to_str()
             .is_some_and(|name| name.starts_with(&prefix));
-        // Another user may have taken such a name.
+        // Check the owner as well as the name, because any user can create a file with such a name
+        // in /dev/shm.
         if !is_copy
             || !entry
                 .metadata()
@@ -54,12 +56,14 @@ pub(super) fn purge(cluster: &str) -> Result<Vec<ObjectCopy>, CliError> {
     Ok(deleted)
 }
 
-/// Deletes a file unless it has a lock, and returns its size.
+/// Deletes a file and returns its size. Returns `None` if the file is in use, that is, locked by
+/// another process.
 fn delete_unused(path: &Path) -> io::Result<Option<u64>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     let opened = file.metadata()?;
-    // The name may belong to a newer file by now.
+    // Compare the inodes after locking, because the path may have been replaced by a newer file
+    // since we opened it.
     if file.try_lock().is_err() || fs::symlink_metadata(path)?.ino() != opened.ino() {
         return Ok(None);
     }

@@ -1,8 +1,9 @@
-//! Deletes the metadata files of a cluster on this machine, except those that a running server has
-//! open. Saved memory counts as such a file.
+//! Deletes a cluster's files from the metadata folder, except those that a running server has open.
+//! Besides the metadata databases, this covers *saved memory*: a copy of a server's memory, written
+//! to disk at shutdown if it couldn't stay in /dev/shm.
 //!
-//! The whole file name must match, so a purge of `demo` leaves the files of `demo2`. A running
-//! server holds a lock on its file, and the purge takes that lock before it deletes the file.
+//! We match whole file names, so purging the cluster `demo` leaves the files of `demo2` alone. A
+//! running server holds a lock on its file, and we acquire that lock before deleting the file.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -14,20 +15,21 @@ use serde::Serialize;
 
 use crate::exit::{CliError, ErrorReport, Exit};
 
-/// Extensions of the files with saved memory.
+/// The extensions of complete and partial files in which a server has saved its memory to disk.
 const SAVED: [&str; 2] = [SavedMemory::EXTENSION, SavedMemory::PART_EXTENSION];
 
-/// A metadata file.
+/// A server's file in the metadata folder: its database, an orphaned write-ahead log, or memory
+/// that it saved to disk.
 #[derive(Debug, Serialize)]
 pub(super) struct MetadataFile {
-    /// Id of its server.
+    /// The ID of the server that the file belongs to.
     pub(super) id: u32,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
 }
 
 impl MetadataFile {
-    /// Whether the file has saved memory.
+    /// Whether the file contains memory that a server saved to disk, rather than metadata.
     pub(super) fn is_memory(&self) -> bool {
         self.path
             .extension()
@@ -35,15 +37,16 @@ impl MetadataFile {
     }
 }
 
-/// Deleted files, and the others with the reasons.
+/// The files that were deleted, and those that weren't, each with the reason.
 type Purged = (Vec<MetadataFile>, Vec<(MetadataFile, ErrorReport)>);
 
-/// Deletes the files of the chosen servers.
+/// Deletes the chosen servers' files from the metadata folder.
 pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<Purged, CliError> {
     let mut removed = Vec::new();
     let mut rejected: Vec<(MetadataFile, ErrorReport)> = Vec::new();
     for file in list(config)?.into_iter().filter(|file| is_chosen(file.id)) {
-        // A server that keeps its memory also keeps its metadata.
+        // Saved memory is listed before the database. If we couldn't delete a server's saved
+        // memory, we keep its metadata too.
         if rejected.iter().any(|(left, _)| left.id == file.id) {
             continue;
         }
@@ -55,7 +58,8 @@ pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<
     Ok((removed, rejected))
 }
 
-/// The files of all servers, by id. Saved memory comes before the database.
+/// Lists the cluster's files in the metadata folder, sorted by server ID. A server's saved memory
+/// comes before its database.
 pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let dir = &config.metadata().dir;
     let unreadable = |error| CliError::io(format_args!("list {}", dir.display()), &error);
@@ -66,8 +70,9 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let mut found = Vec::new();
     for entry in entries {
         let path = entry.map_err(unreadable)?.path();
-        // A write-ahead log without its database would tell the next server that the cluster is not
-        // new.
+        // A write-ahead log is normally deleted along with its database, but we have to list an
+        // orphaned one separately. If it stayed, the next server would conclude that the cluster
+        // isn't new.
         let is_orphan =
             path.extension() == Some("journal".as_ref()) && !path.with_extension("redb").exists();
         let database = if is_orphan {
@@ -78,7 +83,7 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
         let id = database
             .file_name()
             .and_then(|name| id_of(name.to_str()?, config.name()));
-        // Symbolic links are skipped, because their targets may belong to others.
+        // Skip symlinks, because their targets may belong to someone else.
         if let (Some(id), Ok(facts)) = (id, path.symlink_metadata())
             && facts.is_file()
         {
@@ -93,7 +98,8 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     Ok(found)
 }
 
-/// Id of the server in a file name. mcomp.cfg may not list that server any more.
+/// Extracts the server ID from a file name of the form `CLUSTER.ID.EXTENSION`. We don't check the
+/// ID against mcomp.cfg, which may no longer list that server.
 fn id_of(name: &str, cluster: &str) -> Option<u32> {
     let (id, extension) = name
         .strip_prefix(cluster)?
@@ -117,7 +123,8 @@ fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
         Ok(()) if metadata.is_memory() => std::fs::remove_file(&metadata.path).map_err(failed),
         Ok(()) => {
             std::fs::remove_file(&metadata.path).map_err(failed)?;
-            // The other files are useless without the database. A server may not have created them.
+            // The journal and history files are useless without the database. Ignore errors,
+            // because the server may never have created them.
             let _ = std::fs::remove_file(metadata.path.with_extension("journal"));
             let _ = std::fs::remove_file(metadata.path.with_extension("history"));
             Ok(())

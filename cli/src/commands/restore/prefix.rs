@@ -1,4 +1,5 @@
-//! `mcomp restore --prefix`: restores some names of a snapshot, while the cluster continues.
+//! `mcomp restore --prefix`: restores selected named allocations from a snapshot, while the cluster
+//! keeps serving.
 
 use mcomp_client::{Cancellation, RenewedSession};
 use mcomp_config::format_size;
@@ -12,8 +13,8 @@ use crate::flags::RestoreArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Restores the names that begin with `prefix`, and prints their new names. `--dry-run` only checks
-/// their bytes.
+/// Restores the allocations whose names start with `prefix`, and prints the names under which they
+/// were restored. With `--dry-run`, only verifies their contents in the snapshot.
 pub(super) fn run(
     globals: &Globals,
     args: &RestoreArgs,

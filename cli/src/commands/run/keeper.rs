@@ -1,8 +1,9 @@
-//! The start of the keeper. It is the same command line with `--keeper`, so it finds the same
-//! cluster.
+//! Launches the *keeper*, the helper process that holds the memory of an `mcomp run`. We re-execute
+//! our own command line with `--keeper` added, so that the keeper finds the same cluster.
 //!
-//! Its standard streams lead to `mcomp run`. It prints its messages, a zero byte, and the exit code
-//! of its start.
+//! The keeper's standard streams are connected to `mcomp run` through a socket. During startup it
+//! writes any messages there, followed by a zero byte and a one-byte exit code that says whether it
+//! started successfully.
 
 use std::ffi::CString;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -21,11 +22,12 @@ use crate::flags::RunArgs;
 use crate::globals::Globals;
 use crate::{arguments, forward, report};
 
-/// Starts the keeper, and prints its messages. Any result except [`Exit::DONE`] means that it has
-/// ended.
+/// Starts the keeper process and relays its startup messages to stderr. Any exit code other than
+/// [`Exit::DONE`] means that it failed to start and has exited.
 pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
     let start = || -> io::Result<Exit> {
-        // Tools that look for the program by its command line must not find the keeper.
+        // Remove the user's program from the keeper's command line, so that tools such as
+        // `pgrep -f` don't mistake the keeper for that program.
         let mut words: Vec<_> = arguments::flags().collect();
         words.truncate(words.len() - args.command.len());
         words.pop_if(|word| word == "--");
@@ -46,7 +48,7 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
         let mut messages = Vec::new();
         let mut code = [0];
         output.read_until(0, &mut messages)?;
-        // A closed stderr is no error.
+        // A closed stderr is no reason to fail.
         let _ = io::stderr().write_all(messages.strip_suffix(&[0]).unwrap_or(&messages));
         output
             .read_exact(&mut code)
@@ -55,13 +57,14 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
     start().map_err(|error| CliError::io("start the keeper", &error))
 }
 
-/// Main function of the keeper.
+/// The main function of the keeper process.
 pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
     let (keeper, exit) = match listen(globals, args, name) {
         Ok(keeper) => (Some(keeper), Exit::DONE),
         Err(error) => (None, report::finish(globals, Err(error))),
     };
-    // Without `mcomp run`, no process comes.
+    // Report the startup result to `mcomp run`. If the write fails, `mcomp run` is gone, and no
+    // program will ever connect to us.
     let _ = io::stdout()
         .write_all(&[0, exit.code()])
         .and_then(|()| io::stdout().flush());
@@ -72,7 +75,8 @@ pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
 }
 
 fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<Keeper>> {
-    // A signal to all processes of a job is meant for the programs, which still need their memory.
+    // Ignore signals. One that is sent to all of a job's processes is meant for the user's
+    // programs, which still need their memory while they handle it.
     forward::catch(drop).map_err(|error| CliError::io("catch signals", &error))?;
     raise_open_files();
     let config = globals.config()?;

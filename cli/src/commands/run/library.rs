@@ -1,4 +1,4 @@
-//! The place of the preloaded library.
+//! Locates the shared library that `mcomp run` preloads into programs.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use crate::output::shell_quoted;
 const FILE: &str = "libmcomp_preload.so";
 const VARIABLE: &str = "MCOMP_PRELOAD";
 
-/// Looks in `$MCOMP_PRELOAD`, beside the command, and in `lib/mcomp` of its prefix.
+/// Returns the path of the library to preload. Uses `$MCOMP_PRELOAD` if it is set. Otherwise looks
+/// next to our executable, and then in `../lib/mcomp` relative to it.
 pub(super) fn find() -> Result<PathBuf, CliError> {
     let found = match std::env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
         Some(path) => Path::new(&path).canonicalize().map_err(|error| {
@@ -24,7 +25,8 @@ pub(super) fn find() -> Result<PathBuf, CliError> {
             &arguments::executable().map_err(|error| CliError::io("find this command", &error))?,
         )?,
     };
-    // The dynamic linker would only warn, and run the program without the library.
+    // `$LD_PRELOAD` can't express a path with these characters. The dynamic linker would only print
+    // a warning, and run the program without our library.
     if found
         .as_os_str()
         .as_bytes()

@@ -1,5 +1,5 @@
-//! The refusal of programs that the preloaded library cannot reach. Scripts have the format of
-//! execve(2).
+//! Rejects programs whose calls the preloaded library can't intercept, such as statically linked
+//! ones. For a script, we check its `#!` interpreter, as described in execve(2).
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,11 +14,13 @@ use rustix::path::Arg;
 use super::setup_error;
 use crate::exit::CliError;
 
-/// Most interpreters in a chain of scripts, and the bytes in which a script names its own.
+/// The maximum number of files that we follow along a chain of `#!` interpreters.
 const SCRIPTS_MAX: usize = 5;
+/// How much of a script we read to find its `#!` line.
 const HEAD_BYTES: usize = 256;
 
-/// A program that cannot be found or read passes, because its start gives the error.
+/// Fails if our library can't be preloaded into `program`. A program that can't be found or read
+/// passes this check, because trying to start it will report that error.
 pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
     let chain = std::iter::successors(search(program), |script| interpreter_of(script));
     let Some(path) = chain.take(SCRIPTS_MAX).last() else {
@@ -44,7 +46,7 @@ pub(super) fn check_library(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// The file that execvp(3) would run.
+/// Returns the file that execvp(3) would run for `program`.
 fn search(program: &OsStr) -> Option<PathBuf> {
     if program.as_bytes().contains(&b'/') {
         return Some(program.into());

@@ -1,4 +1,4 @@
-//! Output of `mcomp snapshot ls` and `show`, as tables and JSON.
+//! Formats the output of `mcomp snapshot ls` and `show`, as tables or JSON.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use super::{missing_text, poisoned_text};
 use crate::output::{count, table};
 
-/// Table of snapshots, with the newest at the end, next to the prompt.
+/// Formats the table for `mcomp snapshot ls`. The newest snapshot comes last, so that it ends up
+/// next to the prompt.
 pub(super) fn list_table(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> String {
     let headers = [
         "NAME",
@@ -44,7 +45,7 @@ pub(super) fn list_json(
     })
 }
 
-/// The saved names of a file, each with its size in bytes.
+/// Returns the named allocations in a snapshot file, as a map from name to size in bytes.
 pub(super) fn names(snapshot: &SnapshotFile) -> Result<BTreeMap<String, u64>, FileError> {
     let table = snapshot.allocation_table()?.unwrap_or_default();
     Ok(table
@@ -53,7 +54,7 @@ pub(super) fn names(snapshot: &SnapshotFile) -> Result<BTreeMap<String, u64>, Fi
         .collect())
 }
 
-/// Description of one file as text.
+/// Formats the text output of `mcomp snapshot show` for one snapshot file.
 pub(super) fn show_text(
     snapshot: &SnapshotFile,
     chain: &Result<Chain, FileError>,
@@ -224,7 +225,8 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
         SnapshotState::Complete => ("complete", None),
         SnapshotState::Broken(why) => ("broken", Some(why)),
     };
-    // The allocation table and the MAC are at the end of the file.
+    // The entry describes only the file's header. We open the file to get the memory size and the
+    // MAC, which are stored at its end.
     let snapshot = SnapshotFile::open(&entry.path).ok();
     let mac = snapshot.as_ref().map(|snapshot| snapshot.mac(keys));
     let rest = json!({
@@ -242,7 +244,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
     value
 }
 
-/// Value of the column SIGNED.
+/// Formats the result of a signature check for the SIGNED column.
 fn signed(mac: Mac) -> &'static str {
     match mac {
         Mac::Fits => "yes",
@@ -253,7 +255,7 @@ fn signed(mac: Mac) -> &'static str {
     }
 }
 
-/// Fields of the file header as JSON.
+/// Converts a snapshot file's header fields to JSON.
 fn meta_json(meta: &Meta) -> Value {
     json!({
         "full": meta.is_full(),
@@ -374,7 +376,8 @@ fn kind(meta: &Meta) -> &'static str {
     }
 }
 
-/// The schedule deletes its own snapshots. Those of a command stay.
+/// Says whether a snapshot was taken by the schedule or by a user's command. This matters because
+/// the schedule automatically prunes only its own snapshots.
 fn maker(meta: &Meta) -> &'static str {
     if meta.is_scheduled {
         "schedule"
@@ -387,8 +390,8 @@ fn time(meta: &Meta) -> String {
     meta.created().strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// The id tells two clusters of one name apart. It is a text, because JSON numbers have only 53
-/// bits in many readers.
+/// Formats the cluster ID, which distinguishes clusters with the same name, in hex. We use a string
+/// even in JSON, because many parsers keep only 53 bits of a number.
 fn cluster_id(meta: &Meta) -> String {
     format!("{:016x}", meta.cluster_id)
 }
@@ -397,7 +400,8 @@ fn n_by_k(meta: &Meta) -> String {
     format!("{} x {}", meta.n(), format_size(meta.k_bytes))
 }
 
-/// Bytes of memory for each stored byte, if any are stored.
+/// Returns the snapshot's compression ratio (memory bytes per stored byte), or `None` if it stores
+/// no bytes.
 fn ratio(snapshot: &SnapshotFile) -> Option<f64> {
     let stored = snapshot.stored_bytes();
     (stored > 0).then(|| snapshot.memory_bytes() as f64 / stored as f64)

@@ -1,4 +1,5 @@
-//! Signatures of snapshot files: which files a command accepts, and which warnings it prints.
+//! Checks where snapshot files came from. Each file is signed with a MAC derived from the cluster's
+//! secret. This module decides which files a command accepts, and which warnings it prints.
 
 use mcomp_config::ConfigError;
 use mcomp_net::auth::SecretError;
@@ -8,8 +9,9 @@ use mcomp_snapshot::{SnapshotError, file_keys};
 use crate::flags::UnsignedFlag;
 use crate::globals::Globals;
 
-/// Keys of the secret of mcomp.cfg, if there is one. Without mcomp.cfg, files are not checked. An
-/// invalid mcomp.cfg is an error, because it may name a secret.
+/// Loads the keys for checking snapshot signatures from the secret that mcomp.cfg names. Returns
+/// `None`, which disables the check, if there is no mcomp.cfg or no secret. An invalid mcomp.cfg is
+/// an error, because it might name a secret.
 pub(super) fn keys(globals: &Globals) -> anyhow::Result<Option<FileKeys>> {
     match globals.config() {
         Ok(config) => Ok(file_keys(&config)?),
@@ -18,8 +20,8 @@ pub(super) fn keys(globals: &Globals) -> anyhow::Result<Option<FileKeys>> {
     }
 }
 
-/// Like [`keys`], but for commands that only describe files: an unreadable secret is a note, not an
-/// error.
+/// Like [`keys`], but never fails. Commands that only describe snapshots use this, and just print a
+/// note if the secret is unreadable.
 pub(super) fn keys_if_any(globals: &Globals) -> Option<FileKeys> {
     match globals.config().map(|config| file_keys(&config)) {
         Ok(Ok(keys)) => keys,
@@ -35,7 +37,7 @@ fn note_no_secret(globals: &Globals, error: &SecretError) {
     globals.note(format_args!("signatures are not checked: {error}"));
 }
 
-/// Policy for files without a known signature.
+/// Converts the `--unsigned` flag into the policy for files that aren't signed with a known key.
 pub(crate) fn accepted(flag: UnsignedFlag) -> Unsigned {
     if flag.unsigned {
         Unsigned::Accept
@@ -44,8 +46,9 @@ pub(crate) fn accepted(flag: UnsignedFlag) -> Unsigned {
     }
 }
 
-/// Fails if a file of the chain is not accepted. Prints a warning if one is accepted without a
-/// valid signature.
+/// Checks the signatures of a snapshot and the earlier snapshots that it builds on, and returns the
+/// result for each file. Fails if a file is rejected, and prints a warning if one is accepted
+/// without a valid signature.
 pub(crate) fn authenticate(
     globals: &Globals,
     chain: &Chain,
@@ -57,7 +60,7 @@ pub(crate) fn authenticate(
     Ok(macs)
 }
 
-/// Warns of files that were accepted without a valid signature.
+/// Prints a warning about snapshot files that were accepted without a valid signature.
 pub(crate) fn warn(globals: &Globals, macs: &[Mac], has_secret: bool) {
     let count = |wanted: Mac| macs.iter().filter(|mac| **mac == wanted).count();
     for mac in [Mac::None, Mac::UnknownKey]
@@ -81,7 +84,7 @@ pub(crate) fn warn(globals: &Globals, macs: &[Mac], has_secret: bool) {
     }
 }
 
-/// The weakest MAC result of several files.
+/// Summarizes the signature checks of several files by returning the least trustworthy result.
 pub(crate) fn weakest(macs: &[Mac]) -> Mac {
     let order = [Mac::Wrong, Mac::None, Mac::UnknownKey, Mac::NotChecked];
     order

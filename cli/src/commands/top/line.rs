@@ -1,8 +1,7 @@
-//! Lines of text for a terminal: columns of a fixed width, small charts, and one style for each
-//! line.
+//! The building blocks of `mcomp top`: styled lines, fixed-width columns and sparklines.
 //!
-//! Widths count the cells of a terminal. Unsafe characters are escaped, because clients choose the
-//! names that are shown.
+//! All widths are measured in terminal cells. Control characters are escaped, because we display
+//! names that clients have chosen.
 
 use std::iter;
 
@@ -33,12 +32,13 @@ impl Line {
         }
     }
 
-    /// The text in at most `width` cells.
+    /// Returns the unstyled text, truncated to at most `width` terminal cells.
     pub(super) fn plain(&self, width: usize) -> String {
         fit(&self.text, width).trim_end().to_owned()
     }
 
-    /// The text in exactly `width` cells, with the escape sequences of its style.
+    /// Returns the text padded or truncated to exactly `width` terminal cells, wrapped in the
+    /// escape sequences for its style.
     pub(super) fn styled(&self, width: usize) -> String {
         let style: &str = match self.style {
             Style::Plain => "",
@@ -50,7 +50,7 @@ impl Line {
     }
 }
 
-/// Texts side by side, each in its width, with a space between them.
+/// Lays out texts as space-separated columns, padding or truncating each to its width.
 pub(super) fn columns<const N: usize>(texts: [impl AsRef<str>; N], widths: [usize; N]) -> String {
     let cells: Vec<String> = iter::zip(texts, widths)
         .map(|(text, width)| fit(text.as_ref(), width))
@@ -58,7 +58,8 @@ pub(super) fn columns<const N: usize>(texts: [impl AsRef<str>; N], widths: [usiz
     cells.join(" ")
 }
 
-/// Bars of the last `width` values, as an upper and a lower line. The newest bar is on the right.
+/// Draws the last `width` values as a bar chart that is two lines high, with the newest value on
+/// the right. Returns the upper and the lower line.
 pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
     const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let values = &values[values.len().saturating_sub(width)..];
@@ -74,7 +75,8 @@ pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
     })
 }
 
-/// Fills `text` with spaces, or cuts it and marks that, so that it takes `width` cells.
+/// Makes `text` exactly `width` terminal cells wide, by padding it with spaces or truncating it
+/// with an ellipsis.
 fn fit(text: &str, width: usize) -> String {
     let text = printable::line(text.trim_end());
     let letters = || {

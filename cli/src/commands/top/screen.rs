@@ -1,5 +1,5 @@
-//! Layout of `mcomp top`. Each state has a sign or a word of its own, so the picture needs no
-//! colours.
+//! Lays out the screen of `mcomp top`. Every state has its own symbol or word, so the display
+//! doesn't depend on colours.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -15,20 +15,22 @@ use super::line::{Line, Style, columns, sparkline};
 
 const LEGEND: &str = "q quit  ↑↓ scroll    · free  ░ allocated  ▒ mapped  █ written  ╳ unusable";
 const MAX_PROBLEMS: usize = 3;
-/// Heat from which a slice is shown as written. A single write stays above it for three seconds.
+/// The memory map shows a region as "written" while its heat, a decaying measure of recent writes,
+/// is at least this high. A single write keeps it above the threshold for about three seconds.
 const MIN_HEAT: u8 = 32;
-/// Width of a picture without a terminal.
+/// The width of the output when we print a single frame instead of drawing on a terminal.
 const TEXT_WIDTH: usize = 120;
-/// Lines that many servers leave for the legend and for a few locks and snapshots.
+/// The number of lines reserved below the server table, so that the legend and a few locks and
+/// snapshots stay visible even with many servers.
 const MIN_LINES_BELOW: usize = 7;
 const SNAPSHOTS_WIDTH: usize = 27;
 
-/// One picture.
+/// The data for drawing one frame of `mcomp top`.
 pub(super) struct Screen<'a> {
     live: &'a Live,
     catalog: Arc<Catalog>,
     history: History,
-    /// First server in the table.
+    /// The scroll position: the index of the first server shown in the table.
     first: usize,
 }
 
@@ -42,14 +44,15 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// The whole picture as plain text.
+    /// Renders the whole frame as plain text, without a height limit.
     pub(super) fn text(&self) -> String {
         let lines = self.lines(TEXT_WIDTH, usize::MAX);
         let lines: Vec<String> = lines.iter().map(|line| line.plain(TEXT_WIDTH)).collect();
         lines.join("\n")
     }
 
-    /// The picture for a terminal of this size. The last lines may not fit.
+    /// Renders the frame for a terminal of the given size. The result can be longer than `height`,
+    /// in which case the caller drops the last lines.
     pub(super) fn lines(&self, width: usize, height: usize) -> Vec<Line> {
         let mut lines = self.head();
         lines.push(Line::default());
@@ -125,7 +128,8 @@ impl<'a> Screen<'a> {
         lines
     }
 
-    /// Each rate, above its history.
+    /// Renders the write, read and request rates and the p99 latency side by side, each above a
+    /// chart of its history.
     fn rates(&self, width: usize) -> [Line; 3] {
         let Rates {
             written,
@@ -180,7 +184,8 @@ impl<'a> Screen<'a> {
         iter::once(header).chain((0..).zip(&self.live.servers).skip(self.first).map(row))
     }
 
-    /// The memory of a server as one line.
+    /// Renders a server's memory as a map of `width` cells. Each cell's symbol shows whether that
+    /// region is free, allocated, mapped, recently written or unusable.
     fn map(&self, id: u64, server: &LiveServer, width: u64) -> String {
         let k = self.live.k;
         let slices = server.heat.len() as u64;
@@ -208,7 +213,8 @@ impl<'a> Screen<'a> {
         (0..width).map(sign).collect()
     }
 
-    /// Locks and leases on the left, snapshots on the right.
+    /// Renders the two lists at the bottom: locks and leases on the left, and snapshots on the
+    /// right.
     fn lists(&self, width: usize) -> impl Iterator<Item = Line> {
         let widths = [
             width.saturating_sub(SNAPSHOTS_WIDTH + 2),

@@ -1,17 +1,21 @@
-//! `mcomp doctor`: finds problems on this machine before they cause errors, and prints the fix for
-//! each.
+//! `mcomp doctor`: looks for problems on this machine before they cause errors, and prints a fix
+//! for each.
 //!
-//! Promises
-//! - Changes nothing, and listens on no port. It writes only a small file to the backup, and
-//!   removes it again.
-//! - Works without a running cluster. It requests the status of a running one like `mcomp status`.
-//! - Each warning and each failure has a fix, as a command or an edit to copy.
-//! - No fix deletes memory that a server could use again, or takes a file from the user of the
-//!   servers.
-//! - Exits with 0 if nothing will fail, with 1 if something will or the cluster is down, and with
-//!   78 if mcomp.cfg is wrong.
+//! We first gather the configuration and the state of the machine and cluster into an
+//! [`Environment`]. Each check then turns that into a list of [`Finding`]s.
 //!
-//! Leaves out the speed of disks and networks, and resources that other programs may need later.
+//! - The command changes nothing and listens on no port. Its only write is a small test file in the
+//!   backup, which it removes again.
+//! - It works without a running cluster. If one is running, it requests the same status as
+//!   `mcomp status`.
+//! - Every warning and failure comes with a fix: a command or an edit that the user can copy.
+//! - No fix deletes memory that a server could still use, or takes a file away from the user that
+//!   the servers run as.
+//! - The exit code is 0 if nothing will fail, 1 if something will or the cluster is down, and 78 if
+//!   mcomp.cfg is invalid.
+//!
+//! We don't check the speed of disks or networks, or account for resources that other programs may
+//! need later.
 
 mod addresses;
 mod backup;
@@ -38,7 +42,7 @@ use crate::output;
 use environment::Environment;
 use findings::{DoctorReport, Finding};
 
-/// All checks, in the order in which their problems should be solved.
+/// All checks, in the order in which the user should fix their problems.
 const CHECKS: [fn(&Environment) -> Vec<Finding>; 18] = [
     cluster::check_config,
     security::check_secret,

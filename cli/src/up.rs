@@ -1,18 +1,22 @@
-//! `mcomp up`: runs all servers and snapshot processes of mcomp.cfg that belong to this machine, as
+//! `mcomp up`: runs all servers and snapshot processes that mcomp.cfg assigns to this machine, as
 //! child processes.
 //!
-//! Promises
-//! - It prints one line on stdout when all processes are ready. If the whole cluster runs here, it
-//!   also waits until the cluster works. If a process does not start, its exit code is returned,
-//!   the others are stopped, and new memory is deleted; existing memory stays.
-//! - Ctrl-C, SIGTERM or the end of the terminal stops all processes successfully. The memory stays
-//!   for the next `mcomp up`.
-//! - If a process dies later, the command that starts it again is printed, and the others continue.
-//!   `mcomp up` ends when no server is left, except after `mcomp kill`.
-//! - `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` control the processes through a
-//!   socket for the same user.
+//! - When all children are ready, we print one line on stdout. If the whole cluster is on this
+//!   machine, we first wait until it works.
+//! - If a child fails to start, we stop the others and exit with that child's exit code. Memory
+//!   that this start created is deleted, and memory that existed before is kept.
+//! - Ctrl-C, SIGTERM or closing the terminal stops all children, and counts as success. Their
+//!   memory stays in /dev/shm for the next `mcomp up`.
+//! - If a child dies later, the others keep running, and we print the command that restarts it. We
+//!   exit when no server is left, unless one was killed on purpose with `mcomp kill`.
+//! - `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` control the children through a
+//!   socket that only the same user can use.
 //!
-//! Leaves out automatic restarts, and other machines.
+//! We never restart a child automatically, and we don't manage other machines.
+//!
+//! The main thread owns the children through a [`Supervisor`]. Other threads watch the children,
+//! the signals and the control socket, and report to the main thread through one channel
+//! ([`Events`]).
 
 mod child;
 mod cleanup;
@@ -57,11 +61,12 @@ use run::RunLoop;
 use supervisor::STOP_TIMEOUT;
 use wait_ready::ClusterReadiness;
 
-/// Time limit for the start of a process, with an addition for each GiB of memory.
+/// How long a child has to become ready. We add some time for each GiB of memory.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const READY_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 
-/// Runs the processes until a signal arrives, or sends `--restart` to the running `mcomp up`.
+/// Runs this machine's processes until a signal arrives. With `--restart`, sends a restart request
+/// to the `mcomp up` that is already running instead.
 pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     if !args.restart.is_empty() {
         return restart(globals, &args.restart);
@@ -80,7 +85,8 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
             if processes.is_whole_cluster() {
                 supervisor.wait_for_cluster(&config, processes.server_ids())
             } else {
-                // Other machines may start much later.
+                // Don't wait for the whole cluster, because its other machines may be started much
+                // later.
                 Ok(wait_ready::readiness(&config, processes.server_ids()))
             }
         });
@@ -135,7 +141,7 @@ fn restart(globals: &Globals, which: &[WhichServer]) -> anyhow::Result<Exit> {
     })
 }
 
-/// Asks the running `mcomp up` to kill, freeze, thaw or start one of its processes.
+/// Asks the running `mcomp up` to kill, freeze, thaw or start one of its child processes.
 pub(crate) fn control_process(
     globals: &Globals,
     request: fn(Role) -> ControlRequest,
@@ -154,7 +160,8 @@ pub(crate) fn control_process(
     })
 }
 
-/// Sends a request to the running `mcomp up`, and returns its result as a sentence.
+/// Sends a control request to the running `mcomp up`, and returns a human-readable description of
+/// the result.
 pub(crate) fn request(globals: &Globals, request: ControlRequest) -> anyhow::Result<String> {
     with_client(globals, |client, _| {
         Ok(client.request(request)?.to_string())
@@ -176,7 +183,7 @@ fn with_client<T>(
 ) -> anyhow::Result<T> {
     let config = globals.config()?;
     let processes = LocalProcesses::find(&config, is_local)?;
-    // Twice the time for one request, because an earlier request may be in progress.
+    // Allow twice the time that one request can take, because ours may be queued behind another.
     let timeout = globals
         .timeout
         .unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
@@ -192,8 +199,8 @@ fn with_client<T>(
     )
 }
 
-/// Opens the control socket. The cluster runs also without it, for example if another `mcomp up` of
-/// this user has it.
+/// Opens the control socket. If that fails, for example because the same user is running another
+/// `mcomp up` for this cluster, we print a warning and carry on without it.
 fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
     match ControlServer::open(config, events.sender()) {
         Ok(server) => Some(server),
@@ -227,8 +234,8 @@ fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
     READY_TIMEOUT + READY_TIMEOUT_PER_GIB.saturating_mul(gib)
 }
 
-/// Reports differences between the cluster and mcomp.cfg. Returns the reason if the cluster is not
-/// ready.
+/// Returns the reason why the cluster isn't ready, if any. If it is ready but has fewer servers
+/// than mcomp.cfg lists, prints advice and drops the extra servers from `processes`.
 fn report_readiness(
     config: &Config,
     processes: &mut LocalProcesses<'_>,
@@ -260,8 +267,9 @@ fn report_readiness(
     None
 }
 
-/// Prints the ready line. If the cluster is not ready because of `problem`, prints that, and the
-/// ready line later. Ignores a closed stdout.
+/// Prints the line that says that all processes are ready. If there is a `problem`, prints that
+/// instead, and a background thread prints the ready line once the problem is gone. A closed stdout
+/// isn't an error.
 fn print_ready(
     globals: &Globals,
     config: &Config,
@@ -288,14 +296,15 @@ fn print_ready(
         let print_later = move || {
             wait_ready::wait_without_limit(&config, &servers);
             fields["ready"] = true.into();
-            // A closed stdout is not an error here.
+            // Nobody may be reading stdout any more, so ignore errors.
             let _ = if json {
                 output::json(&fields)
             } else {
                 output::line(format_args!("mcomp up: ready: {text}"))
             };
         };
-        // Without the thread, `mcomp health` still tells when the cluster is ready.
+        // If the thread can't be spawned, the ready line is never printed, but the user can still
+        // run `mcomp health`.
         let _ = std::thread::Builder::new()
             .name("ready".into())
             .spawn(print_later);
@@ -308,7 +317,8 @@ fn print_ready(
     }
 }
 
-/// An `mcomp` command for the same cluster that works in any folder, in backquotes.
+/// Formats an `mcomp` command in backquotes, for use in a message. It includes the flags that
+/// select this cluster, so that it works from any folder.
 fn command(subcommand: &str, config: &Config) -> String {
     format!(
         "`mcomp {subcommand} {}`",
@@ -325,7 +335,7 @@ fn stopped(globals: &Globals, config: &Config, signal: i32) -> Exit {
     Exit::DONE
 }
 
-/// Reports processes that did not stop in time and were killed.
+/// Reports the children that we had to kill because they didn't stop in time.
 fn report_killed(supervisor: &Supervisor<'_>) {
     for (role, pid) in supervisor.killed() {
         let memory = if role.is_server() {
@@ -339,7 +349,7 @@ fn report_killed(supervisor: &Supervisor<'_>) {
     }
 }
 
-/// Reports the deletion of the memory after a failed start.
+/// Reports which new segments were deleted after a failed start, and which couldn't be.
 fn report_cleanup(globals: &Globals, config: &Config, report: &CleanupReport) {
     if report.deleted > 0 {
         globals.note(format_args!(

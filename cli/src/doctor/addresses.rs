@@ -1,7 +1,8 @@
-//! Checks that each process of this machine can listen on its address, or does so already.
+//! Checks that each of this machine's processes can listen on its address, or already does.
 //!
-//! An address is tested by binding a socket that does not listen, which does not disturb a starting
-//! server. The names of Unix sockets are only looked up, because binding one would block it.
+//! We test a TCP address by binding a socket without listening on it, which doesn't get in the way
+//! of a server that is just starting. Binding a Unix socket's name would block the server, so we
+//! only look those names up.
 
 use std::net::SocketAddr;
 
@@ -64,21 +65,25 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     findings
 }
 
-/// A process that belongs to this machine.
+/// A server or snapshot process that mcomp.cfg assigns to this machine, with the address that we
+/// are checking.
 struct LocalProcess<'a> {
     role: Role,
-    /// Key of its address in mcomp.cfg.
+    /// The `[[server]]` key in mcomp.cfg that sets the address being checked.
     key: &'static str,
     endpoint: &'a HostPort,
-    /// Its process id, or the reason why it sent no status.
+    /// The process's PID if it answered our status request, or else the reason why it didn't.
     status: Result<u32, &'a NoStatus>,
-    /// Difference between its mcomp.cfg and this one, if that is the reason.
+    /// If the process rejected our request because it runs with a different mcomp.cfg, how that
+    /// differs from ours.
     difference: Option<ConfigDifference>,
-    /// The process that holds its segment, even if it does not reply.
+    /// The PID of the process that has the server's segment locked, even if that process doesn't
+    /// reply.
     holder: Option<u32>,
-    /// Whether it is needed but does not run: snapshots are scheduled, and its server runs.
+    /// Whether it is a problem if this process isn't running. That is the case for a snapshot
+    /// process when snapshots are scheduled and its server is up.
     is_missed: bool,
-    /// Whether mcomp.cfg names a secret.
+    /// Whether mcomp.cfg configures a secret.
     has_secret: bool,
     installation: &'a Installation,
 }
@@ -111,8 +116,8 @@ impl<'a> LocalProcess<'a> {
         }
     }
 
-    /// The HTTP address of a server that does not run. A running server listens there, or would not
-    /// have started.
+    /// Describes the HTTP monitoring address of a stopped server. We skip running servers, because
+    /// they wouldn't have started if they couldn't listen there.
     fn monitor(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
         let server = LocalProcess::server(environment, local);
         if server.status.is_ok() {
@@ -177,7 +182,8 @@ impl<'a> LocalProcess<'a> {
                 );
             }
         };
-        // A process listens on all addresses that this machine has, and needs one of them.
+        // A host name can resolve to several addresses. The process skips those that this machine
+        // doesn't have, but it needs at least one, and any other bind error is fatal.
         let rejections: Vec<_> = addresses
             .iter()
             .filter_map(|address| Some((*address, try_bind(*address).err()?)))
@@ -205,8 +211,9 @@ impl<'a> LocalProcess<'a> {
         }
     }
 
-    /// A warning if the host name is that of a loopback address here, as in the default /etc/hosts
-    /// of Debian. The process then listens on an address that other machines cannot reach.
+    /// Warns if the process's host name resolves to a loopback address on this machine, as it does
+    /// with Debian's default /etc/hosts. The process would then listen where other machines can't
+    /// reach it.
     fn loopback_name(&self) -> Option<Finding> {
         let first = self.endpoint.resolve().ok()?.into_iter().next()?;
         if self.endpoint.ip().is_some() || !first.ip().is_loopback() {
@@ -228,12 +235,12 @@ impl<'a> LocalProcess<'a> {
         Some(Finding::warn(ADDRESS, self.endpoint, what, fix))
     }
 
-    /// The entry in mcomp.cfg with its address.
+    /// Describes where in mcomp.cfg this address is set, for use in a suggested fix.
     fn key(&self) -> String {
         format!("{} of [[server]] {} in mcomp.cfg", self.key, self.role.id())
     }
 
-    /// The fix if a running process has another secret than mcomp.cfg.
+    /// Returns the fix for a running process that uses a different secret than our mcomp.cfg.
     fn share_secret(&self) -> String {
         let role = self.role;
         let flags = self.installation.flags();
@@ -270,7 +277,8 @@ impl<'a> LocalProcess<'a> {
         self.installation.command(&command, self.role.id())
     }
 
-    /// The operating system does not allow to bind `address`.
+    /// Builds the finding for an address that we failed to bind with `errno`. `error` is the reason
+    /// why the process didn't answer our status request.
     fn rejected(&self, address: SocketAddr, errno: Errno, error: &NoStatus) -> Finding {
         let port = address.port();
         match errno {
@@ -304,7 +312,8 @@ impl<'a> LocalProcess<'a> {
         }
     }
 
-    /// A process uses the address, but does not reply like the expected one.
+    /// Builds the finding for an address that is in use by a process that didn't answer our status
+    /// request the way that we expected.
     fn in_use(&self, address: SocketAddr, error: &NoStatus) -> Finding {
         let holder = holder_of_tcp(address);
         let role = self.role;
@@ -341,7 +350,8 @@ impl<'a> LocalProcess<'a> {
                 );
                 Finding::skipped(ADDRESS, address, what)
             }
-            // The process may run well, but with another secret than that of mcomp.cfg.
+            // The process may be perfectly healthy, and just use a different secret than our
+            // mcomp.cfg.
             _ if error.kind == "denied" => {
                 let what = format!(
                     "the process there rejects the secret of mcomp.cfg, or its absence: {text}"
@@ -391,7 +401,7 @@ impl<'a> LocalProcess<'a> {
     }
 }
 
-/// Binds an address like a server does, and frees it again.
+/// Binds an address with the same socket options as a server, and immediately releases it.
 fn try_bind(address: SocketAddr) -> Result<(), Errno> {
     let family = if address.is_ipv4() {
         AddressFamily::INET
@@ -403,7 +413,7 @@ fn try_bind(address: SocketAddr) -> Result<(), Errno> {
     bind(&socket, &address)
 }
 
-/// Checks that no other process has the name of a server's Unix socket.
+/// Checks that no other process has taken the name of a local server's Unix socket.
 fn unix_sockets(environment: &Environment) -> Vec<Finding> {
     let names = abstract_names();
     let check = |local: &Local| {
@@ -426,8 +436,8 @@ fn unix_sockets(environment: &Environment) -> Vec<Finding> {
     }
 }
 
-/// The finding for the socket that has the name of a server. `None` if that may be the server's
-/// own.
+/// Builds the finding for an existing Unix socket that has the name that a local server needs.
+/// Returns `None` if the socket could be that server's own.
 fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
     let subject = format!("@{name}");
     let id = local.id;
@@ -436,7 +446,8 @@ fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
         "server {id} uses a substitute, which clients without mcomp's library may not find"
     );
     match holder_of(inode) {
-        // The process id in a segment may be that of another namespace.
+        // Accept any mcomp process as the server, because the PID that we know for it may come from
+        // another PID namespace.
         Some(holder) if server.is_some_and(|pid| pid == holder.pid || holder.is_mcomp()) => None,
         Some(holder) if server.is_none() && holder.user() == Some(own_user()) => {
             let what = format!("it is used by {holder} of this user, so server {id} cannot start");

@@ -1,5 +1,5 @@
-//! The check of `snapshot.backup` on a machine with a snapshot process. It writes, reads, lists and
-//! removes a small file, with the user and the credentials of this command.
+//! Checks that `snapshot.backup` is usable, if this machine has a snapshot process. We write, read,
+//! list and delete a small test file there, using this command's user and credentials.
 
 use std::path::Path;
 
@@ -46,7 +46,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     vec![finding]
 }
 
-/// The folder is not created, because it would belong to the user of this command.
+/// Checks that a backup folder that doesn't exist yet could be created. We don't create it
+/// ourselves, because it would then belong to whoever ran `mcomp doctor`.
 fn missing(backup: &Path) -> Finding {
     let parent = existing_parent(backup);
     match check_writable(parent) {
@@ -112,7 +113,8 @@ fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> 
         "set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as they are set for the snapshot \
          process, and check {keys}"
     );
-    // A service has its credentials from a file that the shell of an operator does not read.
+    // If backups are working, this is only a warning. A systemd service gets its credentials from a
+    // file that the operator's shell doesn't read.
     if environment.status.health.has_working_backup() {
         Finding::warn(BACKUP, backup.display(), what, fix)
     } else {

@@ -1,5 +1,5 @@
-//! Checks of the clocks. Deadlines and leases use the clock that counts from the boot. The names of
-//! snapshots and the incarnations use the wall clock.
+//! Checks the two clocks that mcomp depends on. Deadlines and leases use the boot-time clock
+//! (`CLOCK_BOOTTIME`). Snapshot names and the servers' incarnation numbers use the wall clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -47,8 +47,8 @@ fn since_boot() -> Finding {
     }
 }
 
-/// Compares the wall clock with the latest known time in the past, and the name of the file that
-/// has this time.
+/// Warns if the wall clock has evidently gone backwards. `latest` is the newest timestamp that we
+/// know to be in the past, with a description of the file that it comes from.
 fn wall(now: SystemTime, latest: Option<(String, SystemTime)>) -> Finding {
     let subject = "wall clock";
     match latest {
@@ -64,7 +64,7 @@ fn wall(now: SystemTime, latest: Option<(String, SystemTime)>) -> Finding {
     }
 }
 
-/// Modification time of the executable.
+/// Returns the modification time of our own executable.
 fn built() -> Option<SystemTime> {
     crate::arguments::executable()
         .ok()?
@@ -74,7 +74,8 @@ fn built() -> Option<SystemTime> {
         .ok()
 }
 
-/// The newest snapshot of this cluster.
+/// Returns the name and creation time of this cluster's newest snapshot in the local snapshot
+/// folder.
 fn newest_snapshot(environment: &Environment) -> Option<(String, SystemTime)> {
     let (_, entries) = environment.snapshots.as_ref().ok()?;
     let dated = entries

@@ -1,4 +1,5 @@
-//! Checks of the cluster: configuration, problems of its servers, and processes on other machines.
+//! Checks the cluster as a whole: its configuration, the problems that its servers report, and
+//! whether the processes on other machines are reachable.
 
 use std::net::IpAddr;
 
@@ -20,14 +21,15 @@ const HEALTH: &str = "health";
 const REACH: &str = "reach";
 const OTHER_MACHINES: &str = "other machines";
 
-/// Kind of the error of a process with another mcomp.cfg.
+/// The error kind with which a process rejects us when its mcomp.cfg differs from ours.
 const WRONG_CLUSTER: &str = "wrong_cluster";
 
-/// Kinds of errors of a process that replies, but rejects this mcomp.cfg, version or secret.
+/// The error kinds that mean that a process is reachable, but rejects our configuration, version or
+/// secret.
 const REJECTIONS: [&str; 4] = [WRONG_CLUSTER, "protocol", "version", "denied"];
 
-/// Checks which servers belong to this machine, and whether the addresses are valid on all
-/// machines.
+/// Reports which servers belong to this machine, and checks that the addresses in mcomp.cfg match
+/// the running cluster and make sense on every machine.
 pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     let config = &environment.config;
     let n = config.n();
@@ -44,8 +46,9 @@ pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     findings
 }
 
-/// Servers of mcomp.cfg that the cluster does not have at their addresses. The file still works,
-/// because it only has seeds.
+/// Warns if mcomp.cfg lists a server that the running cluster doesn't have at that address. This
+/// isn't a failure, because the listed addresses are only seeds from which clients discover the
+/// real membership.
 fn other_members(environment: &Environment) -> Option<Finding> {
     let Environment {
         config,
@@ -156,7 +159,8 @@ fn unknown_hosts(config: &Config) -> Vec<Finding> {
     unknown.map(finding).collect()
 }
 
-/// Finds a loopback address beside other addresses. It means another machine on each machine.
+/// Warns if mcomp.cfg mixes loopback and other IP addresses. The cluster then spans several
+/// machines, and a loopback address would refer to a different machine on each of them.
 fn mixed_loopback(config: &Config) -> Option<Finding> {
     let literals: Vec<(String, IpAddr)> = endpoints(config)
         .filter_map(|(key, endpoint)| Some((key, endpoint.ip()?)))
@@ -177,8 +181,8 @@ fn mixed_loopback(config: &Config) -> Option<Finding> {
     ))
 }
 
-/// The problems of `mcomp health`. Certificates and missing replies have checks of their own, which
-/// know more.
+/// Reports the problems that `mcomp health` would show. We skip certificate problems and
+/// unreachable processes, which have their own, more detailed checks.
 pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
     use ProblemKind::{
         Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, SegmentStranded,
@@ -219,7 +223,8 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
     problems.map(finding).chain(zones).collect()
 }
 
-/// A cluster that is down is a failure, except before the start of this machine's servers.
+/// Reports a failure if the cluster is down, unless this machine's servers simply haven't been
+/// started.
 pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
     let status = &environment.status;
     let is_stopped = |local: &Local| {
@@ -256,9 +261,9 @@ pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
     )]
 }
 
-/// Checks the processes on other machines. A missing reply is a warning, because the fault is not
-/// on this machine. A rejection is a failure, because all requests from this machine will be
-/// rejected.
+/// Checks that the processes on other machines are reachable. No reply is only a warning, because
+/// the fault probably lies elsewhere. A rejection is a failure, because it means that all requests
+/// from this machine will be rejected.
 pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     let status = &environment.status;
     let servers = status
@@ -273,7 +278,8 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
             one.status.as_ref().err(),
         )
     });
-    // Without a schedule, a snapshot process may be absent.
+    // Snapshot processes are optional unless snapshots are scheduled, so we don't report missing
+    // ones in an otherwise running cluster.
     let snapshotters = snapshotters.filter(|(.., error)| {
         environment.is_scheduled() || !environment.has_reply() || error.is_none()
     });
@@ -334,18 +340,19 @@ fn reach_finding(flags: &str, doctor: &str, process: &str, error: &NoStatus) -> 
     }
 }
 
-/// A process that runs with another mcomp.cfg than this one. Its address is not blocked by a
-/// foreign process: either the process needs the new file, or the file is wrong.
+/// Describes a process of this cluster that is running with a different mcomp.cfg than ours. Either
+/// the process has to be restarted with the new file, or our file is wrong.
 #[derive(Debug)]
 pub(super) struct ConfigDifference {
-    /// Description of the process.
+    /// A description of the process, and of how its configuration differs.
     pub(super) process: String,
     pub(super) fix: String,
 }
 
 impl ConfigDifference {
-    /// The difference according to the error of the process that should be `role`. None if the
-    /// process belongs to another cluster, or rejects the request for another reason.
+    /// Works out the configuration difference from the error with which the process at `role`'s
+    /// address rejected us. Returns `None` if the process belongs to another cluster, or rejected
+    /// us for some other reason.
     pub(super) fn from_error(
         environment: &Environment,
         role: Role,
@@ -366,7 +373,8 @@ fn is_wrong_cluster(error: &NoStatus) -> bool {
     error.kind == WRONG_CLUSTER
 }
 
-/// Describes the process that should be `role`. None if it belongs to another cluster.
+/// Describes how the process that we expected to be `role` differs from our configuration. Returns
+/// `None` if it belongs to another cluster.
 fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
     let other_process = format!("another process of this cluster, not {role}");
     let (theirs, ours) = match mismatch {
@@ -390,8 +398,8 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
 
 fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
     let config = &environment.config;
-    // If the servers accept this file, the file is right, and only the snapshot process has an old
-    // one.
+    // If the servers accept our mcomp.cfg, the file must be right, and only the snapshot process is
+    // running with an old version.
     let servers_reject = environment
         .status
         .servers

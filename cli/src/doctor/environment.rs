@@ -1,5 +1,5 @@
-//! Input of all checks: the configuration, and the state of this machine and of the cluster at one
-//! time.
+//! Gathers the input for all of the doctor's checks up front: the configuration, and the current
+//! state of this machine and the cluster.
 
 use std::net::SocketAddr;
 
@@ -12,53 +12,59 @@ use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, Sizes, list, probe};
 use mcomp_snapshot::file::{FileError, Folder, SnapshotEntry};
 use mcomp_wire::{ClusterProcess, Role};
 
-/// Input of all checks.
+/// The configuration and the observed state that the doctor's checks examine.
 #[derive(Debug)]
 pub(super) struct Environment {
     pub(super) config: Config,
-    /// Addresses of the present servers. Without a reply, they are those of `config`.
+    /// The servers' current addresses, according to the running cluster. If no server replied,
+    /// these are the addresses from `config`.
     pub(super) members: Vec<HostPort>,
-    /// Servers of the configuration that belong to this machine, sorted by id. Empty for a guest.
+    /// The configured servers that belong to this machine, sorted by ID. Empty if `is_guest` is
+    /// set.
     pub(super) locals: Vec<Local>,
-    /// Whether servers of this machine run with another user or with more keys. Then this process
-    /// is only their client, and its rights say nothing about their start.
+    /// Whether we are merely a client of this machine's servers, because they run as another user
+    /// or we only have the client key. Our own permissions and limits then say nothing about
+    /// whether they can start.
     pub(super) is_guest: bool,
     pub(super) installation: Installation,
-    /// The secret of the configuration, or the reason why it cannot be loaded.
+    /// The secret that mcomp.cfg names, if any, or the error from loading it.
     pub(super) secret: Result<Option<Keyring>, SecretError>,
-    /// Status of all processes of the cluster.
+    /// The status of all servers and snapshot processes in the cluster.
     pub(super) status: ClusterStatus,
-    /// Segments of the cluster on this machine, or the reason why they cannot be listed.
+    /// The cluster's segments on this machine, or the error from listing them.
     pub(super) segments: Result<Vec<SegmentInfo>, ShmError>,
-    /// The snapshot folder and its files, or the reason why it cannot be read.
+    /// The snapshot folder and its files, or the error from reading it.
     pub(super) snapshots: Result<(Folder, Vec<SnapshotEntry>), FileError>,
-    /// Flags that give another command the same configuration, quoted for a shell.
+    /// The shell-quoted flags that make another `mcomp` command use the same configuration, for use
+    /// in suggested fixes.
     pub(super) flags: String,
-    /// Whether to include other clusters.
+    /// Whether `-v` was given, which also lists the segments of other clusters.
     pub(super) verbose: bool,
 }
 
-/// A server that belongs to this machine.
+/// A server that mcomp.cfg assigns to this machine, whether or not it is running.
 #[derive(Debug)]
 pub(super) struct Local {
     pub(super) id: u32,
     pub(super) entry: ServerEntry,
-    /// Size of its segment.
+    /// How large the server's segment should be, according to mcomp.cfg.
     pub(super) sizes: Sizes,
-    /// State that the next start of the server will find.
+    /// The state in which the server would find its segment if it started now.
     pub(super) found: Result<SegmentProbe, ShmError>,
-    /// Memory that its segment uses now.
+    /// How much memory the segment currently occupies.
     pub(super) allocated_bytes: u64,
-    /// The process that holds the segment, even if it does not reply or has another mcomp.cfg.
+    /// The PID of the process that has the segment locked, even if that process doesn't reply or
+    /// uses a different mcomp.cfg.
     pub(super) holder: Option<u32>,
-    /// The server process, if it replies.
+    /// The server's PID, if it answered our status request.
     pub(super) server_pid: Option<u32>,
-    /// The snapshot process, if it replies.
+    /// The snapshot process's PID, if it answered our status request.
     pub(super) snapshotter_pid: Option<u32>,
 }
 
 impl Local {
-    /// Returns whether the server runs, or its next start finds the memory.
+    /// Whether the server's memory is already allocated, because the server is running or has left
+    /// its segment behind for the next start.
     pub(super) fn has_memory(&self) -> bool {
         self.server_pid.is_some()
             || matches!(
@@ -69,8 +75,8 @@ impl Local {
 }
 
 impl Environment {
-    /// Collects the input. Fails if the configuration describes an impossible segment. `is_local`
-    /// is [`mcomp_net::is_local`], except in tests.
+    /// Inspects this machine and queries the cluster. Fails if the configuration describes an
+    /// invalid segment. `is_local` is [`mcomp_net::is_local`], except in tests.
     pub(super) fn collect(
         config: Config,
         verbose: bool,
@@ -80,7 +86,8 @@ impl Environment {
         let mut present = config.clone();
         let status = match &secret {
             Ok(_) => request_status(&config, &mut present)?,
-            // Without the secret, all processes would reject the requests.
+            // Don't send any requests if the secret can't be loaded, because every process would
+            // reject them.
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
         };
         let members = present
@@ -148,12 +155,12 @@ impl Environment {
         })
     }
 
-    /// The server with this id, if it belongs to this machine.
+    /// Returns the server with this ID, if it belongs to this machine.
     pub(super) fn local(&self, id: u32) -> Option<&Local> {
         self.locals.iter().find(|local| local.id == id)
     }
 
-    /// The command that starts a process of this machine.
+    /// Returns the shell command that starts one of this machine's processes.
     pub(super) fn start_command(&self, process: ClusterProcess) -> String {
         self.installation.command(
             &self
@@ -164,7 +171,7 @@ impl Environment {
         )
     }
 
-    /// Whether any server has replied.
+    /// Whether any server answered our status request.
     pub(super) fn has_reply(&self) -> bool {
         self.status
             .servers
@@ -172,7 +179,7 @@ impl Environment {
             .any(|server| server.status.is_ok())
     }
 
-    /// Whether the cluster has removed a server with this id.
+    /// Whether a server with this ID has been removed from the cluster.
     pub(super) fn was_removed(&self, id: u32) -> bool {
         self.status
             .topology
@@ -182,19 +189,20 @@ impl Environment {
             .any(|removed| removed.server == id)
     }
 
-    /// Ids of the servers of this machine.
+    /// Returns the IDs of this machine's servers.
     pub(super) fn local_ids(&self) -> Vec<u32> {
         self.locals.iter().map(|local| local.id).collect()
     }
 
-    /// Returns whether snapshots are scheduled.
+    /// Whether mcomp.cfg schedules periodic snapshots.
     pub(super) fn is_scheduled(&self) -> bool {
         self.config.snapshot().every.is_some()
     }
 }
 
-/// Requests the status of all processes. An invalid certificate prevents the requests, and is
-/// reported by its own check. `present` gets the servers of the status.
+/// Requests the status of all processes, and updates `present` with the cluster's current server
+/// list. If our TLS certificate can't be loaded, we send nothing and leave it to the certificate
+/// check to report that.
 fn request_status(
     config: &Config,
     present: &mut Config,

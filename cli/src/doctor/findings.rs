@@ -1,4 +1,4 @@
-//! Results of the checks, and their output as text and JSON.
+//! The results of the doctor's checks, and their formatting as text and JSON.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -9,26 +9,26 @@ use serde::Serialize;
 
 use crate::output::{count, shell_quoted};
 
-/// Result of a check without local servers.
+/// The reason that we give for skipping a check that only applies to machines with servers.
 pub(super) const NO_LOCAL_SERVER: &str =
     "no server of mcomp.cfg belongs to this machine and to this user";
 
-/// Severity of a finding.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
     /// No problem.
     Ok,
-    /// Something may fail.
+    /// Something might fail.
     Warn,
     /// Something will fail.
     Fail,
-    /// The check does not apply, or is impossible.
+    /// The check doesn't apply here, or couldn't be run.
     Skipped,
 }
 
 impl Level {
-    /// The word in text and JSON.
+    /// Returns the level's name, as it appears in both text and JSON output.
     fn word(self) -> &'static str {
         match self {
             Level::Ok => "ok",
@@ -39,30 +39,30 @@ impl Level {
     }
 }
 
-/// Result of a check for one subject.
+/// The result of one check for one subject, such as a file or a process.
 ///
-/// - Scripts read it as JSON, so the names of the fields and the values of `check` are stable.
-/// - `fix` is present exactly if the level is [`Level::Warn`] or [`Level::Fail`].
+/// - Scripts read findings as JSON, so the field names and the values of `check` must not change.
+/// - `fix` is set if and only if the level is [`Level::Warn`] or [`Level::Fail`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// Name of the check, such as "shm".
+    /// The name of the check, such as "shm".
     pub(super) check: &'static str,
     pub(super) level: Level,
-    /// The checked file, process or limit.
+    /// The file, process or limit that was checked.
     pub(super) subject: String,
-    /// Description with the values.
+    /// A description of what we found, including the relevant values.
     pub(super) what: String,
     /// A command or an edit that solves the problem.
     pub(super) fix: Option<String>,
 }
 
 impl Finding {
-    /// There is no problem.
+    /// Reports that the check found no problem.
     pub(super) fn ok(check: &'static str, subject: impl Display, what: impl Display) -> Finding {
         Finding::new(check, Level::Ok, subject, what, None)
     }
 
-    /// There was no check, for the reason `what`.
+    /// Reports that the check was skipped, for the reason given in `what`.
     pub(super) fn skipped(
         check: &'static str,
         subject: impl Display,
@@ -71,7 +71,7 @@ impl Finding {
         Finding::new(check, Level::Skipped, subject, what, None)
     }
 
-    /// Something may fail without `fix`.
+    /// Reports that something might fail unless the user applies `fix`.
     pub(super) fn warn(
         check: &'static str,
         subject: impl Display,
@@ -81,7 +81,7 @@ impl Finding {
         Finding::new(check, Level::Warn, subject, what, Some(fix.to_string()))
     }
 
-    /// Something will fail without `fix`.
+    /// Reports that something will fail unless the user applies `fix`.
     pub(super) fn fail(
         check: &'static str,
         subject: impl Display,
@@ -108,7 +108,7 @@ impl Finding {
     }
 }
 
-/// A command that needs root, with sudo unless this user is root.
+/// Prefixes a suggested command with `sudo`, unless we are already running as root.
 pub(super) fn as_root(command: impl Display) -> String {
     if geteuid().is_root() {
         command.to_string()
@@ -117,7 +117,8 @@ pub(super) fn as_root(command: impl Display) -> String {
     }
 }
 
-/// The command that writes `value` to a file of the kernel, which needs root.
+/// Returns a shell command that writes `value`, as root, to a kernel control file such as a cgroup
+/// limit.
 pub(super) fn set_kernel_file(file: &Path, value: u64) -> String {
     format!(
         "echo {value} | {}",
@@ -125,10 +126,10 @@ pub(super) fn set_kernel_file(file: &Path, value: u64) -> String {
     )
 }
 
-/// Findings of all checks.
+/// The findings of all checks.
 #[derive(Debug, Serialize)]
 pub(super) struct DoctorReport {
-    /// Whether nothing will fail.
+    /// Whether none of the findings is a failure.
     ok: bool,
     findings: Vec<Finding>,
 }
@@ -145,8 +146,8 @@ impl DoctorReport {
         self.ok
     }
 
-    /// One line for each finding, with its fix below, and a summary at the end. `only_problems`
-    /// leaves out findings without a fix.
+    /// Formats each finding as a line, with its fix on the line below, and ends with a summary. If
+    /// `only_problems` is set, only warnings and failures are listed.
     pub(super) fn text(&self, only_problems: bool) -> String {
         let width = |of: fn(&Finding) -> &'static str| {
             self.findings

@@ -1,5 +1,5 @@
-//! Folders of the metadata and of the snapshots: permissions, free space, and the commands that
-//! repair them.
+//! Helpers for checking the metadata, snapshot and backup folders. They examine permissions and
+//! free space, and build the commands that repair a folder.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,16 +11,16 @@ use rustix::process::geteuid;
 use super::findings::as_root;
 use crate::output::shell_quoted;
 
-/// Mode bit that lets other users change a folder.
+/// The mode bit that makes a folder world-writable.
 pub(super) const OTHERS_WRITE: u32 = 0o002;
 
-/// `f_type` of a tmpfs, from the kernel's magic.h.
+/// The `f_type` that statfs(2) reports for a tmpfs, from the kernel's magic.h.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
-/// The file system of a folder.
+/// Information about the file system that contains a folder.
 pub(super) struct Disk {
     pub(super) free_bytes: u64,
-    /// Whether it is a tmpfs, whose files are lost when the machine restarts.
+    /// Whether the file system is a tmpfs, whose files are lost on reboot.
     pub(super) is_memory: bool,
 }
 
@@ -34,7 +34,8 @@ impl Disk {
     }
 }
 
-/// The nearest existing folder above `dir`, in which `dir` would be created.
+/// Returns the closest ancestor of `dir` that exists, which is where `dir` would have to be
+/// created.
 pub(super) fn existing_parent(dir: &Path) -> &Path {
     dir.ancestors()
         .skip(1)
@@ -42,7 +43,7 @@ pub(super) fn existing_parent(dir: &Path) -> &Path {
         .unwrap_or(Path::new("/"))
 }
 
-/// Fails unless this user can create, rename and delete files in a folder.
+/// Fails unless the current user can create, rename and delete files in `folder`.
 pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
     if !folder.is_dir() {
         return Err(Errno::NOTDIR);
@@ -55,15 +56,17 @@ pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
     )
 }
 
-/// The command that creates a folder for this user, or gives it to this user.
+/// Returns a shell command that creates a private folder for the current user, or transfers an
+/// existing folder to that user.
 pub(super) fn create_command(dir: &Path) -> String {
     let dir = shell_quoted(dir);
     let user = geteuid().as_raw();
     as_root(format_args!("install -d -m 700 -o {user} {dir}"))
 }
 
-/// The command that makes an existing folder writable after `error`. `flags` are those of this
-/// command.
+/// Returns a shell command for an existing folder that we couldn't write to because of `error`. If
+/// the folder seems to be in use by another user, we suggest rerunning `mcomp doctor` with `flags`
+/// as that user, rather than changing the folder.
 pub(super) fn repair_command(dir: &Path, error: Errno, flags: &str) -> String {
     match error {
         Errno::NOTDIR => format!("mv {0} {0}.old", shell_quoted(dir)),
@@ -78,13 +81,14 @@ pub(super) fn repair_command(dir: &Path, error: Errno, flags: &str) -> String {
     }
 }
 
-/// The command that runs these checks as another user. That user may own the cluster.
+/// Returns a shell command that reruns `mcomp doctor` as another user, who is probably the one that
+/// the servers run as.
 pub(super) fn doctor_as(user: u32, flags: &str) -> String {
     mcomp_monitor::as_user(user, &format!("mcomp doctor {flags}"))
 }
 
-/// The owner of a folder that another user may be using. Taking it away could stop the servers of
-/// that user.
+/// Returns the folder's owner if that is another user and the folder isn't empty. That user's
+/// servers may be using it, so we must not suggest changing its ownership.
 fn other_owner(dir: &Path) -> Option<u32> {
     let owner = dir.metadata().ok()?.uid();
     let is_empty = dir

@@ -1,8 +1,8 @@
-//! Checks of the resource limits (`ulimit`) against mcomp.cfg.
+//! Checks that the resource limits (`ulimit`) are high enough for the settings in mcomp.cfg.
 //!
-//! A running process is judged by its own limits. For the others, the limits of this shell count,
-//! because they would inherit them. Leaves out limits that do not matter to mcomp: no memory is
-//! locked, and no priority is raised.
+//! For a running process, we check its actual limits. For a stopped one, we check our own, which it
+//! would inherit if it were started from the same shell. We ignore the limits on locked memory and
+//! priority, which mcomp doesn't depend on.
 
 use std::fs;
 
@@ -19,10 +19,11 @@ const OPEN_FILES: &str = "open_files";
 const FILE_SIZE: &str = "file_size";
 const ADDRESS_SPACE: &str = "address_space";
 
-/// Address space of a server besides its segment and connections: the program and its first stacks.
+/// The virtual address space that a server needs besides its segment and connection threads, mainly
+/// for its code and initial stacks.
 const OTHER_ADDRESSES_BYTES: u64 = 16 << 20;
 
-/// File with the maximum of the limit on open files.
+/// The sysctl file with the kernel's ceiling for the limit on open files.
 const NR_OPEN: &str = "/proc/sys/fs/nr_open";
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
@@ -57,7 +58,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     findings
 }
 
-/// A server raises its soft limit to the hard limit, so only the hard limit counts.
+/// Checks that the servers can open enough files for `max_connections`. Only the hard limit
+/// matters, because a server raises its soft limit to match it.
 fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
     let (max, one_client) = connections(environment);
     let needed = max * CONNECTION_FILES + OTHER_FILES;
@@ -80,7 +82,8 @@ fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
     }
 }
 
-/// Maximum number of connections of a server, and how many of them one client opens.
+/// Returns the maximum number of connections that a server accepts, and the maximum that a single
+/// client opens to it.
 pub(super) fn connections(environment: &Environment) -> (u64, u64) {
     let max = u64::from(environment.config.limits().max_connections);
     (
@@ -89,8 +92,9 @@ pub(super) fn connections(environment: &Environment) -> (u64, u64) {
     )
 }
 
-/// A snapshot process does not raise its limit. The master connects to all servers and snapshot
-/// processes, and opens all files of a chain.
+/// Checks that the snapshot processes can open enough files. Unlike servers, they don't raise their
+/// soft limit. The master needs the most, because it connects to every server and snapshot process,
+/// and opens a full snapshot together with all its incremental ones.
 fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) -> Finding {
     let subject = group.snapshotters(&group.ids);
     let snapshot = environment.config.snapshot();
@@ -115,7 +119,8 @@ fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) ->
     }
 }
 
-/// The limit on file sizes applies to /dev/shm as well, so it can prevent new segments.
+/// Checks the file size limit of the servers. It also applies to files in /dev/shm, so it can
+/// prevent a server from creating its segment.
 fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
     let locals = group.ids.iter().filter_map(|id| environment.local(*id));
     let bytes = locals
@@ -147,7 +152,9 @@ fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
     }
 }
 
-/// A snapshot can be as large as the memory, although compression makes most of them smaller.
+/// Checks the file size limit of the master snapshot process, which writes the snapshot files. A
+/// file can be as large as the cluster's memory, but compression usually makes it smaller, so a
+/// lower limit is only a warning.
 fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Option<Finding> {
     let master = environment.config.snapshot().master;
     if !group.ids.contains(&master) {
@@ -173,7 +180,8 @@ fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Optio
     })
 }
 
-/// A server maps its whole segment, and each connection has a stack.
+/// Checks the servers' limit on virtual address space. A server maps its whole segment, and needs a
+/// thread stack for each connection.
 fn address_space(environment: &Environment, group: &ProcessGroup) -> Finding {
     let locals = group.ids.iter().filter_map(|id| environment.local(*id));
     let segment = locals
@@ -197,7 +205,8 @@ fn address_space(environment: &Environment, group: &ProcessGroup) -> Finding {
         BinaryBytes(needed),
         BinaryBytes(limit)
     );
-    // A running server has mapped its segment already.
+    // A running server has already mapped its segment, so only a stopped server can be kept from
+    // starting.
     let cannot_start = limit < minimum && group.pids.is_empty();
     let fix = group.raise("as", bound, needed);
     if cannot_start {
@@ -209,14 +218,14 @@ fn address_space(environment: &Environment, group: &ProcessGroup) -> Finding {
     }
 }
 
-/// One resource limit; none means unlimited.
+/// The soft and hard values of one resource limit. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bound {
     pub(super) soft: Option<u64>,
     pub(super) hard: Option<u64>,
 }
 
-/// The relevant limits of a process.
+/// The resource limits of a process that matter to mcomp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     open_files: Bound,
@@ -225,17 +234,21 @@ pub(super) struct Bounds {
     pub(super) processes: Bound,
 }
 
-/// Processes of one kind with the same limits.
+/// Local servers, or local snapshot processes, that have identical resource limits and so share one
+/// finding.
 pub(super) struct ProcessGroup {
-    /// Ids of the servers or snapshot processes.
+    /// The server IDs of the processes.
     ids: Vec<u32>,
-    /// Their process ids; empty if they do not run.
+    /// The processes' PIDs. Empty if this is a group of stopped processes.
     pids: Vec<u32>,
     pub(super) bounds: Bounds,
 }
 
-/// Groups the processes of this machine by their limits. `pid` returns none for a server without
-/// such a process, and `Some(None)` for a process that does not run.
+/// Groups this machine's servers or snapshot processes by their resource limits, keeping running
+/// and stopped processes apart.
+///
+/// `pid` selects the kind of process. It returns `None` if a server has no such process configured,
+/// and `Some(None)` if the process isn't running.
 pub(super) fn groups(
     environment: &Environment,
     pid: impl Fn(&Local) -> Option<Option<u32>>,
@@ -267,7 +280,8 @@ pub(super) fn groups(
     groups
 }
 
-/// The limits of a process, or those of this one if the process does not run any more.
+/// Returns the PID and resource limits of a running process. If it isn't running, returns no PID
+/// and our own limits, which it would inherit.
 fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
     let read =
         |name: String| parse_bounds(&fs::read_to_string(format!("/proc/{name}/limits")).ok()?);
@@ -279,7 +293,7 @@ fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
     Some((None, read("self".to_owned())?))
 }
 
-/// Parses /proc/PID/limits.
+/// Parses the contents of /proc/PID/limits.
 fn parse_bounds(text: &str) -> Option<Bounds> {
     let bound = |name: &str| {
         let mut fields = text
@@ -304,7 +318,7 @@ fn parse_bounds(text: &str) -> Option<Bounds> {
 }
 
 impl ProcessGroup {
-    /// The group as the subject of a finding about servers.
+    /// Describes a group of servers, for use as the subject of a finding.
     fn servers(&self) -> String {
         self.subject(&id_list(&self.ids, "server", "servers"))
     }
@@ -321,7 +335,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Like [`ProcessGroup::raise`], and first raises the maximum of the limit if necessary.
+    /// Like [`ProcessGroup::raise`], for the limit on open files. If necessary, the command first
+    /// raises the kernel's ceiling for that limit.
     fn raise_open_files(&self, bound: Bound, needed: u64) -> String {
         let raise = self.raise("nofile", bound, needed);
         let max: Option<u64> = fs::read_to_string(NR_OPEN)
@@ -337,8 +352,9 @@ impl ProcessGroup {
         }
     }
 
-    /// The commands that raise a limit of all processes of the group, or of this shell if they do
-    /// not run. `flag` is that of prlimit(1).
+    /// Returns a shell command that raises a resource limit to `needed` for all processes in the
+    /// group, or for the user's shell if they aren't running. `flag` is the limit's option name in
+    /// prlimit(1).
     pub(super) fn raise(&self, flag: &str, bound: Bound, needed: u64) -> String {
         let is_allowed = bound.hard.is_none_or(|hard| hard >= needed);
         let raise = |pid: &str| {

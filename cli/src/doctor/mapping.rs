@@ -1,5 +1,5 @@
-//! Check of the userfault level with which this user's programs can map memory. A cluster works
-//! with any userfault level, so a lower one is no warning.
+//! Reports how much of userfaultfd this user's programs can use for mapping memory. The cluster
+//! works at every level, so a lower level isn't a warning.
 
 use mcomp_client::{UserfaultLevel, available_userfault};
 

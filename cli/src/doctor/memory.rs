@@ -1,11 +1,12 @@
-//! Checks that there is enough memory for the segments of this machine.
+//! Checks that this machine has enough memory for its servers' segments.
 //!
-//! The need is the sum for all servers of this machine, because `mcomp up` starts them together.
-//! The available memory is read where a starting server reads it: /dev/shm, the machine, and the
-//! memory cgroups. The cgroups are those of this process, and a service may have others.
+//! We add up the needs of all local servers, because `mcomp up` starts them together. We compare
+//! the sum with the same limits that a starting server checks: the size of /dev/shm, the machine's
+//! memory, and the memory cgroups. Note that we see our own cgroups, and a systemd service may run
+//! in different ones.
 //!
-//! Leaves out: memory that a snapshot needs for blocks that change meanwhile, because their number
-//! is unknown.
+//! We don't count the copy-on-write memory that a snapshot needs, because we can't know how many
+//! blocks will change while it runs.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,7 @@ const SHM: &str = "shm";
 const MEMORY: &str = "memory";
 const FOLDER: &str = "/dev/shm";
 
-/// Sizes in fixes are rounded up to a multiple of this.
+/// Sizes in suggested fixes are rounded to a whole number of MiB.
 const MIB: u64 = 1 << 20;
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
@@ -40,7 +41,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     findings
 }
 
-/// A problem of /dev/shm itself.
+/// Checks that /dev/shm exists, is writable, and is a tmpfs.
 fn folder_problem() -> Option<Finding> {
     let mount = as_root("mount -t tmpfs -o mode=1777,nosuid,nodev tmpfs /dev/shm");
     let disk = match Disk::of(Path::new(FOLDER)) {
@@ -79,13 +80,13 @@ fn folder_problem() -> Option<Finding> {
     })
 }
 
-/// Memory that the servers of this machine need.
+/// How much additional memory this machine's servers need in order to start.
 struct MemoryNeed {
-    /// Servers without a segment.
+    /// The IDs of the servers that still have to create their segment.
     starting: Vec<u32>,
-    /// Memory for their segments.
+    /// The total memory that those new segments need.
     start_bytes: u64,
-    /// Number of servers on this machine.
+    /// The number of servers on this machine, including those that already have a segment.
     locals: u64,
 }
 
@@ -96,7 +97,8 @@ impl MemoryNeed {
             .iter()
             .filter(|local| !local.has_memory())
             .collect();
-        // A useless old segment is deleted before the new one is created.
+        // A server deletes an unusable old segment before creating the new one, so we subtract the
+        // memory that this frees.
         let start = starting.iter().map(|local| {
             local
                 .sizes
@@ -143,7 +145,8 @@ impl MemoryNeed {
         }
     }
 
-    /// A command that raises the capacity, or a smaller k.
+    /// Suggests how to make the segments fit: a command that raises the limit or, if the machine
+    /// itself is too small, less memory per server.
     fn fix(&self, capacity: &Capacity) -> String {
         let missing = self.start_bytes.saturating_sub(capacity.free_bytes);
         let needed = capacity
@@ -163,8 +166,9 @@ impl MemoryNeed {
         }
     }
 
-    /// The k with which all servers of this machine can start. Each needs k bytes, and a table of k
-    /// / 64 bytes. None if some servers have their memory already, or if k would be 0.
+    /// Suggests a smaller `k` (memory per server) with which all local servers would fit into
+    /// `free_bytes`. Each server needs `k` bytes, plus `k / 64` for its block table. Returns `None`
+    /// if some servers already have their segment, or if not even 1 MiB would fit.
     fn smaller_k(&self, free_bytes: u64) -> Option<String> {
         let each = free_bytes / self.locals.max(1);
         let k_mib = (u128::from(each) * 64 / 65 / u128::from(MIB)) as u64;
@@ -174,7 +178,7 @@ impl MemoryNeed {
     }
 }
 
-/// The file with the limit of a memory cgroup, version 2 or 1.
+/// Returns the file that sets a memory cgroup's limit, for either cgroup v2 or v1.
 fn limit_file(folder: &Path) -> PathBuf {
     let version_2 = folder.join("memory.max");
     if version_2.exists() {

@@ -1,8 +1,9 @@
-//! Checks of the files that a server needs to start: its metadata, and its operation log if one is
-//! configured.
+//! Checks the files that a server needs in order to start: its metadata (the Raft log), and its
+//! operation log if one is configured.
 //!
-//! A server that cannot open its metadata does not start. One that lost its metadata does not vote
-//! until the others have sent a snapshot. If a majority has lost it, the cluster cannot continue.
+//! A server that can't open its metadata doesn't start. A server that has lost it rejoins as a new
+//! Raft member with an empty log. If a majority has lost it, the cluster can't continue without
+//! `mcomp member recover`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -26,11 +27,11 @@ use crate::output::shell_quoted;
 const METADATA: &str = "metadata";
 const OP_LOG: &str = "op_log";
 
-/// Space that the metadata of a typical cluster needs.
+/// The disk space that a typical cluster's metadata needs.
 const SPACE_BYTES: u64 = 64 << 20;
 
-/// Mode bits that let other users read a file. The metadata contains the ids of leases, which allow
-/// writes.
+/// The mode bits that give other users access to a file. The metadata must be private because it
+/// contains lease IDs, and anyone who knows one can write to the leased memory.
 const OTHERS_READ: u32 = 0o077;
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
@@ -48,8 +49,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     };
     for local in &environment.locals {
         let path = environment.config.metadata_file(local.id);
-        // A running server changes its file, so only the files of stopped servers are checked for
-        // damage.
+        // We check only stopped servers' files for damage, because a running server could be
+        // modifying them as we read.
         let is_used = local.server_pid.is_some() || local.holder.is_some();
         findings.extend(permissions(&path));
         if !is_used {
@@ -67,7 +68,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     findings
 }
 
-/// The folder does not exist, and the first server creates it.
+/// Checks a metadata folder that doesn't exist yet, and that the first server will have to create.
 fn missing(dir: &Path, other_disk: &str) -> Vec<Finding> {
     let parent = existing_parent(dir);
     match check_writable(parent) {
@@ -137,8 +138,9 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
     )
 }
 
-/// Checks the file system of `folder`, which will contain `dir`. `state` is the result without a
-/// problem.
+/// Checks that the metadata folder `dir` is on a persistent file system with enough free space. We
+/// examine `folder`, which is `dir` itself or its closest existing ancestor. `state` is the text to
+/// report if all is well.
 fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding> {
     let Disk {
         free_bytes,
@@ -172,7 +174,7 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
     vec![finding]
 }
 
-/// Checks the permissions of an existing metadata file.
+/// Checks that an existing metadata file is writable by us and private.
 fn permissions(path: &Path) -> Option<Finding> {
     let facts = path.symlink_metadata().ok()?;
     if let Err(error) = accessat(
@@ -202,7 +204,8 @@ fn permissions(path: &Path) -> Option<Finding> {
     })
 }
 
-/// Finds a file that another user may have put in the place of a server's own file.
+/// Reports a file that a server would refuse to open because another user might have planted it,
+/// such as a symlink or a file with another owner.
 fn untrusted(check: &'static str, path: &Path) -> Option<Finding> {
     let error = check_own(&path.symlink_metadata().ok()?).err()?;
     let what = format!(
@@ -217,7 +220,8 @@ fn untrusted(check: &'static str, path: &Path) -> Option<Finding> {
     ))
 }
 
-/// Finds metadata in another folder than the one that belongs to the segment.
+/// Detects that `metadata.dir` has changed: the metadata file is missing at `path`, but still
+/// exists at the location that is recorded in the server's segment.
 fn wrong_folder(environment: &Environment, id: u32, path: &Path) -> Option<Finding> {
     let memory = SegmentReader::open(environment.config.name(), id).ok()?;
     let error = check_log_of(path, memory.log_path()).err()?;
@@ -230,7 +234,8 @@ fn wrong_folder(environment: &Environment, id: u32, path: &Path) -> Option<Findi
     Some(Finding::fail(METADATA, path.display(), error, fix))
 }
 
-/// Compares the cluster version of a server's files with those of this release.
+/// Checks that this release of mcomp supports the cluster version that is recorded in a server's
+/// metadata.
 fn version(path: &Path) -> Option<Finding> {
     let active = noted_version(path)?;
     let own = VersionRange::OWN;
@@ -249,7 +254,7 @@ fn version(path: &Path) -> Option<Finding> {
     })
 }
 
-/// Finds damaged metadata.
+/// Reports a metadata file that is corrupt.
 fn damage(path: &Path) -> Option<Finding> {
     let error = look_at_log(path)
         .err()
@@ -263,7 +268,7 @@ fn damage(path: &Path) -> Option<Finding> {
     ))
 }
 
-/// Checks the operation logs of the servers on this machine, if they are configured.
+/// Checks that this machine's servers can write their operation logs, if any are configured.
 pub(super) fn check_op_log(environment: &Environment) -> Vec<Finding> {
     let logs = environment
         .locals

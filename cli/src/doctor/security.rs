@@ -1,8 +1,8 @@
-//! Checks of the secret and of the TLS certificate: whether they exist where needed, are private,
-//! and are valid.
+//! Checks that the secret and the TLS certificate exist where they are needed, and are private and
+//! valid. We never print a key.
 //!
-//! No key is printed. Whether other machines have the same keys follows from their replies, see
-//! `cluster.rs`.
+//! Whether other machines have the same keys shows in their replies to our status requests, which
+//! `cluster.rs` checks.
 
 use std::io;
 use std::path::Path;
@@ -22,7 +22,7 @@ use crate::secret_file;
 const SECRET: &str = "secret";
 const CERTIFICATES: &str = "certificates";
 
-/// Time before its expiry at which a certificate is reported.
+/// We warn about a certificate that expires within this time.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 
 pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
@@ -44,7 +44,8 @@ pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
     vec![finding]
 }
 
-/// Without a secret, only loopback addresses are allowed.
+/// Checks a configuration without a secret, which is only allowed if all its addresses are loopback
+/// addresses.
 fn no_secret(environment: &Environment) -> Finding {
     const KEY: &str = "security.secret_file";
     let open = exposed(&environment.config);
@@ -69,8 +70,9 @@ fn no_secret(environment: &Environment) -> Finding {
     )
 }
 
-/// A readable secret. Machines with clients only need the client key. Servers need the keys of all
-/// roles to check them, and snapshot processes need the node key.
+/// Checks that the secret contains the keys that this machine needs. A client machine needs only
+/// the client key. A machine with servers needs the keys of all roles, because a server has to
+/// authenticate every kind of peer.
 fn keys(environment: &Environment, path: &Path, keyring: &Keyring) -> Finding {
     let (present, missing): (Vec<Role>, Vec<Role>) = Role::ALL
         .iter()
@@ -112,11 +114,12 @@ fn words(roles: &[Role]) -> String {
         .join(", ")
 }
 
-/// The fix for a secret that cannot be loaded.
+/// Suggests a fix for a secret that can't be loaded.
 fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> String {
     let file = shell_quoted(path);
     let flags = &environment.flags;
-    // The servers may need the file as it is.
+    // If the file belongs to another user, don't suggest changing its owner or mode, because the
+    // servers may depend on them.
     let not_owned = || match environment.installation.other_user() {
         Some(user) => doctor_as(user, flags),
         None => format!(
@@ -124,7 +127,8 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
              an admin"
         ),
     };
-    // A new secret would cut this machine off.
+    // If the cluster has other machines or is already running, it has a secret. Creating a new one
+    // would cut this machine off.
     let is_in_use = environment.locals.len() < environment.config.n() as usize
         || environment
             .locals
@@ -156,7 +160,7 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
     }
 }
 
-/// Checks the certificate of this machine, if TLS is configured.
+/// Checks this machine's certificate, if TLS is configured.
 pub(super) fn check_certificate(environment: &Environment) -> Vec<Finding> {
     let Some(files) = environment.config.tls() else {
         return Vec::new();
@@ -183,7 +187,7 @@ pub(super) fn check_certificate(environment: &Environment) -> Vec<Finding> {
         .chain(snapshotters)
         .map(|address| address.as_str())
         .collect();
-    // The port does not matter, so each host is checked once.
+    // A certificate doesn't depend on the port, so we check each host only once.
     addresses.sort_unstable_by_key(|address| host(address));
     addresses.dedup_by_key(|address| host(address));
     certificate(&files.cert, &addresses, SystemTime::now(), |address, at| {
@@ -195,7 +199,8 @@ fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Checks the certificate for a client, and for the servers and snapshot processes at `addresses`.
+/// Checks that the certificate is valid both as a client certificate and for the local processes
+/// that listen on `addresses`. `problem` performs one such check, at a given time.
 fn certificate(
     cert: &Path,
     addresses: &[&str],
@@ -205,7 +210,8 @@ fn certificate(
     let uses = std::iter::once(None).chain(addresses.iter().copied().map(Some));
     let mut problems: Vec<CertificateProblem> =
         uses.filter_map(|address| problem(address, now)).collect();
-    // A general problem of the certificate is reported once.
+    // A problem that isn't specific to one address, such as expiry, shows up in every check. Report
+    // it only once.
     problems.dedup();
     if problems.is_empty() && problem(None, now + EXPIRY_NOTICE).is_some() {
         let fix = format!("issue a new {}", shell_quoted(cert));
@@ -228,7 +234,8 @@ fn certificate(
         shell_quoted(cert)
     );
     let finding = |problem: CertificateProblem| match problem {
-        // Peers may trust other authorities than this machine.
+        // This is only a warning, because peers may trust other certificate authorities than this
+        // machine does.
         CertificateProblem::Authority(what) => {
             Finding::warn(CERTIFICATES, cert.display(), format!("it {what}"), &fix)
         }

@@ -1,5 +1,6 @@
-//! Checks of the segments in /dev/shm: which are served, which wait for their server, which prevent
-//! its start, and whether systemd-logind deletes them.
+//! Checks the cluster's segments in /dev/shm. A segment can be in use, waiting for its server to
+//! restart, or preventing that server from starting. We also check whether systemd-logind would
+//! delete the segments at logout.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,11 +20,12 @@ use crate::output::shell_quoted;
 const SEGMENT: &str = "segment";
 const REMOVE_IPC: &str = "remove_ipc";
 
-/// The highest id of a system user.
+/// The highest user ID that counts as a system user. systemd-logind never deletes a system user's
+/// shared memory.
 const SYSTEM_USER_MAX: u32 = 999;
 
-/// Folders with settings of systemd-logind. Later folders override earlier ones, and drop-ins
-/// override all main files.
+/// The folders that can contain systemd-logind's settings. Later folders override earlier ones, and
+/// drop-in files override all main files.
 const LOGIND_FOLDERS: [&str; 4] = [
     "usr/lib/systemd",
     "usr/local/lib/systemd",
@@ -115,8 +117,9 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
     }
 }
 
-/// Process id and address of a process that serves the segment at another address than that of
-/// mcomp.cfg. A process that does not listen yet is still starting.
+/// If a process is serving this server's segment at a different address than mcomp.cfg says,
+/// returns its PID and that address. A process that isn't listening anywhere yet is assumed to be
+/// starting up.
 fn served_elsewhere(local: &Local) -> Option<(u32, SocketAddr)> {
     if local.server_pid.is_some() {
         return None;
@@ -134,8 +137,9 @@ fn served_elsewhere(local: &Local) -> Option<(u32, SocketAddr)> {
     Some((pid, address))
 }
 
-/// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the
-/// segment may be the only memory of a server that was added or moved.
+/// Reports a segment whose server mcomp.cfg doesn't assign to this machine. We don't suggest
+/// deleting it: mcomp.cfg may be out of date, and the segment could be the only copy of an added or
+/// moved server's memory.
 fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
     let SegmentInfo {
         id,
@@ -162,7 +166,7 @@ fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
     Finding::warn(SEGMENT, path.display(), what, fix)
 }
 
-/// The fix for a segment that prevents the start of its server.
+/// Suggests a fix for a segment that prevents its server from starting.
 fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) -> String {
     let displace = |path| format!("mv {0} {0}.displaced", shell_quoted(path));
     let is_saved = SavedMemory::beside(&environment.config.metadata_file(listed.id))
@@ -171,7 +175,7 @@ fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) ->
     match error {
         _ if is_saved => format!("as its owner or as root: {}", displace(&listed.path)),
         ShmError::NotAFile { path } => displace(path),
-        // The segment is fine, but this is the wrong user.
+        // The segment is probably fine, and `mcomp doctor` was just run as the wrong user.
         ShmError::Foreign { owner, .. } => doctor_as(*owner, &environment.flags),
         ShmError::Exposed { path, .. } => format!("chmod 600 {}", shell_quoted(path)),
         ShmError::Mismatch { .. } => format!(
@@ -185,7 +189,8 @@ fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) ->
     }
 }
 
-/// Segments of other clusters. They matter only because they use memory.
+/// Lists the segments of other clusters on this machine. They matter to us only because they use
+/// memory.
 fn other_clusters(environment: &Environment) -> Vec<Finding> {
     let clusters = mcomp_shm::clusters().unwrap_or_default();
     let others = clusters
@@ -210,9 +215,9 @@ fn other_clusters(environment: &Environment) -> Vec<Finding> {
     segments.map(finding).collect()
 }
 
-/// Checks the setting `RemoveIPC` of systemd-logind. By default, it deletes the files of a user in
-/// /dev/shm when the last session of that user ends, even if a server uses them. The manual of
-/// PostgreSQL warns of this, too.
+/// Checks systemd-logind's `RemoveIPC` setting. By default, logind deletes a user's files in
+/// /dev/shm when that user's last session ends, even if a server is still using them. The
+/// PostgreSQL manual warns about the same problem.
 pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
     let subject = "systemd-logind";
     if environment.locals.is_empty() {
@@ -222,7 +227,7 @@ pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
 }
 
 fn removal(subject: &str, root: &Path, user: u32) -> Finding {
-    // This folder exists while systemd-logind runs.
+    // `/run/systemd/users` exists only if systemd-logind is running.
     let what = if !root.join("run/systemd/users").is_dir() {
         "it does not run here".to_owned()
     } else if user <= SYSTEM_USER_MAX {
@@ -241,8 +246,8 @@ fn removal(subject: &str, root: &Path, user: u32) -> Finding {
     Finding::ok(REMOVE_IPC, subject, what)
 }
 
-/// The value of `RemoveIPC`. Without a setting, a commented line shows the default of the
-/// installation, which is usually yes.
+/// Returns the effective value of systemd-logind's `RemoveIPC` setting. If it isn't set, we use the
+/// commented-out line that documents the distribution's default, and otherwise assume yes.
 fn removes(root: &Path) -> bool {
     let texts: Vec<String> = logind_files(root)
         .iter()
@@ -263,7 +268,7 @@ fn removes(root: &Path) -> bool {
         .unwrap_or(true)
 }
 
-/// Parses a boolean of systemd.
+/// Parses a boolean in systemd's configuration syntax.
 fn boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "yes" | "y" | "true" | "t" | "on" => Some(true),
@@ -272,7 +277,7 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Files with settings of systemd-logind. Later files override earlier ones.
+/// Lists systemd-logind's configuration files, ordered so that later files override earlier ones.
 fn logind_files(root: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = LOGIND_FOLDERS
         .iter()
@@ -295,8 +300,8 @@ fn logind_files(root: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns whether a user lingers, as set by `loginctl enable-linger`: the user's manager runs
-/// without a session.
+/// Whether lingering is enabled for a user (`loginctl enable-linger`). systemd then keeps the
+/// user's services and shared memory after logout.
 fn lingers(root: &Path, user: u32) -> bool {
     let passwd = fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
     let name = passwd.lines().find_map(|line| {

@@ -1,8 +1,8 @@
-//! Checks of the snapshot folder on the machine of the master: permissions, free space, and
-//! unusable files.
+//! Checks the snapshot folder's permissions and free space, and looks for unusable files in it.
+//! This applies only on the machine of the master snapshot process, which writes the files.
 //!
-//! The size of the next snapshot is an estimate: the size of the largest existing one, or else that
-//! of the whole memory, which compression makes smaller.
+//! We estimate that the next snapshot will be as large as the largest existing one. If there is
+//! none, we assume the size of the whole memory, although compression usually makes it smaller.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -40,7 +40,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         .into()
 }
 
-/// The folder does not exist, and the first snapshot creates it.
+/// Checks a snapshot folder that doesn't exist yet, and that the first snapshot will have to
+/// create.
 fn missing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     let parent = existing_parent(dir);
     match check_writable(parent) {
@@ -90,7 +91,8 @@ fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     findings
 }
 
-/// A damaged file may not contain the name of its cluster. It is reported as well.
+/// Whether a snapshot file could belong to this cluster. We include files whose header is
+/// unreadable, so that their damage is reported.
 fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
     entry
         .meta
@@ -98,8 +100,8 @@ fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
         .is_none_or(|meta| meta.cluster == cluster)
 }
 
-/// Finds other users with write access to the folder. They can delete snapshots, and without a
-/// secret also forge them.
+/// Warns if other users can write to the snapshot folder. They could delete snapshots, and also
+/// forge them if the cluster has no secret.
 fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     let facts = match dir.metadata() {
         Ok(facts) => facts,
@@ -137,7 +139,8 @@ fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     findings
 }
 
-/// Compares the free space with the size of the next snapshot, and of all snapshots to keep.
+/// Checks that the disk has room for the next snapshot, and for as many snapshots as mcomp.cfg says
+/// to keep.
 fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> Finding {
     let config = shell_quoted(environment.config.path());
     let snapshot = environment.config.snapshot();
@@ -186,16 +189,16 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
     }
 }
 
-/// Estimate of the space for snapshots.
+/// The figures from which we estimate whether future snapshots will fit on the disk.
 struct SpaceEstimate {
     free_bytes: u64,
-    /// Number of snapshots to keep.
+    /// The number of snapshots that mcomp.cfg says to keep.
     keep: u64,
-    /// Number of complete snapshots.
+    /// The number of complete snapshots in the folder.
     existing: u64,
-    /// Size of the largest complete snapshot.
+    /// The size of the largest complete snapshot, in bytes.
     largest: Option<u64>,
-    /// Size of the memory.
+    /// The size of the cluster's memory, which is our estimate if there is no snapshot yet.
     memory_bytes: u64,
 }
 
@@ -204,7 +207,8 @@ impl SpaceEstimate {
         self.largest.unwrap_or(self.memory_bytes).max(1)
     }
 
-    /// The next snapshot is expected to be as large as the largest one.
+    /// Whether the next snapshot is all but certain to fail, because the disk is full or has less
+    /// free space than the largest existing snapshot.
     fn next_fails(&self) -> bool {
         self.free_bytes == 0
             || self
@@ -216,13 +220,14 @@ impl SpaceEstimate {
         self.free_bytes >= self.each()
     }
 
-    /// The next snapshot is complete before the oldest is deleted.
+    /// Whether the disk can hold `keep + 1` snapshots. The extra one is needed because the oldest
+    /// snapshot is deleted only after the next is complete.
     fn all_fit(&self) -> bool {
         let additional = (self.keep + 1).saturating_sub(self.existing);
         self.free_bytes / self.each() >= additional
     }
 
-    /// The largest `keep` with which all snapshots fit.
+    /// Returns the largest `keep` setting for which all snapshots would fit on the disk.
     fn possible_keep(&self) -> u64 {
         (self.existing + self.free_bytes / self.each())
             .saturating_sub(1)
@@ -247,7 +252,7 @@ impl SpaceEstimate {
     }
 }
 
-/// Finds damaged and unfinished files.
+/// Reports damaged snapshots, and partial files left behind by killed processes.
 fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry]) -> Vec<Finding> {
     let dir = folder.dir().path();
     let flags = &environment.flags;

@@ -1,6 +1,6 @@
-//! Checks of the limits on threads, because each connection needs one. There are limits for each
-//! user, for the whole kernel, on process ids, in cgroups, and on memory mappings, which include
-//! the stacks.
+//! Checks that the servers can start enough threads, since every connection needs one. Threads are
+//! limited per user, kernel-wide, by the number of PIDs, by cgroups, and by the number of memory
+//! mappings available for their stacks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,22 +17,23 @@ use super::limits::{connections, groups};
 const THREADS: &str = "threads";
 const SUBJECT: &str = "threads of all processes here";
 
-/// Threads of a process, except those of its connections.
+/// How many threads a process needs in addition to one per connection.
 const OTHER_THREADS: u64 = 16;
-/// A stack and its guard page.
+/// Each thread needs two memory mappings: its stack and a guard page.
 const MAPPINGS_PER_THREAD: u64 = 2;
-/// Mappings of a process, except its stacks.
+/// How many memory mappings a process needs in addition to its thread stacks.
 const OTHER_MAPPINGS: u64 = 256;
 
-/// A limit on the number of threads.
+/// A system limit that restricts the number of threads, with its current usage and what we need.
 struct ThreadLimit {
     name: String,
     limit: u64,
     used: u64,
     needed: u64,
-    /// Threads for a single client. With fewer, no client can be served.
+    /// How much of the limit we need to serve just one client. Having less is a failure rather than
+    /// a warning.
     minimum: u64,
-    /// Returns the command that raises the limit to a value.
+    /// Builds the shell command that raises the limit to a given value.
     raise: Box<dyn Fn(u64) -> String>,
 }
 
@@ -43,7 +44,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     compare(&thread_limits(environment))
 }
 
-/// Findings for all limits that are too low, or one finding for the lowest limit.
+/// Returns a finding for each limit that is too low. If all are sufficient, returns a single
+/// finding about the one with the least headroom.
 fn compare(limits: &[ThreadLimit]) -> Vec<Finding> {
     let problems: Vec<Finding> = limits.iter().filter_map(ThreadLimit::problem).collect();
     if !problems.is_empty() {
@@ -142,7 +144,8 @@ fn sysctl(name: &str, used: u64, needed: u64, minimum: u64) -> Option<ThreadLimi
     })
 }
 
-/// The limit of a cgroup. Without a limit, the file contains "max", which is not a number.
+/// Reads a cgroup's thread limit. Returns `None` if it is unlimited, because the file then contains
+/// "max", which doesn't parse as a number.
 fn cgroup(folder: &Path, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let file = folder.join("pids.max");
     let limit = number(&file)?;
@@ -159,8 +162,8 @@ fn cgroup(folder: &Path, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     })
 }
 
-/// The limit of this user, which counts the threads of all processes of the user. Root has no
-/// limit.
+/// Returns the per-user limit (`ulimit -u`), which counts the threads of all the user's processes.
+/// It doesn't apply to root.
 fn user_limit(environment: &Environment, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let user = geteuid().as_raw();
     if user == 0 {
@@ -188,7 +191,8 @@ fn number(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Number of threads on the machine, from the fourth field of /proc/loadavg: running/all.
+/// Returns the total number of threads on this machine. The fourth field of /proc/loadavg has the
+/// form `running/total`.
 fn threads_of_machine() -> u64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let field = text
@@ -198,7 +202,7 @@ fn threads_of_machine() -> u64 {
     field.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
 }
 
-/// Number of threads of all processes of a user.
+/// Counts the threads in all of a user's processes.
 fn threads_of_user(user: u32) -> u64 {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter(|entry| {

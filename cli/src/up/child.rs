@@ -1,13 +1,13 @@
-//! One child process: this executable as a memory server or a snapshot process.
+//! Runs this executable as a child process, either as a memory server or as a snapshot process.
 //!
-//! Promises
-//! - The child dies when this process ends, for any reason. It has its own process group: Ctrl-C on
-//!   a terminal reaches only the parent, which then stops its children in order.
-//! - Signals are never sent to a process that reuses the id of a dead child, because one lock
-//!   guards the use and the release of the id.
+//! - The child dies when this process exits, for whatever reason.
+//! - The child has its own process group. Ctrl-C on the terminal therefore reaches only the parent,
+//!   which then stops its children in the right order.
+//! - We never signal an unrelated process that has reused a dead child's PID, because sending a
+//!   signal and reaping the child happen under the same lock.
 //!
-//! Start children from the main thread only: the kernel sends the parent-death signal when the
-//! thread that started the child ends.
+//! Children must be started from the main thread. The kernel sends the parent-death signal as soon
+//! as the *thread* that started the child exits.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -31,13 +31,14 @@ use super::server_line::Departure;
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
 
-/// Maximum number of stored stderr lines of a child.
+/// How many lines of the children's stderr [`Messages::Stored`] keeps.
 const STORED_LINES_MAX: usize = 200;
 
-/// Maximum length of a line of stdout; longer ones are split.
+/// The longest line that we read from a child's stdout. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Kind and id of a process. In JSON it has two fields, as in `"role":"server","id":1`.
+/// Identifies a child process by its kind and its server ID. In JSON, this becomes two fields, as
+/// in `"role":"server","id":1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     tag = "role",
@@ -46,14 +47,14 @@ const LINE_BYTES_MAX: u64 = 4096;
     deny_unknown_fields
 )]
 pub(crate) enum Role {
-    /// The memory server with this id.
+    /// The memory server with this ID.
     Server(u32),
-    /// The snapshot process with this id.
+    /// The snapshot process of the server with this ID.
     Snapshotter(u32),
 }
 
 impl Role {
-    /// The subcommand that runs the process.
+    /// Returns the `mcomp` subcommand that runs this kind of process.
     pub(crate) fn subcommand(self) -> &'static str {
         match self {
             Role::Server(_) => "server",
@@ -61,14 +62,14 @@ impl Role {
         }
     }
 
-    /// Position in mcomp.cfg.
+    /// Returns the server ID, which is the index of the `[[server]]` entry in mcomp.cfg.
     pub(crate) fn id(self) -> u32 {
         match self {
             Role::Server(id) | Role::Snapshotter(id) => id,
         }
     }
 
-    /// Arguments that name the process for `mcomp start` and similar commands.
+    /// Returns the arguments that identify this process in commands such as `mcomp start`.
     pub(crate) fn argument(self) -> String {
         match self {
             Role::Server(id) => id.to_string(),
@@ -87,12 +88,12 @@ impl fmt::Display for Role {
     }
 }
 
-/// Handling of the lines that a child writes to stderr.
+/// What to do with the lines that a child writes to stderr.
 #[derive(Clone, Debug)]
 pub(crate) enum Messages {
-    /// Print them at once, with the name of the child before each.
+    /// Print each line immediately, prefixed with the child's name.
     Shown,
-    /// Store the newest ones.
+    /// Keep the most recent lines in a shared buffer.
     Stored(Arc<Mutex<Vec<String>>>),
 }
 
@@ -112,7 +113,8 @@ impl Messages {
     }
 }
 
-/// A child process. End the process before dropping this.
+/// A handle for a child process. Dropping it doesn't kill the process, so the owner must stop the
+/// process first.
 #[derive(Debug)]
 pub(crate) struct Child {
     role: Role,
@@ -120,12 +122,14 @@ pub(crate) struct Child {
     process: SharedChild,
 }
 
-/// The process, or none after it was reaped. Reaping frees the process id, so signals are sent
-/// under the same lock. No other lock is taken under this one, and nothing waits under it.
+/// The child process, or `None` once it has been reaped. Reaping frees the PID for reuse, so we
+/// send signals only while holding this lock. We never block or acquire another lock while holding
+/// it.
 type SharedChild = Arc<Mutex<Option<process::Child>>>;
 
 impl Child {
-    /// Starts `command` as `role`. Its first line on stdout and its exit become events.
+    /// Spawns `command`, and a thread that watches it. The thread sends an event when the child
+    /// prints its first line on stdout, and another when it exits.
     pub(crate) fn spawn(
         role: Role,
         mut command: Command,
@@ -152,7 +156,8 @@ impl Child {
                 .name(format!("stderr of {role}"))
                 .spawn(move || read_messages(stderr, role, &messages));
             let departure = read_stdout(stdout, pid, &events);
-            // All messages must be handled before the exit event.
+            // Finish reading the child's stderr before we report its exit, so that its last
+            // messages aren't missed.
             if let Ok(reader) = reader {
                 let _ = reader.join();
             }
@@ -176,25 +181,29 @@ impl Child {
         self.role
     }
 
-    /// The process id. After the end of the child, another process may have it.
+    /// Returns the child's PID. Once the child has been reaped, the PID may belong to another
+    /// process.
     pub(crate) fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Sends a signal, unless the process was reaped.
+    /// Sends a signal to the child, unless it has already been reaped.
     pub(crate) fn signal(&self, signal: Signal) {
         let process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
         if process.is_some() {
-            // This fails only for a zombie, which needs no signal.
+            // This can only fail if the child has already exited, and then it needs no signal.
             let _ = kill_process(pid_of(self.pid), signal);
         }
     }
 }
 
+/// The child's side of `--die-with`: asks the kernel to send us SIGTERM when our parent exits.
+/// Fails if `parent` isn't our parent process.
 pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
-    // If the parent ended before the call above, the kernel sends no signal.
+    // If the parent had already exited before the call above, no signal will come, so we check that
+    // it is still there.
     let is_parent = getppid()
         .map(Pid::as_raw_nonzero)
         .is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
@@ -208,7 +217,7 @@ pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
     }
 }
 
-/// Waits until a child has ended, without reaping it, so that its id is not used again.
+/// Waits for a child to exit without reaping it, so that its PID can't be reused yet.
 pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
     loop {
         match waitid(
@@ -221,8 +230,9 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
     }
 }
 
-/// Reports the first line, and reads the rest so that the child never waits for a full pipe.
-/// Returns the reason why the child has left.
+/// Reads a child's stdout to the end, so that the child never blocks on a full pipe. The first line
+/// is reported as a `Ready` event. If a later line announces that the server was removed or has
+/// moved, that reason is returned.
 fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<Departure> {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
@@ -251,12 +261,13 @@ fn read_messages(stderr: ChildStderr, role: Role, messages: &Messages) {
     }
 }
 
-/// Waits until the process has ended, and only then takes the lock to free its id.
+/// Reaps a child and returns its exit status. We wait for it to exit before taking the lock, so
+/// that other threads can still signal it in the meantime.
 fn reap(pid: u32, process: &SharedChild) -> ExitStatus {
     let _ = wait_for_exit(pid_of(pid));
     let mut process = process.lock().unwrap_or_else(PoisonError::into_inner);
     let mut child = process.take().expect("a child is reaped once");
-    // If SIGCHLD is ignored, the kernel discards the status.
+    // This fails if SIGCHLD is ignored, because the kernel then discards the exit status.
     child.wait().unwrap_or_default()
 }
 
@@ -264,13 +275,14 @@ fn pid_of(pid: u32) -> Pid {
     Pid::from_raw(pid as i32).expect("a process id is not zero")
 }
 
-/// End of a child process.
+/// Describes how a child process exited.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChildExit {
     pub(crate) role: Role,
     pub(crate) pid: u32,
     pub(crate) status: ExitStatus,
-    /// The reason why the process has left this machine for good.
+    /// Set if the child exited on purpose, because its server was removed from the cluster or moved
+    /// to another machine.
     pub(crate) departure: Option<Departure>,
 }
 
@@ -291,7 +303,7 @@ impl fmt::Display for ChildExit {
     }
 }
 
-/// Name and number of a signal.
+/// Formats a signal for a message, such as `SIGTERM (15)`.
 pub(crate) fn signal_name(signal: i32) -> String {
     match signal_hook::low_level::signal_name(signal) {
         Some(name) => format!("{name} ({signal})"),
@@ -299,19 +311,18 @@ pub(crate) fn signal_name(signal: i32) -> String {
     }
 }
 
-/// Reason why not all children became ready. All of them have been stopped.
+/// The reason why a child process didn't become ready.
 #[derive(Debug)]
 pub(crate) enum LaunchError {
-    /// The executable cannot be run.
+    /// The executable couldn't be started.
     Spawn {
         role: Role,
-        /// Path of the executable.
         program: PathBuf,
         source: io::Error,
     },
-    /// A child ended. Its own messages contain the reason.
+    /// A child exited before it was ready. Its stderr output explains why.
     Exited(ChildExit),
-    /// A child was not ready within the time limit.
+    /// A child didn't become ready in time.
     Timeout {
         role: Role,
         pid: u32,
@@ -322,7 +333,7 @@ pub(crate) enum LaunchError {
 }
 
 impl LaunchError {
-    /// Exit code of the child that ended.
+    /// If the error is that a child exited on its own, returns that child's exit code.
     pub(crate) fn exit_code_of_child(&self) -> Option<u8> {
         match self {
             LaunchError::Exited(exit) => {
@@ -346,7 +357,8 @@ impl From<LaunchError> for CliError {
                 &source,
             ),
             LaunchError::Exited(child) => {
-                // A child that ends with 0 before it is ready was stopped by another program.
+                // A child that exits with 0 before it is ready must have been stopped by another
+                // program. That is still a failure for us.
                 let exit = child_code
                     .filter(|code| *code != 0)
                     .map_or(Exit::UNAVAILABLE, Exit::from_code);

@@ -1,10 +1,11 @@
-//! Deletes the memory of a failed start.
+//! Deletes the segments that a failed `mcomp up` has created. Otherwise, a second attempt with less
+//! memory per server would run out of space, or be rejected because the old segments have the wrong
+//! size.
 //!
-//! Otherwise a second attempt with a smaller k would lack the space, or reject the old size. A
-//! segment is deleted only if it did not exist before the start, its server did not report an
-//! existing one, and no process serves it. If the whole cluster is new, its metadata is deleted
-//! too. Otherwise memory that the metadata has recorded stays, because the next start would report
-//! its loss.
+//! We delete a segment only if it didn't exist before the start, its server didn't report taking
+//! over an existing one, and no process is serving it. If the whole cluster is new, we delete its
+//! metadata too. If it isn't, we keep any segment that the metadata has already recorded, because
+//! the next start would report that memory as lost.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,22 +15,22 @@ use mcomp_shm::{PurgeOutcome, SavedMemory, SegmentReader, ShmError, list, purge_
 
 use super::{ReadyLine, Role, SegmentOrigin, Supervisor};
 
-/// Segments of the cluster before the start.
+/// Records which of the cluster's segments existed before `mcomp up` started its servers.
 #[derive(Debug)]
 pub(super) struct ExistingSegments {
     config: Config,
-    /// Ids of the servers with a segment or with saved memory.
+    /// The IDs of the servers that already had a segment, or memory saved on disk.
     ids: Vec<u32>,
-    /// Whether any server has metadata.
+    /// Whether any server already had a metadata file.
     has_metadata: bool,
 }
 
-/// Result of the cleanup.
+/// What the cleanup after a failed start achieved.
 #[derive(Debug, Default)]
 pub(super) struct CleanupReport {
-    /// Number of deleted segments.
+    /// The number of segments that were deleted.
     pub(super) deleted: usize,
-    /// Segments that could not be deleted.
+    /// The paths of new segments that couldn't be deleted.
     pub(super) left: Vec<PathBuf>,
 }
 
@@ -53,8 +54,8 @@ impl ExistingSegments {
         })
     }
 
-    /// Deletes the segments that the servers of `roles` have created. Call this after the end of
-    /// these servers.
+    /// Deletes the segments that the servers in `roles` created during this start. Those servers
+    /// must have exited.
     pub(super) fn delete_new(&self, roles: &[Role], supervisor: &Supervisor<'_>) -> CleanupReport {
         let cluster = self.config.name();
         let is_whole = (0..self.config.n()).all(|id| roles.contains(&Role::Server(id)));
@@ -71,7 +72,7 @@ impl ExistingSegments {
             roles.contains(&Role::Server(id)) && is_of_start && (is_new_cluster || !is_recorded)
         };
         let mut report = CleanupReport::default();
-        // An error here is ignored, because the error of the start matters more.
+        // Ignore errors here, because the error that made the start fail matters more.
         for segment in purge_those(cluster, |listed| is_new(listed.id)).unwrap_or_default() {
             match segment.outcome {
                 PurgeOutcome::Removed => report.deleted += 1,
@@ -80,7 +81,7 @@ impl ExistingSegments {
         }
         if is_new_cluster && report.left.is_empty() {
             for path in (0..self.config.n()).map(|id| self.config.metadata_file(id)) {
-                // A server may have failed before it created them.
+                // Ignore errors, because a server may have failed before it created these files.
                 let _ = fs::remove_file(path.with_extension("journal"));
                 let _ = fs::remove_file(path.with_extension("history"));
                 let _ = fs::remove_file(path);

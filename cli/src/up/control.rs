@@ -1,11 +1,13 @@
-//! The control socket of `mcomp up`: requests, replies and both ends.
+//! The control socket, through which commands such as `mcomp kill` talk to a running `mcomp up`.
+//! This module defines the requests and replies, and its submodules implement both ends.
 //!
-//! It is an abstract Unix socket, named after the cluster and the user, and takes one JSON object
-//! on each line. Any user of the machine can connect, so both sides ask the kernel for the user of
-//! the other one, and reject other users. Lines have a maximum length and time. The thread that
-//! owns the children executes the requests, one after the other.
+//! It is an abstract Unix socket, named after the cluster and the user, that carries one JSON
+//! object per line. Anyone on the machine can bind or connect to such a socket, so each end checks
+//! the other's user ID with the kernel, and rejects other users. Lines are limited in length and
+//! must arrive in time. The main thread, which owns the children, executes the requests one at a
+//! time.
 //!
-//! docs/protocol.md describes the lines.
+//! docs/protocol.md specifies the messages.
 
 mod client;
 mod error;
@@ -30,20 +32,20 @@ pub(super) use server::ControlServer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
 pub(crate) enum ControlRequest {
-    /// Stop a server if it runs, and start it.
+    /// Stop a server if it is running, and then start it again.
     Restart { id: u32 },
-    /// Kill a process.
+    /// Kill a process with SIGKILL.
     Kill(Role),
-    /// Pause a process.
+    /// Pause a process with SIGSTOP.
     Freeze(Role),
-    /// Resume a process.
+    /// Resume a paused process with SIGCONT.
     Thaw(Role),
     /// Start a dead process again.
     Start(Role),
 }
 
 impl ControlRequest {
-    /// The process of the request.
+    /// Returns the child process that the request applies to.
     pub(super) fn role(self) -> Role {
         match self {
             ControlRequest::Restart { id } => Role::Server(id),
@@ -55,61 +57,61 @@ impl ControlRequest {
     }
 }
 
-/// The reply to a request.
+/// The reply to a [`ControlRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "lowercase")]
 pub(super) enum ControlReply {
-    /// Success.
     Ok(ControlResult),
-    /// Failure.
     Fail {
-        /// Stable word.
+        /// A stable, machine-readable name for the kind of error, such as "busy".
         kind: String,
         error: String,
-        /// Exit code for the client.
+        /// The exit code that the requesting command should return.
         exit: u8,
     },
 }
 
-/// The result of a successful request.
+/// The result of a successful control request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum ControlResult {
-    /// Result of a restart.
+    /// The result of a restart.
     Restarted(Restarted),
-    /// Result of the other requests.
+    /// The result of a kill, freeze, thaw or start.
     Is(ProcessReport),
 }
 
-/// A restarted server.
+/// Describes a server that was restarted on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restarted {
     pub(crate) id: u32,
     pub(crate) pid: u32,
-    /// The old process id, if the server was running.
+    /// The server's previous PID, or `None` if it wasn't running.
     pub(crate) was: Option<u32>,
-    /// Milliseconds from the request to stop, or else from the start, until the server was ready.
+    /// The downtime in milliseconds: from when we began to stop the old process (or to start the
+    /// new one, if none was running) until the new one was ready.
     pub(crate) down_ms: u64,
 }
 
-/// State of a process after a request.
+/// The state of a child process after a control request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessReport {
     #[serde(flatten)]
     pub(crate) role: Role,
-    /// The process id, also of a dead process.
+    /// The process's PID, or its last PID if it is dead.
     pub(crate) pid: u32,
     pub(crate) state: ProcessState,
-    /// Whether the request has changed the state.
+    /// Whether the request changed anything. False if the process was already in the requested
+    /// state.
     pub(crate) changed: bool,
 }
 
-/// State of a process.
+/// The state of a child process, as reported to control clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ProcessState {
     Dead,
-    /// Stopped by a signal.
+    /// Paused by SIGSTOP.
     Frozen,
     Running,
 }
@@ -124,7 +126,8 @@ impl ControlReply {
     }
 }
 
-/// A request that waits for its reply. If it is dropped, the client gets an error.
+/// A control request on its way to the main thread, with a channel for the reply. If it is dropped
+/// unanswered, the client gets an error.
 #[derive(Debug)]
 pub(crate) struct PendingControl {
     pub(super) request: ControlRequest,
@@ -133,12 +136,13 @@ pub(crate) struct PendingControl {
 
 impl PendingControl {
     pub(super) fn reply(self, reply: ControlReply) {
-        // This fails only if the client has disconnected.
+        // This fails only if the connection's thread has stopped waiting for the reply.
         let _ = self.sender.send(reply);
     }
 }
 
-/// Name of the control socket. The sockets of servers have a number in place of `up`.
+/// Returns the control socket's name. It can't collide with a server's socket, whose name has the
+/// server ID in place of `up`.
 fn socket_of(config: &Config) -> String {
     format!("mcomp.{}.up.{}", config.name(), own_user())
 }

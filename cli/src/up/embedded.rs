@@ -1,7 +1,8 @@
-//! The processes of `mcomp up` under another command: the guard of a scratch cluster.
+//! Lets another command supervise servers the way that `mcomp up` does. The node daemon of a
+//! scratch (temporary) cluster uses this.
 //!
-//! The caller names the servers, waits for the cluster, and removes the memory. `mcomp kill` and
-//! its siblings work as usual.
+//! The caller chooses the servers, and is responsible for waiting until the cluster is ready and
+//! for deleting its memory. `mcomp kill`, `freeze`, `thaw` and `start` work as usual.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,10 +16,10 @@ use super::{
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 
-/// Starts the processes of the servers `ids`, calls `on_start`, and stops them after a signal. Call
-/// this from the main thread.
+/// Starts the servers `ids` and their snapshot processes, calls `on_start`, and then supervises
+/// them until a stop signal arrives. Must be called from the main thread.
 ///
-/// The error of a failed start contains the messages of the processes.
+/// If the start fails, the error includes what the processes wrote to stderr.
 pub(crate) fn run_servers(
     globals: &Globals,
     config: &Config,
@@ -29,7 +30,8 @@ pub(crate) fn run_servers(
     let processes = LocalProcesses::of_servers(config, ids);
     let timeout = ready_timeout(&processes);
     let messages = Arc::new(Mutex::new(Vec::new()));
-    // These variables belong to another cluster.
+    // Hide the `MCOMP_*` environment variables from the children, because the user set them for
+    // some other cluster.
     let variables = std::env::vars_os().map(|(name, _)| name);
     let hidden_variables = variables
         .filter(|name| name.as_encoded_bytes().starts_with(b"MCOMP_"))
@@ -63,7 +65,8 @@ pub(crate) fn run_servers(
         timeout,
         killed: BTreeSet::new(),
     };
-    // The programs of this machine need the guard also after the death of its last server.
+    // `run` fails when the last server has died, but we keep going, because this machine's programs
+    // still need the node daemon.
     while run.run(&mut supervisor).is_err() {}
     supervisor.stop();
     Ok(())

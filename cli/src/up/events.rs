@@ -1,5 +1,5 @@
-//! Events of a process with children: exits of children, signals, and control requests, in one
-//! channel.
+//! Merges everything that a supervising process waits for into one channel: children becoming ready
+//! or exiting, signals, and control requests.
 
 use std::fs;
 use std::io;
@@ -16,8 +16,8 @@ use signal_hook::iterator::{Handle, Signals};
 use super::control::PendingControl;
 use super::server_line::Departure;
 
-/// Signals that stop a process normally. SIGHUP arrives when the terminal is closed. It is left out
-/// if it is ignored, as `nohup` arranges.
+/// Returns the signals that request a graceful shutdown. They include SIGHUP, which is sent when
+/// the terminal is closed, unless it is being ignored, as under `nohup`.
 pub(crate) fn stop_signals() -> Vec<i32> {
     let mut signals = vec![SIGINT, SIGTERM];
     if !is_ignored(SIGHUP) {
@@ -26,7 +26,8 @@ pub(crate) fn stop_signals() -> Vec<i32> {
     signals
 }
 
-/// Whether this process ignores a signal, according to proc_pid_status(5).
+/// Whether this process ignores `signal`. We read the `SigIgn` mask described in
+/// proc_pid_status(5).
 pub(crate) fn is_ignored(signal: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -34,38 +35,42 @@ pub(crate) fn is_ignored(signal: i32) -> bool {
     mask.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1)
 }
 
-/// An event. Process ids are those of children, and are not used again before the exit event, which
-/// is the last event of a child.
+/// An event for the main thread. A `pid` identifies a child. `Exited` is always a child's last
+/// event, and its PID can be reused only once the child has been reaped.
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {
-    /// A child has printed its first line.
+    /// A child has printed its first line on stdout, which means that it has started up.
     Ready { pid: u32, line: String },
-    /// A child has ended and was reaped.
+    /// A child has exited and been reaped.
     Exited {
         pid: u32,
         status: ExitStatus,
-        /// The reason why the process has left this machine for good.
+        /// Set if the child exited on purpose, because its server was removed from the cluster or
+        /// moved to another machine.
         departure: Option<Departure>,
     },
     /// A request has arrived at the control socket.
     Control(PendingControl),
-    /// A signal asks this process to stop.
+    /// A signal has asked this process to stop.
     Signal { signal: i32 },
 }
 
-/// The channel of events. Dropping it ends the handling of signals.
+/// The main thread's event channel, and the thread that forwards signals to it. Dropping this stops
+/// that thread.
 #[derive(Debug)]
 pub(crate) struct Events {
     sender: Sender<ProcessEvent>,
     receiver: Receiver<ProcessEvent>,
-    /// The first signal; 0 before. Relaxed: it orders no other memory.
+    /// The first stop signal that we received, or 0 if there was none. Relaxed ordering is enough,
+    /// because it doesn't guard any other data.
     stop_signal: Arc<AtomicI32>,
     signals: Handle,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Events {
-    /// Handles `signals` from now on, in a thread of its own.
+    /// Creates the event channel, and starts a thread that catches `signals` and forwards them as
+    /// events.
     pub(crate) fn listen(signals: &[i32]) -> io::Result<Events> {
         let mut signals = Signals::new(signals)?;
         let (sender, receiver) = channel();
@@ -82,7 +87,8 @@ impl Events {
                         Ordering::Relaxed,
                         Ordering::Relaxed,
                     );
-                    // This fails only if the process is ending anyway.
+                    // This fails only if the receiver is gone, in which case we are shutting down
+                    // anyway.
                     let _ = sender.send(ProcessEvent::Signal { signal });
                 }
             }
@@ -99,7 +105,7 @@ impl Events {
         })
     }
 
-    /// The first signal that asked this process to stop.
+    /// Returns the first stop signal that this process received, if any.
     pub(crate) fn stop_signal(&self) -> Option<i32> {
         Some(self.stop_signal.load(Ordering::Relaxed)).filter(|signal| *signal != 0)
     }
@@ -109,7 +115,7 @@ impl Events {
         self.receiver.recv().expect("this struct holds a sender")
     }
 
-    /// Waits for the next event until `deadline`.
+    /// Waits for the next event, or returns `None` when `deadline` passes.
     pub(crate) fn next_before(&self, deadline: Instant) -> Option<ProcessEvent> {
         let left = deadline.saturating_duration_since(Instant::now());
         match self.receiver.recv_timeout(left) {

@@ -1,12 +1,13 @@
-//! Kills, freezes, thaws and starts one child on request, while the others continue.
+//! Fault injection: kills, freezes, thaws or starts one child on request, while the others keep
+//! running.
 //!
-//! Promises
-//! - The faults are real: SIGKILL, SIGSTOP, SIGCONT, and a new process. The reply is sent when they
-//!   are complete: a killed child is reaped, all threads of a frozen one have stopped, and a
-//!   started one is ready.
-//! - A child that already has the requested state is not changed, and the reply says so. A killed
-//!   child stays dead until it is started on request.
-//! - When this process stops, it thaws the children that it has frozen, so that they stop normally.
+//! - The faults are real: we use SIGKILL, SIGSTOP and SIGCONT, and start a new process.
+//! - We reply only after the request has taken effect. By then, a killed child has been reaped, all
+//!   threads of a frozen child have stopped, and a started child is ready.
+//! - Requests are idempotent. If the child is already in the requested state, nothing changes, and
+//!   the reply says so.
+//! - A killed child stays dead until a request starts it again.
+//! - When we shut down, we thaw the children that we froze, so that they can stop gracefully.
 
 use std::time::{Duration, Instant};
 
@@ -17,11 +18,12 @@ use super::control::{ControlError, ProcessReport, ProcessState};
 use super::restart::WaitOutcome;
 use super::supervisor::{ChildState, STOP_TIMEOUT, Supervisor, SupervisorEvent};
 
-/// Time between two checks whether all threads have stopped. The kernel sends no event for that.
+/// How often we check whether all threads of a child have stopped after SIGSTOP. We have to poll,
+/// because the kernel sends us no event for that.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Supervisor<'_> {
-    /// Kills a child, unless it is dead already.
+    /// Kills a child with SIGKILL and waits for it to exit. Does nothing if it is already dead.
     pub(super) fn kill(&mut self, role: Role) -> Result<ProcessReport, ControlError> {
         let (pid, state) = self.last_of(role)?;
         let changed = state != ChildState::Gone;
@@ -36,14 +38,15 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Freezes a child, unless it is frozen already.
+    /// Pauses a child with SIGSTOP and waits until all its threads have stopped. Does nothing if it
+    /// is already frozen.
     pub(super) fn freeze(&mut self, role: Role) -> Result<ProcessReport, ControlError> {
         let pid = self.living_of(role)?;
         let changed = !self.is_frozen(pid);
         if changed {
             self.send(pid, Signal::STOP);
-            // The state must change first: if this process stops during the wait, it has to thaw
-            // the child.
+            // Record the state before waiting. If we are told to shut down during the wait, we must
+            // know to thaw this child.
             self.set_state(pid, ChildState::Frozen);
             self.wait_frozen(pid)?;
         }
@@ -55,7 +58,7 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Thaws a child, even if another program has frozen it.
+    /// Resumes a child with SIGCONT, even if another program froze it.
     pub(super) fn thaw(&mut self, role: Role) -> Result<ProcessReport, ControlError> {
         let pid = self.living_of(role)?;
         let changed = self.is_frozen(pid);
@@ -69,8 +72,8 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Starts a dead child. `timeout` limits the time until it is ready. Call this from the main
-    /// thread.
+    /// Starts a dead child again, and waits up to `timeout` for it to become ready. Must be called
+    /// from the main thread, because a child dies with the thread that started it.
     pub(super) fn start_role(
         &mut self,
         role: Role,
@@ -106,8 +109,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until all threads of a child have stopped. If it dies meanwhile, the exit event is
-    /// handled later.
+    /// Waits until all threads of a child have stopped. If the child dies instead, we fail and
+    /// queue its exit event for the main loop.
     fn wait_frozen(&mut self, pid: u32) -> Result<(), ControlError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         while !self.is_frozen(pid) {

@@ -1,4 +1,4 @@
-//! Servers and snapshot processes of mcomp.cfg that belong to this machine.
+//! Determines which of the servers and snapshot processes in mcomp.cfg belong to this machine.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,21 +9,23 @@ use serde_json::{Value, json};
 use super::Role;
 use crate::output::{count, count_of};
 
-/// Processes of this machine.
+/// The servers and snapshot processes that should run on this machine.
 #[derive(Debug)]
 pub(crate) struct LocalProcesses<'c> {
     config: &'c Config,
-    /// Number of servers of the whole cluster.
+    /// The number of servers in the whole cluster.
     n: u32,
-    /// Ids of the servers, sorted.
+    /// The IDs of the local servers, in ascending order.
     servers: Vec<u32>,
-    /// Ids of the snapshot processes: servers with a snapshot address.
+    /// The IDs of the local servers that have a snapshot process, that is, a snapshot address in
+    /// mcomp.cfg.
     snapshotters: Vec<u32>,
 }
 
 impl<'c> LocalProcesses<'c> {
-    /// Finds the processes. A snapshot process maps the memory of its server, so it runs on the
-    /// same machine. `is_local` is [`mcomp_net::is_local`], except in tests.
+    /// Finds the servers whose address belongs to this machine, and fails if there is none. Their
+    /// snapshot processes run here too, because each maps its server's memory. `is_local` is
+    /// [`mcomp_net::is_local`], except in tests.
     pub(crate) fn find(
         config: &'c Config,
         is_local: impl Fn(SocketAddr) -> bool,
@@ -43,7 +45,7 @@ impl<'c> LocalProcesses<'c> {
         Ok(LocalProcesses::of_servers(config, servers))
     }
 
-    /// The processes of these servers of the configuration.
+    /// Selects the given servers from the configuration, along with their snapshot processes.
     pub(super) fn of_servers(config: &'c Config, servers: Vec<u32>) -> LocalProcesses<'c> {
         let has_snapshotter = |id: &u32| config.servers()[*id as usize].snapshot.is_some();
         let snapshotters = servers.iter().copied().filter(has_snapshotter).collect();
@@ -55,23 +57,24 @@ impl<'c> LocalProcesses<'c> {
         }
     }
 
-    /// Returns whether all servers of mcomp.cfg belong to this machine.
+    /// Whether all servers in mcomp.cfg belong to this machine.
     pub(super) fn is_whole_cluster(&self) -> bool {
         self.servers.len() == self.config.n() as usize
     }
 
-    /// Keeps only the first `n` servers. The others run, but are not added to the cluster yet.
+    /// Stops counting servers with an ID of `n` or higher. They are listed in mcomp.cfg, but aren't
+    /// members of the running cluster.
     pub(super) fn keep_first(&mut self, n: u32) {
         self.n = n;
         self.servers.retain(|id| *id < n);
     }
 
-    /// Ids of the servers, sorted.
+    /// Returns the IDs of the local servers, in ascending order.
     pub(crate) fn server_ids(&self) -> &[u32] {
         &self.servers
     }
 
-    /// Roles of all processes.
+    /// Lists all local processes: first the servers, then the snapshot processes.
     pub(crate) fn roles(&self) -> Vec<Role> {
         let servers = self.servers.iter().copied().map(Role::Server);
         servers
@@ -79,12 +82,13 @@ impl<'c> LocalProcesses<'c> {
             .collect()
     }
 
-    /// Memory of all servers.
+    /// Returns the total memory of the local servers.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.servers.len() as u64 * self.config.k()
     }
 
-    /// The ready line as JSON, with the process ids and addresses.
+    /// Builds the JSON that `mcomp up` prints when it is ready, with each running process's PID and
+    /// address.
     pub(crate) fn json(&self, running: impl Iterator<Item = (Role, u32)>) -> Value {
         let (servers, snapshotters): (Vec<_>, Vec<_>) =
             running.partition(|(role, _)| role.is_server());

@@ -1,4 +1,5 @@
-//! Path of the executable for the children. It stays valid when a new version is installed.
+//! Finds the path from which we start child processes. We choose one that stays valid when a new
+//! version of mcomp is installed, so that a restart picks up that version.
 
 use std::env;
 use std::io;
@@ -8,11 +9,12 @@ use rustix::fs::{Access, access};
 
 use crate::arguments;
 
-/// The path of this executable. Call this once at the start, because the kernel forgets the path of
-/// a replaced file.
+/// Returns the path of our own executable. Call this once at startup, because the kernel no longer
+/// reports a usable path after the file has been replaced.
 ///
-/// If the command by which this process was started leads to the executable, its path is used. So a
-/// symbolic link that is switched to a new version is followed.
+/// We prefer the path that we were invoked with, as long as it resolves to our executable. If that
+/// path is a symlink that is later switched to a new version, restarted children then run the new
+/// version.
 pub(super) fn path() -> io::Result<PathBuf> {
     let real = arguments::executable()?;
     let command = arguments::all()
@@ -23,7 +25,7 @@ pub(super) fn path() -> io::Result<PathBuf> {
     Ok(command.filter(is_this).unwrap_or(real))
 }
 
-/// Resolves a command like a shell.
+/// Resolves a command name to a path, searching `$PATH` as a shell would.
 fn resolve(name: &Path) -> Option<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name).ok();
@@ -34,7 +36,7 @@ fn resolve(name: &Path) -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-/// Fails if the file cannot be run.
+/// Fails unless `path` is an executable file.
 pub(super) fn check(path: &Path) -> io::Result<()> {
     if !path.metadata()?.is_file() {
         return Err(io::Error::other("it is not a file"));

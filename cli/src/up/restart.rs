@@ -1,9 +1,9 @@
-//! Restarts one server while the other children continue.
+//! Restarts one server while the other children keep running.
 //!
-//! Promises
-//! - A running server is stopped only if the executable can be run, and if the server can react to
-//!   a signal; a frozen one is not changed. It is never killed, so its memory stays clean.
-//! - Other events during the restart are handled afterwards, in order.
+//! - We stop a running server only after checking that the executable can still be run, and that
+//!   the server isn't frozen.
+//! - We stop it with SIGTERM and never escalate to SIGKILL, so that it shuts down cleanly.
+//! - Other events that arrive during the restart are queued, and handled in order afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -26,8 +26,9 @@ pub(super) enum WaitOutcome {
 }
 
 impl Supervisor<'_> {
-    /// Restarts server `id`, or starts it if it is dead. `timeout` limits the time until it is
-    /// ready. Call this from the main thread.
+    /// Restarts server `id`, or just starts it if it is dead, and waits up to `timeout` for it to
+    /// become ready. Must be called from the main thread, because a child dies with the thread that
+    /// started it.
     pub(super) fn restart(
         &mut self,
         id: u32,
@@ -50,7 +51,7 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Process id and state of the newest child with this role.
+    /// Returns the PID and state of the most recent child with this role, which may have exited.
     pub(super) fn last_of(&self, role: Role) -> Result<(u32, ChildState), ControlError> {
         if let Some((child, state)) = self.children.iter().find(|(child, _)| child.role() == role) {
             return Ok((child.pid(), *state));
@@ -62,7 +63,7 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Fails if the executable cannot be run.
+    /// Fails if the executable for new children is missing or can't be run.
     pub(super) fn check_program(&self) -> Result<(), ControlError> {
         let path = &self.launch.program;
         program::check(path).map_err(|source| ControlError::Program {
@@ -71,14 +72,15 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Starts a new child for a role whose child has ended, and waits until it is ready.
+    /// Starts a replacement for a child that has exited, waits until it is ready, and returns its
+    /// PID.
     pub(super) fn start_again(
         &mut self,
         role: Role,
         timeout: Duration,
     ) -> Result<u32, ControlError> {
         let pid = self.spawn(role).map_err(ControlError::Launch)?;
-        // The old child and its ready line are not needed any more.
+        // Forget the previous child with this role, and the ready line that it printed.
         self.children
             .retain(|(child, _)| child.role() != role || child.pid() == pid);
         self.ready_lines.retain(|(ready, _)| *ready != role);
@@ -86,7 +88,8 @@ impl Supervisor<'_> {
         Ok(pid)
     }
 
-    /// Stops a child, and waits for its end.
+    /// Stops a child gracefully with SIGTERM, and waits for it to exit. Fails if it is frozen,
+    /// because it couldn't handle the signal.
     fn stop_child(&mut self, pid: u32) -> Result<(), ControlError> {
         if self.is_frozen(pid) {
             return Err(ControlError::Frozen { pid });
@@ -94,7 +97,7 @@ impl Supervisor<'_> {
         self.end(pid, Signal::TERM)
     }
 
-    /// Sends a signal that ends a child, and waits for its end.
+    /// Sends a terminating signal to a child, and waits for it to exit.
     pub(super) fn end(&mut self, pid: u32, signal: Signal) -> Result<(), ControlError> {
         let mut deadline = StopDeadline::new(&self.launch);
         self.send(pid, signal);
@@ -108,8 +111,8 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Waits until a new child is ready. After the time limit it is killed, because its state is
-    /// unknown.
+    /// Waits until a restarted child is ready. If that takes longer than `timeout`, we kill the
+    /// child rather than leave it in an unknown state.
     fn wait_ready_again(
         &mut self,
         role: Role,
@@ -124,7 +127,7 @@ impl Supervisor<'_> {
                 }
                 WaitOutcome::OtherEvent => {}
                 WaitOutcome::TimedOut => {
-                    // If the child does not end, the time limit is reported anyway.
+                    // Report the startup timeout even if killing the child fails too.
                     let _ = self.end(pid, Signal::KILL);
                     return Err(ControlError::Launch(LaunchError::Timeout {
                         role,
@@ -137,12 +140,12 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Returns whether a child is stopped by a signal.
+    /// Whether a child is currently paused by SIGSTOP or a similar signal, whoever sent it.
     pub(super) fn is_frozen(&self, pid: u32) -> bool {
         self.child_of(pid).is_some() && is_frozen(pid)
     }
 
-    /// Sends a signal to a child, unless it has ended.
+    /// Sends a signal to a child, unless it has already exited.
     pub(super) fn send(&self, pid: u32, signal: Signal) {
         if let Some(child) = self.child_of(pid) {
             child.signal(signal);
@@ -156,8 +159,9 @@ impl Supervisor<'_> {
             .map(|(child, _)| child)
     }
 
-    /// Handles one event, if one arrives before `deadline`. Returns the exit of child `pid`, and
-    /// stores other events for [`Supervisor::next`]. Fails if a signal asks this process to stop.
+    /// Waits for one event, until `deadline`. The exit of child `pid` is returned to the caller,
+    /// and other events that need handling are queued for [`Supervisor::next`]. Fails if a signal
+    /// asks this process to stop.
     pub(super) fn wait_for_event(
         &mut self,
         pid: u32,

@@ -1,5 +1,5 @@
-//! The main loop of `mcomp up`: reports dead processes, executes control requests, and waits for a
-//! signal.
+//! The main loop of `mcomp up`, which reports children that exit and executes control requests
+//! until a stop signal arrives.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,21 +16,23 @@ use super::{Role, command, print_line};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
 
-/// State of the main loop.
+/// The state of `mcomp up`'s main loop.
 pub(super) struct RunLoop<'a> {
     pub(super) globals: &'a Globals,
     pub(super) config: &'a Config,
     /// Whether the control socket is open.
     pub(super) has_control: bool,
-    /// Time limit for the start of a process.
+    /// How long a restarted child has to become ready.
     pub(super) timeout: Duration,
-    /// Servers that `mcomp kill` has killed. They may be started again.
+    /// The IDs of the servers that `mcomp kill` has killed. They can be started again, so we keep
+    /// running even if no other server is left.
     pub(super) killed: BTreeSet<u32>,
 }
 
 impl RunLoop<'_> {
-    /// Returns the signal that stops `mcomp up`, or `None` when its last server was removed or has
-    /// moved. Fails when no server is left for another reason.
+    /// Runs the main loop, and returns the signal that stopped it. Returns `None` if the last
+    /// server was removed from the cluster or has moved away. Fails if no server is left for any
+    /// other reason.
     pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<Option<i32>, CliError> {
         loop {
             let mut has_departed = false;
@@ -119,8 +121,8 @@ impl RunLoop<'_> {
         }
     }
 
-    /// Prints the result of a request also here, so that it is visible in the terminal of
-    /// `mcomp up`.
+    /// Also prints a control request's result in the terminal of `mcomp up` itself, so that anyone
+    /// watching it sees what happened.
     fn report(&self, result: &ControlResult) {
         match result {
             ControlResult::Restarted(restarted) => {
@@ -149,7 +151,8 @@ impl RunLoop<'_> {
         command(subcommand, self.config)
     }
 
-    /// Message about the end of a child, with its effect and the command that starts it again.
+    /// Builds the message about a child that has exited. If the exit was unplanned, the message
+    /// explains the consequence and how to restart the child.
     fn exit_message(&self, child: ChildExit) -> String {
         let role = child.role;
         if let Some(departure) = child.departure {

@@ -1,5 +1,6 @@
-//! Lines that a server or a snapshot process prints on stdout and `mcomp up` reads. Each type
-//! writes and reads its line, so the two sides agree.
+//! The status lines that servers and snapshot processes print on stdout, and that `mcomp up`
+//! parses. We keep the formatting and the parsing together here, so that the two sides can't drift
+//! apart.
 
 use std::fmt;
 
@@ -7,45 +8,48 @@ const REMOVED: &str = "was removed from the cluster";
 const MOVED: &str = "was replaced: it has moved to";
 const ORPHANED: &str = "ends: its server was removed or has moved";
 
-/// First line of a server.
+/// The first line that a server prints on stdout. It says that the server is ready, or why it isn't
+/// yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadyLine {
     pub(crate) id: u32,
     pub(crate) address: String,
-    /// Size of its memory, with a unit.
+    /// The size of the server's memory, formatted with a unit.
     pub(crate) size: String,
     pub(crate) segment: SegmentOrigin,
-    /// Reason why the server is not ready yet.
+    /// The reason why the server isn't ready yet, or `None` if it is.
     pub(crate) problem: Option<String>,
 }
 
-/// Whether the segment of a server existed before its start.
+/// Whether a starting server created a new segment or took over an existing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentOrigin {
     Created,
     TakenOver,
 }
 
-/// Last line of a server that was removed from the cluster.
+/// The line that a server prints before it exits because it was removed from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovedLine {
     pub(crate) id: u32,
 }
 
-/// Last line of a server that has moved to another address.
+/// The line that a server prints before it exits because it has moved to another address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MovedLine<'a> {
     pub(crate) id: u32,
     pub(crate) address: &'a str,
 }
 
-/// Last line of a snapshot process whose server was removed or has moved.
+/// The line that a snapshot process prints before it exits because its server was removed or has
+/// moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OrphanedLine {
     pub(crate) id: u32,
 }
 
-/// Reason why a process has ended for good, according to its last line.
+/// Why a child has exited permanently and shouldn't be restarted, according to the last line that
+/// it printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Departure {
     Removed,
@@ -94,7 +98,7 @@ impl ReadyLine {
 }
 
 impl SegmentOrigin {
-    /// The word in the line, and in its JSON form.
+    /// Returns the text that stands for this value in a server's ready line, and in its JSON form.
     pub(crate) fn word(self) -> &'static str {
         match self {
             SegmentOrigin::Created => "created",
@@ -123,7 +127,7 @@ impl fmt::Display for OrphanedLine {
 
 impl Departure {
     pub(super) fn parse(line: &str) -> Option<Departure> {
-        // The first words are the program, the subcommand and the id.
+        // Skip the first three words, as in "mcomp server 2".
         let rest = line.splitn(4, ' ').nth(3)?;
         let all = [
             (REMOVED, Departure::Removed),
@@ -135,7 +139,8 @@ impl Departure {
     }
 }
 
-/// The id of the server, and the rest of its line without the newline.
+/// Splits a line that starts with "mcomp server ID" into the ID and the remaining text, without its
+/// newline.
 fn split_id(line: &str) -> Option<(u32, &str)> {
     let (id, rest) = line
         .trim_end()

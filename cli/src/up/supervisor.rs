@@ -1,13 +1,14 @@
-//! Starts, watches and stops the child processes of a cluster on this machine.
+//! Starts, watches and stops a cluster's child processes on this machine.
 //!
-//! Promises
-//! - If one child does not become ready, all of them are stopped.
-//! - A server that moves its memory to a new file gets as much time for its stop as that needs.
-//! - Dropping a [`Supervisor`] kills its children, also during a panic.
 //! - Servers start before the snapshot processes, which map their memory, and stop after them.
+//! - If any child fails to become ready, all children are stopped.
+//! - A server that is copying its memory to a new file during shutdown gets as much time as it
+//!   needs.
+//! - Dropping a [`Supervisor`] kills its children, even during a panic.
 //!
-//! Leaves out automatic restarts. A dead server keeps its memory, and a person should find the
-//! reason before starting it again (`restart.rs`, `faults.rs`).
+//! We never restart a child automatically. A dead server's memory is preserved, and a person should
+//! find out why it died before starting it again. `restart.rs` and `faults.rs` implement restarts
+//! on request.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -23,26 +24,28 @@ use super::child::{Child, ChildExit, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, ProcessEvent};
 
-/// Time for snapshot processes to stop, and then for servers, before they are killed.
+/// How long children get to stop gracefully before we kill them. This applies first to the snapshot
+/// processes, and then again to the servers.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time in which a server that saves its memory must make progress. A sync of a busy disk can take
-/// long.
+/// How long we wait for signs of progress from a stopping server that is saving its memory to disk.
+/// This is generous, because syncing a busy disk can be slow.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Settings for the start of children.
+/// The settings with which child processes are started.
 #[derive(Debug)]
 pub(crate) struct Launch {
-    /// Name of the cluster.
+    /// The cluster's name.
     pub(crate) cluster: String,
-    /// Folder in which servers may save their memory.
+    /// The metadata folder, where a stopping server saves its memory if it can't leave it in
+    /// /dev/shm.
     pub(crate) metadata_dir: PathBuf,
-    /// Path of the executable.
+    /// The executable that the children run.
     pub(crate) program: PathBuf,
-    /// Flags of all children, after the subcommand and the id.
+    /// The flags to pass to every child, after its subcommand and server ID.
     pub(crate) flags: Vec<OsString>,
-    /// Environment variables that the children must not get.
+    /// The environment variables to remove from the children's environment.
     pub(crate) hidden_variables: Vec<OsString>,
-    /// Handling of their stderr.
+    /// What to do with the children's stderr output.
     pub(crate) messages: Messages,
 }
 
@@ -51,7 +54,8 @@ impl Launch {
         self.child_command(&[role.subcommand(), "--id", &role.id().to_string()])
     }
 
-    /// The command of a child that ends with this process.
+    /// Builds the command for a child process, with `words` as its first arguments. We add
+    /// `--die-with`, so that the child exits when this process does.
     pub(crate) fn child_command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(words).args(&self.flags);
@@ -63,18 +67,21 @@ impl Launch {
     }
 }
 
-/// Time limit of a stop. It begins again while a segment or saved memory grows, because a kill
-/// would lose memory that is being moved.
+/// The deadline for children to stop. We extend it for as long as a segment or a file of saved
+/// memory keeps changing size, because a server is then rescuing its memory, which would be lost if
+/// we killed it.
 pub(super) struct StopDeadline {
     pub(super) at: Instant,
-    /// Bytes of all segments, and of the memory that is being saved, at the last look.
+    /// The total sizes of the segments and of the partially saved memory files, when we last
+    /// checked.
     bytes: (u64, u64),
 }
 
 impl StopDeadline {
     pub(super) fn new(launch: &Launch) -> StopDeadline {
         let segments = mcomp_shm::list(&launch.cluster).unwrap_or_default();
-        // The file of another user must not delay the stop.
+        // Count only our own segments, so that another user can't delay the shutdown by growing a
+        // file with a matching name.
         let own = segments
             .iter()
             .filter(|segment| segment.owner == mcomp_net::own_user());
@@ -102,8 +109,8 @@ impl StopDeadline {
         }
     }
 
-    /// Begins again after the limit has passed. Returns false if the files have not changed
-    /// meanwhile.
+    /// Sets a new deadline after the previous one has passed. Returns whether the caller should
+    /// keep waiting, which is only if the files have changed size in the meantime.
     pub(super) fn extend(&mut self, launch: &Launch) -> bool {
         let before = self.bytes;
         *self = StopDeadline::new(launch);
@@ -111,21 +118,22 @@ impl StopDeadline {
     }
 }
 
-/// Children of this process.
+/// Owns this process's children and tracks their states.
 ///
-/// - `Gone` is the last state of a child: it has ended and was reaped.
-/// - Each role has at most one child that is not `Gone`.
-/// - A child is in the list from its start on, so that it is always stopped.
+/// - `Gone` is a final state: the child has exited and been reaped.
+/// - Each role has at most one child that isn't `Gone`.
+/// - A child is added to the list as soon as it is spawned, so that we never forget to stop it.
 #[derive(Debug)]
 pub(crate) struct Supervisor<'e> {
     pub(super) events: &'e Events,
     pub(super) launch: Launch,
     pub(super) children: Vec<(Child, ChildState)>,
-    /// The first line of each ready child.
+    /// The first line that each ready child printed on stdout.
     pub(super) ready_lines: Vec<(Role, String)>,
-    /// Events that arrived during a control request.
+    /// Events that arrived while we were waiting for something else, such as a restart.
+    /// [`Supervisor::next`] returns them first.
     pub(super) pending: VecDeque<SupervisorEvent>,
-    /// Children that were killed by [`Supervisor::stop`].
+    /// The children that [`Supervisor::stop`] had to kill because they didn't stop in time.
     killed: Vec<(Role, u32)>,
 }
 
@@ -133,24 +141,24 @@ pub(crate) struct Supervisor<'e> {
 pub(super) enum ChildState {
     Starting,
     Ready,
-    /// Stopped by a signal of this process (`faults.rs`).
+    /// We have paused the child with SIGSTOP, on request (see `faults.rs`).
     Frozen,
     Gone,
 }
 
-/// An event that the main loop must handle.
+/// An event that the supervisor passes on to the main loop.
 #[derive(Debug)]
 pub(crate) enum SupervisorEvent {
-    /// A child has ended.
+    /// A child has exited.
     Exited(ChildExit),
-    /// A signal asks this process to stop.
+    /// A signal has asked this process to stop.
     Signal { signal: i32 },
-    /// A control request waits for its reply.
+    /// A request has arrived on the control socket and needs a reply.
     Control(PendingControl),
 }
 
 impl<'e> Supervisor<'e> {
-    /// A supervisor without children.
+    /// Creates a supervisor that has no children yet.
     pub(crate) fn new(events: &'e Events, launch: Launch) -> Supervisor<'e> {
         Supervisor {
             events,
@@ -162,14 +170,16 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Starts `roles`, servers first, and waits until all are ready. Call this from the main
-    /// thread.
+    /// Starts a child for each of the `roles`, servers first, and waits until all are ready. If one
+    /// fails, all are stopped. Must be called from the main thread, because a child dies with the
+    /// thread that started it.
     pub(crate) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
         let (servers, snapshotters): (Vec<Role>, Vec<Role>) =
             roles.iter().partition(|role| role.is_server());
         for group in [servers, snapshotters] {
             if let Err(error) = self.start_group(&group, timeout) {
-                // `stop` ends servers normally, so that they mark their memory as clean.
+                // Stop the children gracefully instead of leaving it to `drop`, so that the servers
+                // mark their segments as cleanly shut down.
                 self.stop();
                 return Err(error);
             }
@@ -184,7 +194,7 @@ impl<'e> Supervisor<'e> {
         self.wait_ready(timeout)
     }
 
-    /// Roles and process ids of the running children.
+    /// Returns the role and PID of each child that hasn't exited.
     pub(crate) fn running(&self) -> impl Iterator<Item = (Role, u32)> {
         let running = self
             .children
@@ -193,7 +203,7 @@ impl<'e> Supervisor<'e> {
         running.map(|(child, _)| (child.role(), child.pid()))
     }
 
-    /// The first line of a child, if it became ready.
+    /// Returns the first line that a child printed on stdout, or `None` if it never got that far.
     pub(crate) fn ready_line(&self, role: Role) -> Option<&str> {
         self.ready_lines
             .iter()
@@ -201,12 +211,12 @@ impl<'e> Supervisor<'e> {
             .map(|(_, line)| line.as_str())
     }
 
-    /// Roles and process ids of the children that did not stop in time.
+    /// Returns the role and PID of each child that we killed because it didn't stop in time.
     pub(crate) fn killed(&self) -> &[(Role, u32)] {
         &self.killed
     }
 
-    /// Waits for an event that the caller must handle.
+    /// Waits for the next event that the caller has to handle.
     pub(crate) fn next(&mut self) -> SupervisorEvent {
         if let Some(event) = self.pending.pop_front() {
             return event;
@@ -219,7 +229,7 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Like [`Supervisor::next`], but waits only until `deadline`.
+    /// Like [`Supervisor::next`], but returns `None` when `deadline` passes.
     pub(crate) fn next_before(&mut self, deadline: Instant) -> Option<SupervisorEvent> {
         if let Some(event) = self.pending.pop_front() {
             return Some(event);
@@ -232,8 +242,9 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Stops all children, snapshot processes first. Kills those that do not stop in time. A signal
-    /// during the wait kills them at once.
+    /// Stops all children with SIGTERM, snapshot processes first, and kills those that don't exit
+    /// in time. If we receive another signal while waiting, we kill the children that we are
+    /// waiting for immediately.
     pub(crate) fn stop(&mut self) {
         for is_server in [false, true] {
             self.signal(is_server, Signal::TERM);
@@ -250,7 +261,7 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Starts a child for `role`, and returns its process id.
+    /// Spawns a child for `role` and returns its PID, without waiting for it to become ready.
     pub(super) fn spawn(&mut self, role: Role) -> Result<u32, LaunchError> {
         self.spawn_as(role, self.launch.command(role))
     }
@@ -273,7 +284,7 @@ impl<'e> Supervisor<'e> {
         Ok(pid)
     }
 
-    /// State of a child.
+    /// Returns the state of the child with this PID.
     pub(super) fn state_of(&self, pid: u32) -> Option<ChildState> {
         self.children
             .iter()
@@ -305,8 +316,9 @@ impl<'e> Supervisor<'e> {
         Ok(())
     }
 
-    /// Updates the state of the children. Returns an event that the caller must handle, if it is
-    /// one. Ignores events of children of an earlier supervisor.
+    /// Applies an event to the children's states, and returns it if the caller has to handle it
+    /// too. Events about unknown children, which an earlier supervisor on the same channel may have
+    /// started, are ignored.
     pub(super) fn apply(&mut self, event: ProcessEvent) -> Option<SupervisorEvent> {
         match event {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),
@@ -349,8 +361,8 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Resumes children that this process has frozen, so that they can stop. Children that another
-    /// program has frozen are killed after the time limit.
+    /// Resumes the children that we froze, so that they can handle SIGTERM. Children that another
+    /// program froze stay frozen, and are killed after the timeout.
     fn thaw_all(&self, is_server: bool) {
         for (child, state) in &self.children {
             if *state == ChildState::Frozen && child.role().is_server() == is_server {
@@ -364,13 +376,14 @@ impl<'e> Supervisor<'e> {
             .any(|(role, _)| role.is_server() == is_server)
     }
 
-    /// Waits until the children have stopped. Returns false after the time limit or a signal.
+    /// Waits until all servers, or all snapshot processes if `is_server` is false, have exited.
+    /// Returns false on a timeout, or if we receive a signal.
     fn wait_gone(&mut self, is_server: bool) -> bool {
         let mut deadline = StopDeadline::new(&self.launch);
         while self.is_left(is_server) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
-                // Dropping a control request sends an error to its client.
+                // We drop control requests unanswered, which sends an error to their client.
                 Some(SupervisorEvent::Exited(_) | SupervisorEvent::Control(_)) => {}
                 Some(SupervisorEvent::Signal { .. }) | None => return false,
             }
@@ -378,7 +391,7 @@ impl<'e> Supervisor<'e> {
         true
     }
 
-    /// Waits for killed children, which end soon.
+    /// Waits for children to exit after SIGKILL, which normally takes only a moment.
     fn wait_killed(&mut self, is_server: bool) {
         let deadline = Instant::now() + STOP_TIMEOUT;
         while self.is_left(is_server) && self.next_before(deadline).is_some() {}

@@ -1,4 +1,4 @@
-//! Waits until servers are ready, as they report it themselves.
+//! Waits for servers to become ready, by polling their status.
 
 use std::sync::mpsc::{TryRecvError, channel};
 use std::thread;
@@ -12,22 +12,22 @@ use mcomp_wire::{Problem, ProblemKind};
 use super::LaunchError;
 use super::supervisor::{Supervisor, SupervisorEvent};
 
-/// Maximum time without progress.
+/// We stop waiting if the reported problem hasn't changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for the reply of one server.
+/// Timeout for one server's status reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time between two checks.
+/// How often we poll the servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// State of a cluster after its start.
+/// The state of a cluster after its servers have been started.
 #[derive(Debug)]
 pub(super) enum ClusterReadiness {
-    /// All servers of mcomp.cfg work.
+    /// All servers that we checked are ready.
     Ready,
-    /// The cluster works with only the first `n` servers of mcomp.cfg. The next one was removed, or
-    /// must be added.
+    /// The running cluster consists of only the first `n` servers in mcomp.cfg. The next one has
+    /// either been removed, or has yet to be added.
     Smaller { n: u32, was_removed: bool },
-    /// The cluster does not work for this reason.
+    /// The cluster isn't ready, for this reason.
     NotReady(NotReady),
 }
 
@@ -57,8 +57,8 @@ impl ClusterReadiness {
 }
 
 impl Supervisor<'_> {
-    /// Waits until the cluster works, or until the time limit. If a child dies or a signal arrives,
-    /// all children are stopped.
+    /// Waits until the cluster is ready, or has stopped making progress. If a child dies or a
+    /// signal arrives in the meantime, stops all children and fails.
     pub(super) fn wait_for_cluster(
         &mut self,
         config: &Config,
@@ -67,7 +67,8 @@ impl Supervisor<'_> {
         let (sender, result) = channel();
         let config = config.clone();
         let servers = servers.to_vec();
-        // If the thread cannot start, the channel is disconnected, and the cluster counts as ready.
+        // We poll on a separate thread, so that we can keep handling events. If it can't be
+        // spawned, the channel disconnects and we assume that the cluster is ready.
         let _ = thread::Builder::new()
             .name("wait-ready".into())
             .spawn(move || sender.send(wait_for(&config, &servers)));
@@ -84,7 +85,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Handles at most one event. Fails if it ends the start.
+    /// Waits briefly for one event and handles it. Fails if the event aborts the startup: a child
+    /// has died unexpectedly, or a stop signal has arrived.
     fn handle_event(&mut self) -> Result<(), LaunchError> {
         let Some(event) = self.events.next_before(Instant::now() + POLL_INTERVAL) else {
             return Ok(());
@@ -100,17 +102,18 @@ impl Supervisor<'_> {
     }
 }
 
-/// Waits until a server is ready. Returns the problem that remains if there is no progress.
+/// Waits until a server is ready. If it stops making progress, returns the problem that it reports.
 pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), NotReady> {
     wait_for(config, &[id]).into_result()
 }
 
-/// Like [`wait_for_server`], for the servers of all machines.
+/// Like [`wait_for_server`], but waits for all servers in mcomp.cfg, on every machine.
 pub(crate) fn wait_for_servers(config: &Config) -> Result<(), NotReady> {
     wait_for(config, &Vec::from_iter(0..config.n())).into_result()
 }
 
-/// The problem of a running server whose restart could fail, or would end mappings.
+/// Checks whether it is unsafe to restart a running server. Returns the server's problem if its
+/// segment file has been deleted, and a restart could fail or would break programs' mappings.
 pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
     let status = client(config).and_then(|cluster| cluster.status(id)).ok()?;
     status
@@ -119,19 +122,20 @@ pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
         .find(|problem| problem.kind == ProblemKind::SegmentStranded)
 }
 
-/// Returns the present state of these servers.
+/// Checks once whether these servers are ready, without waiting.
 pub(super) fn readiness(config: &Config, servers: &[u32]) -> ClusterReadiness {
     check(config, servers).unwrap_or_else(ClusterReadiness::NotReady)
 }
 
-/// Waits until these servers are ready.
+/// Waits until these servers are ready, however long that takes.
 pub(super) fn wait_without_limit(config: &Config, servers: &[u32]) {
     while !matches!(readiness(config, servers), ClusterReadiness::Ready) {
         thread::sleep(TIMEOUT / 20);
     }
 }
 
-/// Waits until these servers are ready, or until nothing has changed for the time limit.
+/// Polls until these servers are ready, or until they have reported the same problem for
+/// [`TIMEOUT`].
 fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
     let mut last = String::new();
     let mut since = Instant::now();
@@ -151,7 +155,8 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
     }
 }
 
-/// Returns the final state, or a problem that may end soon.
+/// Asks the servers for their status once. Returns `Ok` with a verdict that more waiting wouldn't
+/// change, or `Err` with a problem that may be transient.
 fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady> {
     let cluster = client(config)?;
     for &id in servers {
@@ -175,7 +180,8 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady>
                 remedy,
             };
             return match problem.kind {
-                // These end only with another command.
+                // These problems don't go away until an operator intervenes, so there is no point
+                // in waiting.
                 ProblemKind::Restoring | ProblemKind::MemoryLost | ProblemKind::LogFailed => {
                     Ok(ClusterReadiness::NotReady(reason))
                 }
@@ -186,7 +192,8 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady>
     Ok(ClusterReadiness::Ready)
 }
 
-/// A client of the processes that mcomp.cfg lists, whether they are members or not.
+/// Creates a client that contacts exactly the addresses in mcomp.cfg, whether or not those
+/// processes are cluster members.
 fn client(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options {
         timeout: REPLY_TIMEOUT,

@@ -1,4 +1,4 @@
-//! The client of the control socket, for `mcomp up --restart`, `kill`, `freeze`, `thaw` and
+//! The client end of the control socket, used by `mcomp up --restart`, `kill`, `freeze`, `thaw` and
 //! `start`.
 
 use std::io;
@@ -14,31 +14,33 @@ use crate::globals::Globals;
 use crate::output;
 use crate::up::wait_ready::{stranded_segment, wait_for_server};
 
-/// Time limit for the connection, which is on this machine.
+/// Timeout for connecting to the control socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Client of the running `mcomp up`.
+/// Sends control requests to the running `mcomp up`.
 #[derive(Debug)]
 pub(in crate::up) struct ControlClient<'a> {
     pub(in crate::up) globals: &'a Globals,
     pub(in crate::up) config: &'a Config,
-    /// Time limit for each request.
+    /// How long to wait for each reply.
     pub(in crate::up) timeout: Duration,
-    /// The command that starts `mcomp up`.
+    /// The command line that starts `mcomp up`, which we suggest if it isn't running.
     pub(in crate::up) start: &'a str,
 }
 
-/// A request, and whether the user named the process.
+/// A control request, and whether the user explicitly named the process that it applies to.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::up) struct ControlCommand {
     pub(in crate::up) request: ControlRequest,
-    /// If false, the process is from mcomp.cfg. It may not be a child of `mcomp up`, such as a
-    /// server that was added, and is skipped then.
+    /// False if the request comes from expanding `all` to the servers in mcomp.cfg. Such a server
+    /// might not be a child of `mcomp up`, for example if it was added later, and we then skip it
+    /// instead of failing.
     pub(in crate::up) is_named: bool,
 }
 
 impl ControlClient<'_> {
-    /// Sends requests one after the other, and prints their results.
+    /// Sends the requests one at a time and prints each result. After a restart, waits until that
+    /// server is ready before sending the next request.
     pub(in crate::up) fn send(&self, commands: &[ControlCommand]) -> anyhow::Result<Exit> {
         let mut lines = connect(self.config, self.start)?;
         for ControlCommand { request, is_named } in commands {
@@ -55,7 +57,8 @@ impl ControlClient<'_> {
                         self.wait_until_ready(restarted.id)?;
                     }
                 }
-                // The only usage error of such a request is that there is no such child.
+                // The only usage error that a well-formed request can get is "no such child". The
+                // user didn't name this server, so we skip it.
                 ControlReply::Fail { kind, error, .. } if !is_named && kind == "usage" => {
                     self.globals.note(format_args!("mcomp up: {error}"));
                 }
@@ -69,7 +72,7 @@ impl ControlClient<'_> {
         Ok(Exit::DONE)
     }
 
-    /// Sends one request, and returns its result.
+    /// Sends a single request and returns its result, without printing it.
     pub(in crate::up) fn request(
         &self,
         request: ControlRequest,
@@ -88,7 +91,8 @@ impl ControlClient<'_> {
         }
     }
 
-    /// The next server may be stopped only when this one is ready.
+    /// Waits until a restarted server is ready. During a rolling restart, it isn't safe to stop the
+    /// next server before then.
     fn wait_until_ready(&self, id: u32) -> Result<(), CliError> {
         wait_for_server(self.config, id).map_err(|problem| {
             let text = format!(
@@ -128,7 +132,8 @@ fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
         })
 }
 
-/// Sends one request. Without a reply, its outcome is unknown.
+/// Sends one request and waits for the reply. If no valid reply arrives, the error says that the
+/// outcome is unknown.
 fn send_one(
     lines: &mut LineStream,
     request: &ControlRequest,
@@ -152,7 +157,8 @@ fn send_one(
     }
 }
 
-/// The stable word of a reply, if this version knows it.
+/// Converts the error kind in a reply to a static string. A kind that this version doesn't know
+/// becomes "refused".
 fn known_kind(kind: &str) -> &'static str {
     const KINDS: [&str; 7] = [
         "usage",

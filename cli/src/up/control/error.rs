@@ -1,4 +1,4 @@
-//! Reasons why a control request failed, and the text for each.
+//! The ways in which a control request can fail, and the message for each.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,31 +10,32 @@ use crate::output::id_list;
 use crate::up::supervisor::STOP_TIMEOUT;
 use crate::up::{LaunchError, Role};
 
-/// Reason why a control request failed.
+/// The reason why a control request failed.
 #[derive(Debug)]
 pub(in crate::up) enum ControlError {
-    /// There is no such child.
+    /// `mcomp up` has no child with the requested role.
     NotFound {
-        /// Ids of the children of this kind.
+        /// The IDs of the existing children of the same kind (servers or snapshot processes).
         ids: Vec<u32>,
     },
-    /// The executable cannot be run. The old process was not changed.
+    /// Our executable is missing or can't be run, so we left the old process alone.
     Program { path: PathBuf, source: io::Error },
-    /// The process is stopped by a signal, so it cannot react. It was not changed.
+    /// The process is paused by SIGSTOP and can't respond, so we left it alone.
     Frozen { pid: u32 },
     /// The process is dead.
     Dead,
-    /// The process did not react to a signal in time. It may still do so.
+    /// The process didn't react to our signal in time, although it still might.
     NoReaction { pid: u32, signal: Signal },
-    /// The old process has ended, but the new one did not become ready.
+    /// The old process has exited, but its replacement didn't become ready.
     Launch(LaunchError),
-    /// A signal asked `mcomp up` to stop.
+    /// `mcomp up` received a stop signal while it was executing the request.
     Stopping,
 }
 
 impl ControlError {
-    /// The error for `role`. `command` returns an `mcomp` command with the arguments for this
-    /// cluster.
+    /// Converts this into a user-facing error about the process `role`. `command` expands a
+    /// subcommand into a full `mcomp` command line for this cluster, so that the message can
+    /// suggest what to run.
     pub(in crate::up) fn for_role(self, role: Role, command: impl Fn(&str) -> String) -> CliError {
         let argument = role.argument();
         match self {
@@ -104,7 +105,8 @@ fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> S
     }
 }
 
-/// The error if the new process did not become ready. The old one has ended.
+/// Builds the error for a restart in which the old process has exited, but the new one didn't
+/// become ready.
 fn launch_failure(role: Role, error: LaunchError) -> CliError {
     let memory = if role.is_server() {
         "; the memory stays"

@@ -1,4 +1,4 @@
-//! Lines of JSON on a socket, with a maximum length and a time limit.
+//! Frames the control socket's messages as lines of JSON, with a length limit and timeouts.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::time::{Duration, Instant};
@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use mcomp_net::Stream;
 use serde::Serialize;
 
-/// Maximum length of a line. A reply contains one sentence.
+/// The longest line that we accept. That is plenty, because a reply contains at most one error
+/// message.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Time limit for sending a line.
+/// Timeout for sending one line.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A socket with lines in both directions.
+/// A socket that sends and receives newline-terminated messages.
 pub(super) struct LineStream(BufReader<Stream>);
 
 impl LineStream {
@@ -20,7 +21,8 @@ impl LineStream {
         LineStream(BufReader::new(stream))
     }
 
-    /// The next line without its newline, or none at the end of the connection.
+    /// Reads the next line, without its newline. Returns `None` if the peer has closed the
+    /// connection.
     pub(super) fn next(&mut self, deadline: Instant) -> io::Result<Option<Vec<u8>>> {
         let mut line = Vec::new();
         loop {
@@ -51,7 +53,7 @@ impl LineStream {
         }
     }
 
-    /// Sends one line.
+    /// Sends `value` as one line of JSON.
     pub(super) fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(value)?;
         bytes.push(b'\n');

@@ -1,8 +1,8 @@
-//! The server of the control socket: a thread that passes requests to the thread that owns the
-//! children.
+//! The server end of the control socket: a thread that forwards requests to the main thread, which
+//! owns the children.
 //!
-//! It serves one connection at a time, because requests are executed one after the other anyway. So
-//! no client can make it start threads.
+//! It serves one connection at a time, since requests are executed sequentially anyway. That also
+//! means that clients can't make us spawn threads.
 
 use std::io;
 use std::sync::Arc;
@@ -18,21 +18,22 @@ use super::{ControlReply, ControlRequest, PendingControl, socket_of};
 use crate::exit::Exit;
 use crate::up::events::ProcessEvent;
 
-/// Time limit for the next line or the end of a connection.
+/// How long a client has to send its next request before we close the connection.
 const LINE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay after a failed accept, for example without free file descriptors.
+/// How long to back off after `accept` fails, for example because we ran out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The listening socket. Dropping it closes the socket; an open connection ends with its time
-/// limit.
+/// The listening control socket. Dropping this stops accepting connections. A connection that is
+/// already open lasts until its client closes it or times out.
 #[derive(Debug)]
 pub(in crate::up) struct ControlServer {
     listener: Arc<Listener>,
 }
 
 impl ControlServer {
-    /// Starts the thread. Requests become events.
+    /// Binds the control socket and starts the thread that serves it. Each request is sent to
+    /// `events`.
     pub(in crate::up) fn open(
         config: &Config,
         events: Sender<ProcessEvent>,
@@ -44,7 +45,7 @@ impl ControlServer {
         let accept = move || {
             while !listener.is_closed() {
                 match listener.accept() {
-                    // An error of one connection does not matter to the others.
+                    // An error affects only this connection, so we ignore it and accept the next.
                     Ok(stream) => drop(serve(stream, &events)),
                     Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
                 }
@@ -63,7 +64,8 @@ impl Drop for ControlServer {
     }
 }
 
-/// Serves one connection until its end.
+/// Serves the requests on one connection until it is closed. Rejects clients that run as another
+/// user.
 fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
     let peer = PeerProcess::of(&stream)?;
     let mut lines = LineStream::new(stream);
@@ -91,7 +93,7 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
     }
 }
 
-/// Passes a request to the thread that owns the children, and waits for the reply.
+/// Hands a request to the main thread, which owns the children, and waits for the reply.
 fn execute(request: ControlRequest, events: &Sender<ProcessEvent>) -> ControlReply {
     let (sender, reply) = sync_channel(1);
     let _ = events.send(ProcessEvent::Control(PendingControl { request, sender }));

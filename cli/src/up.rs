@@ -296,7 +296,7 @@ fn print_ready(
         let print_later = move || {
             wait_ready::wait_without_limit(&config, &servers);
             fields["ready"] = true.into();
-            // Nobody may be reading stdout any more, so ignore errors.
+            // Ignore errors, because stdout may have been closed by now.
             let _ = if json {
                 output::json(&fields)
             } else {

@@ -89,8 +89,8 @@ fn path_to(
     let reply = cluster.checksum(first, 1).map(drop);
     let socket = match reply {
         Err(_) => Transport::None,
-        // This is a guess. The client falls back to TCP if the server has no Unix socket, and we
-        // can't detect that here.
+        // We assume that a local server is reached through its Unix socket. If it has none, the
+        // client falls back to TCP, which we can't detect here.
         Ok(()) if options.unix && is_on_this_machine(config, server) => Transport::Unix,
         Ok(()) => Transport::Tcp,
     };

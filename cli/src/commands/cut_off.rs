@@ -168,8 +168,8 @@ impl Settings {
                 self.check_certificate(Some(peer.address), false)?;
             }
         }
-        // Skip local peers that have no segment, and so have never been started. Whatever listens
-        // on their address could belong to another cluster.
+        // Skip local peers whose server has no shared memory segment, and so can't be running.
+        // Whatever listens on their address could belong to another cluster.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
         let found = ask_all(&peers, |peer| {
             if may_run(peer) {

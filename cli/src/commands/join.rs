@@ -171,8 +171,8 @@ fn print(
     Ok(())
 }
 
-/// Returns the commands that start this host's processes by hand, for when we didn't start them
-/// through systemd.
+/// Returns the commands that start this host's processes by hand. We print them if we didn't start
+/// the processes through systemd.
 fn start_commands(contents: &Contents, destination: &Destination) -> Vec<String> {
     let config = shell_quoted(contents.config.path());
     let command = |process: ClusterProcess| {

@@ -1,5 +1,5 @@
-//! `mcomp cas`, `add`, `swap`, `fill` and `copy`: commands that have the servers modify memory
-//! without the user supplying the data.
+//! `mcomp cas`, `add`, `swap`, `fill` and `copy`: commands that compute the new contents from a
+//! value or from other memory, rather than from an input stream.
 
 use serde_json::json;
 

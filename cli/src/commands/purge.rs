@@ -89,8 +89,8 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
 pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
     for result in mcomp_shm::purge_those(config.name(), |listed| listed.id == id)? {
         match result.outcome {
-            // A suspended program still has the segment mapped. Its mapping is no longer valid, so
-            // we unlink the file anyway.
+            // A program, probably a suspended one, still has the segment mapped. The removal has
+            // already invalidated its mapping, so we unlink the file anyway.
             PurgeOutcome::Failed(ShmError::Mapped { path }) => std::fs::remove_file(path)?,
             PurgeOutcome::Failed(error) => return Err(error.into()),
             PurgeOutcome::Removed | PurgeOutcome::Busy { .. } | PurgeOutcome::Foreign { .. } => {}
@@ -247,8 +247,8 @@ fn summary_json(
         |segment| json!({"id": segment.id, "path": segment.path, "bytes": segment.allocated_bytes}),
     );
     let rejected = rejections.iter().map(|Rejection { id, path, error }| {
-json!({"id": id, "path": path, "kind": error.kind, "error": error.message})
-});
+        json!({"id": id, "path": path, "kind": error.kind, "error": error.message})
+    });
     let mut summary = json!({
         "outcome": "ok",
         "removed": removed.collect::<Vec<_>>(),

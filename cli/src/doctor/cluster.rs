@@ -399,7 +399,7 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
 fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
     let config = &environment.config;
     // If the servers accept our mcomp.cfg, the file must be right, and only the snapshot process is
-    // running with an old version.
+    // still running with an outdated copy of it.
     let servers_reject = environment
         .status
         .servers

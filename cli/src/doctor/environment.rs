@@ -23,7 +23,7 @@ pub(super) struct Environment {
     /// set.
     pub(super) locals: Vec<Local>,
     /// Whether we are merely a client of this machine's servers, because they run as another user
-    /// or we only have the client key. Our own permissions and limits then say nothing about
+    /// or our secret lacks the servers' keys. Our own permissions and limits then say nothing about
     /// whether they can start.
     pub(super) is_guest: bool,
     pub(super) installation: Installation,

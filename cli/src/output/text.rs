@@ -1,7 +1,7 @@
 //! Converts a stream of bytes to text that is safe to print on a terminal.
 //!
-//! Valid UTF-8 passes through, including newlines and tabs. Other control characters, and bytes
-//! that aren't valid UTF-8, are escaped as `\xNN`.
+//! Valid UTF-8 passes through, including newlines and tabs. Other control characters, Unicode
+//! direction overrides, and bytes that aren't valid UTF-8, are escaped as `\xNN`.
 
 use std::io::{self, Write};
 

@@ -51,7 +51,8 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Returns the PID and state of the most recent child with this role, which may have exited.
+    /// Returns the PID and state of the most recent child with this role, even if that child has
+    /// exited.
     pub(super) fn last_of(&self, role: Role) -> Result<(u32, ChildState), ControlError> {
         if let Some((child, state)) = self.children.iter().find(|(child, _)| child.role() == role) {
             return Ok((child.pid(), *state));
@@ -89,7 +90,7 @@ impl Supervisor<'_> {
     }
 
     /// Stops a child gracefully with SIGTERM, and waits for it to exit. Fails if it is frozen,
-    /// because it couldn't handle the signal.
+    /// because a paused process can't handle the signal.
     fn stop_child(&mut self, pid: u32) -> Result<(), ControlError> {
         if self.is_frozen(pid) {
             return Err(ControlError::Frozen { pid });

@@ -25,8 +25,8 @@ use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// A move can't complete while a local program maps the old server's memory directly. This is how
-/// long we wait for such programs before we report them and exit.
+/// A move can't complete while a program on the old machine maps the server's memory directly. This
+/// is how long we wait for such programs before we report them and exit.
 const IN_PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for status requests to the move's target. It is short because that process may not be
 /// running yet.
@@ -81,8 +81,8 @@ struct Watch<'a> {
     is_announced: bool,
     /// The notes that we have already printed, so that polling doesn't repeat them.
     noted: BTreeSet<String>,
-    /// Since when the move has been blocked by local programs that map the old server's memory
-    /// directly.
+    /// When we first saw the move blocked by programs on the old machine that map the server's
+    /// memory directly. `None` if it isn't blocked.
     mapped_since: Option<Instant>,
 }
 
@@ -345,8 +345,8 @@ impl<'a> Watch<'a> {
         )))
     }
 
-    /// Fails once the move has been blocked for [`IN_PLACE_TIMEOUT`] by local programs that map the
-    /// old server's memory directly.
+    /// Fails once the move has been blocked for [`IN_PLACE_TIMEOUT`] by programs on the old machine
+    /// that map the server's memory directly.
     fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
         let is_mapped = !source.in_place.is_empty() && !source.blocker.is_empty();
         if !is_mapped {

@@ -58,8 +58,8 @@ pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<
     Ok((removed, rejected))
 }
 
-/// Lists the cluster's files in the metadata folder, sorted by server ID. A server's saved memory
-/// comes before its database.
+/// Lists the cluster's files in the metadata folder, sorted by server ID. If a server has saved its
+/// memory to disk, that file comes before its database.
 pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let dir = &config.metadata().dir;
     let unreadable = |error| CliError::io(format_args!("list {}", dir.display()), &error);

@@ -225,8 +225,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
         SnapshotState::Complete => ("complete", None),
         SnapshotState::Broken(why) => ("broken", Some(why)),
     };
-    // The entry describes only the file's header. We open the file to get the memory size and the
-    // MAC, which are stored at its end.
+    // The folder listing doesn't include a snapshot's memory size or MAC, so we open the file.
     let snapshot = SnapshotFile::open(&entry.path).ok();
     let mac = snapshot.as_ref().map(|snapshot| snapshot.mac(keys));
     let rest = json!({

@@ -1,21 +1,22 @@
-//! File descriptors that the program may close behind the library's back.
+//! File descriptors that the host program might close behind the library's back.
 //!
-//! A daemon begins with a fork, closes all descriptors, and opens its log. The log then has the
-//! number of one of the library's sockets. So a [`Descriptor`] remembers its file, and compares it
-//! with the file that has the number now.
+//! A typical daemon forks, closes all descriptors, and then opens its log file. The log can get the
+//! descriptor number that belonged to one of our sockets, and we must neither write to it nor close
+//! it. A [`Descriptor`] therefore remembers the device and inode of its file, and *verifies* with
+//! fstat(2) that its number still refers to that file.
 //!
-//! - No process closes a number that has another file.
-//! - The child of a fork uses a descriptor of its parent only through [`Descriptor::shared`]. It
-//!   compares before each use of its own ones, at the cost of a system call, or once for all uses
-//!   between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process is such a child
-//!   until it calls exec, also if the fork came before its first use of the library.
-//! - Any other process compares only in [`Descriptor::is_own`], because a system call would slow
-//!   each request of each program. Owners call that after a pause and before the last use. After it
-//!   has found another file, each use fails.
-//! - The number is above 2, so a program without stdout prints nothing into a socket.
+//! - We never close a number that now refers to a different file.
+//! - A forked child can use a descriptor that it inherited only through [`Descriptor::shared`]. It
+//!   verifies its own descriptors before every use, which costs a system call, or once for all uses
+//!   between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process counts as a forked
+//!   child until it calls exec, even if it forked before it first used the library.
+//! - All other processes verify only in [`Descriptor::is_own`], because an extra system call would
+//!   slow down every request of every program. The descriptor's owner calls that method after an
+//!   idle period and before the final use. Once a verification has failed, every use fails.
+//! - The number is above 2, so a program that has closed its stdout doesn't print into our socket.
 //!
-//! Leaves out a program that replaces a descriptor while another thread uses it. Timers and event
-//! counters share one inode, so the comparison does not tell them apart.
+//! We don't protect against a program that replaces a descriptor while another thread is using it.
+//! Also, all timerfds and eventfds share one inode, so verification can't tell them apart.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -28,23 +29,25 @@ use rustix::io::fcntl_dupfd_cloexec;
 
 use crate::per_process::{NOT_FORKED, is_forked, process_number};
 
-/// First number after stdin, stdout and stderr.
+/// The lowest descriptor number after stdin, stdout and stderr.
 const MIN_NUMBER: RawFd = 3;
-/// A number above each limit of the kernel.
+/// A descriptor number that exceeds every kernel limit, so using it always fails with `EBADF`.
 const NEVER_OPEN: RawFd = RawFd::MAX;
-/// A number that no process has.
+/// A value that [`process_number`] never returns.
 const NO_PROCESS: u32 = 0;
 
-/// Owner of a socket or another file. If the descriptor is no longer its own, each use fails with
-/// `EBADF`.
+/// Owns a socket or another file. If the program has closed or reused the descriptor number, using
+/// it fails with `EBADF` instead of reaching the wrong file. The module documentation says when we
+/// check for this.
 pub struct Descriptor<T: AsFd> {
     file: ManuallyDrop<T>,
-    /// Stands in for a `file` that must not be used.
+    /// An invalid descriptor, which we hand out in place of `file` after a failed verification.
     closed: ManuallyDrop<T>,
     id: Option<FileId>,
-    /// The process that has opened it.
+    /// The [`process_number`] of the process that opened the file.
     process: u32,
-    /// The process that uses the file without a comparison. Relaxed: it orders nothing.
+    /// The [`process_number`] of the process that is allowed to use `file` without verifying it
+    /// first. Relaxed ordering suffices, because this value guards no other memory.
     trusted_by: AtomicU32,
 }
 
@@ -55,7 +58,7 @@ struct FileId {
 }
 
 impl FileId {
-    /// `None` for a closed descriptor.
+    /// Returns the file's device and inode, or `None` if the descriptor is closed.
     fn of(file: impl AsFd) -> Option<FileId> {
         fstat(file).ok().map(|stat| FileId {
             device: stat.st_dev,
@@ -66,14 +69,15 @@ impl FileId {
 
 impl<T: AsFd + From<OwnedFd>> From<T> for Descriptor<T> {
     fn from(mut file: T) -> Descriptor<T> {
-        // Without a free number, the low one has to do.
+        // Move the descriptor out of the range of stdin, stdout and stderr. If no higher number is
+        // free, we keep the low one.
         if file.as_fd().as_raw_fd() < MIN_NUMBER
             && let Ok(copy) = fcntl_dupfd_cloexec(&file, MIN_NUMBER)
         {
             file = copy.into();
         }
-        // SAFETY: the contract asks for an open descriptor, so that no call reaches the file of
-        // another owner. No file can have this number, and the value is never dropped.
+        // SAFETY: `from_raw_fd` requires an open descriptor so that calls can't reach somebody
+        // else's file. No file can ever have this number, and we never drop the value.
         let closed = unsafe { OwnedFd::from_raw_fd(NEVER_OPEN) };
         Descriptor {
             id: FileId::of(&file),
@@ -86,7 +90,8 @@ impl<T: AsFd + From<OwnedFd>> From<T> for Descriptor<T> {
 }
 
 impl<T: AsFd> Descriptor<T> {
-    /// Whether this process has opened the file, and the number still has it. Costs a system call.
+    /// Whether this process opened the file and the descriptor number still refers to it. Costs a
+    /// system call.
     #[cold]
     pub fn is_own(&self) -> bool {
         let is_own = self.process == process_number() && self.has_same_file();
@@ -96,24 +101,27 @@ impl<T: AsFd> Descriptor<T> {
         is_own
     }
 
-    /// The file, also in the child of a fork, if the number still has it. Costs a system call.
+    /// Returns the file if the descriptor number still refers to it, even in a forked child that
+    /// merely inherited it. Costs a system call.
     ///
-    /// This is for reads at explicit offsets, which do not disturb the parent.
+    /// Use this for reads at explicit offsets, which don't move the file position that the child
+    /// shares with its parent.
     pub fn shared(&self) -> Option<&T> {
         self.has_same_file().then_some(&*self.file)
     }
 
-    /// Compares once for all uses until [`Descriptor::end_call`], and returns whether they can
-    /// succeed.
+    /// Verifies that the descriptor still refers to our file, and skips further verification until
+    /// [`Descriptor::end_call`]. Returns `false` if the descriptor is unusable.
     ///
-    /// The program must be inside a call of the library for all that time. So this is not for
-    /// threads in the background.
+    /// The program must be blocked in a library call for that whole time, so background threads
+    /// must not use this.
     #[inline]
     pub fn begin_call(&self) -> bool {
         self.is_trusted() || self.trust_if_own()
     }
 
-    /// From now on, the child of a fork compares before each use again.
+    /// Ends the effect of [`Descriptor::begin_call`]: a forked child goes back to verifying the
+    /// descriptor before every use.
     #[inline]
     pub fn end_call(&self) {
         if is_forked() {
@@ -161,11 +169,12 @@ impl<T: AsFd> AsFd for Descriptor<T> {
 }
 
 impl<T: AsFd> Drop for Descriptor<T> {
-    /// The child of a fork closes its copy too. Otherwise the peer would not notice the end of the
-    /// parent.
+    /// Closes the descriptor, unless its number now refers to a different file. A forked child
+    /// closes its inherited copy too, because otherwise the peer wouldn't notice when the parent
+    /// exits.
     fn drop(&mut self) {
         if self.has_same_file() {
-            // SAFETY: dropped once, and not used afterwards.
+            // SAFETY: `file` is dropped only here, and never used afterwards.
             unsafe { ManuallyDrop::drop(&mut self.file) };
         }
     }

@@ -1,10 +1,13 @@
-//! A table of file descriptors that the program cannot close.
+//! A private file descriptor table, whose descriptors the host program can't close.
 //!
-//! A connection that the program has closed can be opened again. The descriptors of a mapping
-//! cannot: without them, its pager could no longer take pages away. Python maps its arrays again
-//! right after a fork, and a daemon then closes all descriptors. So in the child of a fork, such
-//! descriptors belong to a thread with a table of its own. Threads that it starts share that table.
-//! Any other process uses the table of the program, and saves the thread.
+//! If the program closes one of our connections, we can reconnect. The descriptors behind a memory
+//! mapping can't be replaced like that, and without them the pager could no longer revoke the
+//! program's pages. This matters after a fork: Python remaps its arrays immediately, and a daemon
+//! then closes all descriptors.
+//!
+//! In a forked child, we therefore keep such descriptors on a thread that has unshared its
+//! descriptor table. Any threads that it starts share that table. Other processes simply use the
+//! program's table, which saves the thread.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,21 +21,23 @@ use crate::thread;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A table of descriptors. They are valid only inside [`DescriptorTable::run`], and in threads that
-/// were started there.
+/// A file descriptor table. Its descriptors are valid only inside [`DescriptorTable::run`] and on
+/// threads that were started from there.
 #[derive(Debug)]
 pub struct DescriptorTable {
-    /// `None` for the table of the program. The thread ends with this sender, and a private table
-    /// with its last thread.
+    /// Sends jobs to the thread that owns the private table, or `None` if we use the program's
+    /// table. That thread exits when the sender is dropped, and the kernel frees the table once no
+    /// thread uses it.
     jobs: Option<Sender<Job>>,
 }
 
 impl DescriptorTable {
-    /// Chooses the table for this process.
+    /// Creates a private table in a forked child, and uses the program's table in any other
+    /// process.
     ///
     /// # Errors
     ///
-    /// Those of [`thread::spawn`].
+    /// Fails if [`thread::spawn`] can't start the thread that owns the table.
     pub fn new() -> io::Result<DescriptorTable> {
         if !is_forked() {
             return Ok(DescriptorTable { jobs: None });
@@ -40,16 +45,17 @@ impl DescriptorTable {
         DescriptorTable::private()
     }
 
-    /// A table that is not that of the program, also without a fork.
+    /// Creates a table that is separate from the program's, whether or not this process was forked.
     ///
     /// # Errors
     ///
-    /// Those of [`thread::spawn`].
+    /// Fails if [`thread::spawn`] can't start the thread that owns the table.
     pub fn private() -> io::Result<DescriptorTable> {
         let (sender, jobs) = channel::<Job>();
         thread::spawn(c"mcomp-table", move || {
-            // SAFETY: the call gives this thread an empty table, and closes nothing in that of the
-            // program. If the system forbids it, the thread keeps the table of the program.
+            // SAFETY: with `CLOSE_RANGE_UNSHARE`, this thread gets a new, empty table, and none of
+            // the program's descriptors are closed. If the system forbids the call, the thread
+            // keeps using the program's table.
             unsafe {
                 libc::syscall(
                     libc::SYS_close_range,
@@ -65,31 +71,33 @@ impl DescriptorTable {
         Ok(DescriptorTable { jobs: Some(sender) })
     }
 
-    /// Runs `job` with this table, and waits for its result. The job must use no descriptor of the
-    /// program, so it must not log. Only the process that has made the table may call this.
+    /// Runs `job` on a thread that uses this descriptor table, and waits for the result. The job
+    /// must not use any of the program's descriptors, which also rules out logging. Only the
+    /// process that created the table is allowed to call this.
     ///
     /// # Panics
     ///
-    /// If a job has panicked.
+    /// If this job or an earlier one panicked.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let Some(jobs) = &self.jobs else { return job() };
         let (sender, result) = channel();
-        // After an error there is no result.
+        // If the send fails, the job is dropped, and the `recv` below reports the failure.
         let _ = jobs.send(Box::new(move || drop(sender.send(job()))));
         result.recv().expect("a thread of the library panicked")
     }
 }
 
-/// Copy of the program's stderr, for a thread whose table has none.
+/// Duplicates the program's stderr, for a thread whose private descriptor table has no stderr.
 ///
 /// # Errors
 ///
-/// The program has no stderr, or the system forbids the access.
+/// Fails if the program has no stderr, or if the system denies access to it.
 pub fn copy_stderr() -> io::Result<OwnedFd> {
     let program = pidfd_open(getpid(), PidfdFlags::empty());
     let copy = program
         .and_then(|program| pidfd_getfd(program, libc::STDERR_FILENO, PidfdGetfdFlags::empty()));
-    // Containers often forbid that call. This one fails for a socket.
+    // Containers often forbid pidfd_getfd(2), so we fall back to reopening stderr through /proc.
+    // The fallback doesn't work if stderr is a socket.
     let flags =
         OFlags::WRONLY | OFlags::APPEND | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     Ok(copy.or_else(|_| open("/proc/self/fd/2", flags, Mode::empty()))?)

@@ -1,14 +1,14 @@
-//! Processes that the library starts, and that are no children of the program.
+//! Starts helper processes without making them children of the host program.
 //!
-//! A program may wait for all its children, or kill them when it ends. So an *intermediate* process
-//! starts the new one and ends, as in a double fork. The kernel then gives the new process to init,
-//! or to the nearest subreaper.
+//! A program might wait for all its children, or kill them when it exits. So we use the double-fork
+//! technique: an *intermediate* process starts the helper and exits, and the kernel reparents the
+//! helper to init or to the nearest subreaper.
 //!
-//! The intermediate process comes from clone(2), because the program would notice a fork:
+//! The program would notice a real fork, so we create the intermediate process with clone(2):
 //!
-//! - It has no exit signal. So the program gets no SIGCHLD, and wait(2) does not see it.
-//! - It borrows the memory while the calling thread waits. So no page table is copied, and no
-//!   handler of pthread_atfork(3) runs.
+//! - It has no exit signal, so the program receives no SIGCHLD and wait(2) doesn't see it.
+//! - It shares our memory while the calling thread is suspended, as with vfork(2). No page tables
+//!   are copied, and no pthread_atfork(3) handlers run.
 
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
@@ -20,35 +20,37 @@ use rustix::io::fcntl_dupfd_cloexec;
 
 use crate::signals;
 
-/// Size of the stack of the intermediate process.
+/// Stack size of the short-lived intermediate process that spawns the helper.
 const STACK_BYTES: usize = 256 << 10;
-/// First descriptor after stdin, stdout and stderr.
+/// The lowest descriptor number after stdin, stdout and stderr.
 const FIRST_OTHER: c_int = 3;
 
 unsafe extern "C" {
     static mut environ: *const *mut c_char;
 }
 
-/// All that the intermediate process needs, because it must not allocate.
+/// Everything that the intermediate process needs to spawn the helper. We prepare it in advance,
+/// because that process must not allocate.
 struct SpawnArgs {
-    /// The program and its arguments.
+    /// The program name, followed by its arguments.
     words: Vec<CString>,
-    /// Pointers to the words, and a null pointer.
+    /// Null-terminated array of pointers into `words`.
     argv: Vec<*mut c_char>,
-    /// The standard streams of the new process. The number is not one of theirs.
+    /// The descriptor that becomes the helper's stdin, stdout and stderr. Its own number is
+    /// above 2.
     streams: c_int,
 }
 
-/// Starts `program`, which may be a name on the `PATH`. It gets `streams` as stdin, stdout and
-/// stderr.
+/// Starts `program` as a process that is not a child of the caller, with `streams` as its stdin,
+/// stdout and stderr. A name without a slash is looked up in `PATH`.
 ///
-/// The process is in a new session, so Ctrl-C does not reach it. It inherits neither blocked nor
-/// ignored signals. It gets no other descriptor, because it would keep the pipes and locks of the
-/// program open.
+/// The process runs in a new session, so Ctrl-C doesn't reach it. It starts with no signals blocked
+/// or ignored. It inherits no other descriptors, since those would keep the caller's pipes and
+/// locks open.
 ///
 /// # Errors
 ///
-/// Those of clone(2) and posix_spawnp(3).
+/// Returns the error of clone(2) or posix_spawnp(3).
 pub fn spawn_detached(
     program: &OsStr,
     arguments: &[&CStr],
@@ -67,17 +69,18 @@ pub fn spawn_detached(
         argv,
         streams: streams.as_raw_fd(),
     });
-    // Without the mask, a handler of the program could run in the intermediate process.
+    // Block signals, or one of the program's handlers could run in the intermediate process, which
+    // shares our memory.
     signals::blocked(|| run_intermediate(spawn_args))
 }
 
 fn run_intermediate(spawn_args: Box<SpawnArgs>) -> io::Result<()> {
-    // The type gives the alignment of a stack.
+    // `u128` provides the 16-byte alignment that a stack needs.
     let mut stack = Box::<[u128]>::new_uninit_slice(STACK_BYTES / size_of::<u128>());
     let top: *mut MaybeUninit<u128> = stack.as_mut_ptr_range().end;
     let argument = ptr::from_ref(&*spawn_args).cast_mut().cast();
-    // SAFETY: the stack and the plan outlive the process. It uses the thread-local storage of this
-    // thread, which waits meanwhile.
+    // SAFETY: `stack` and `spawn_args` outlive the new process. It uses this thread's thread-local
+    // storage, but `CLONE_VFORK` suspends this thread in the meantime.
     let pid = check(unsafe {
         libc::clone(
             intermediate,
@@ -87,11 +90,11 @@ fn run_intermediate(spawn_args: Box<SpawnArgs>) -> io::Result<()> {
         )
     })?;
     let mut status = 0;
-    // SAFETY: the call writes only the status.
+    // SAFETY: `waitpid` writes only to `status`.
     let reaped = unsafe { libc::waitpid(pid, &raw mut status, libc::__WCLONE) };
     if reaped != pid || !libc::WIFEXITED(status) {
-        // The new process reads the plan until its exec, and a killed intermediate process has not
-        // waited for that.
+        // The helper reads this memory until it calls exec. If the intermediate process was killed,
+        // that may not have happened yet, so we leak the memory.
         std::mem::forget((spawn_args, stack));
         return Err(io::Error::other("its start was interrupted"));
     }
@@ -101,18 +104,19 @@ fn run_intermediate(spawn_args: Box<SpawnArgs>) -> io::Result<()> {
     }
 }
 
-/// Main function of the intermediate process. Its exit code is an error number, or 0.
+/// Entry point of the intermediate process, which spawns the helper and exits. Its exit code is 0
+/// on success, and an errno value otherwise.
 extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
-    // SAFETY: `run_intermediate` has passed a plan that outlives this process.
+    // SAFETY: `run_intermediate` passed a pointer to `SpawnArgs` that outlive this process.
     let spawn_args = unsafe { &*spawn_args.cast::<SpawnArgs>() };
     if let Err(error) = detach(spawn_args.streams) {
         return error.raw_os_error().unwrap_or(libc::EINVAL);
     }
     let program = spawn_args.words[0].as_ptr();
     let mut pid = 0;
-    // SAFETY: both lists consist of C strings, and end with a null pointer. The contract of
-    // setenv(3) forbids a change of the environment meanwhile. Without actions and attributes, the
-    // call allocates nothing.
+    // SAFETY: `argv` and `environ` are null-terminated arrays of C strings, and setenv(3) forbids
+    // changing the environment concurrently. Without file actions or attributes, `posix_spawnp`
+    // doesn't allocate.
     unsafe {
         libc::posix_spawnp(
             &raw mut pid,
@@ -125,15 +129,17 @@ extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
     }
 }
 
-/// Leaves the session, the signal settings and the descriptors of the program.
+/// Detaches the calling process from the program: starts a new session, resets all signal settings,
+/// and replaces the inherited descriptors with `streams`.
 fn detach(streams: c_int) -> io::Result<()> {
     rustix::process::setsid()?;
     signals::reset();
     for number in 0..FIRST_OTHER {
-        // SAFETY: this process has a copy of the program's descriptors, and uses none of them.
+        // SAFETY: this process has its own copy of the descriptor table, and nothing in it uses the
+        // descriptor that we replace.
         check(unsafe { libc::dup2(streams, number) })?;
     }
-    // SAFETY: as above.
+    // SAFETY: this closes descriptors only in this process's own copy of the table.
     check(unsafe { libc::syscall(libc::SYS_close_range, FIRST_OTHER, u32::MAX, 0) } as c_int)
         .map(drop)
 }

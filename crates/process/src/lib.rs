@@ -1,16 +1,23 @@
-//! State, threads and descriptors of a library in a program that may fork.
+//! Fork-safe state, threads and file descriptors for a library that runs inside somebody else's
+//! program.
 //!
-//! The child of a fork has all locks of its parent, and only one of its threads. A lock that
-//! another thread held stays locked for ever. So code that runs in a user's program keeps its locks
-//! in a [`PerProcess`], and has none in a static. `Once` and `LazyLock` are such locks too. It
-//! starts its threads with [`thread`], so they take no signal of the program. It keeps each file
-//! that outlives a call in a [`Descriptor`], because the child of a fork may close it.
+//! The host program can fork, close descriptors and handle signals without telling us. All mcomp
+//! code that runs in a user's program therefore follows three rules:
 //!
-//! Leaves out the locks of the C library. It releases those of `malloc` in the child.
+//! 1. **Locks live in a [`PerProcess`], never in a static.** A forked child inherits all of its
+//!    parent's locks but only one thread, so a lock that another thread held stays locked forever.
+//!    `Once` and `LazyLock` count as locks.
+//! 2. **Threads are started with [`thread`].** `std::thread` takes a global lock that a fork can
+//!    inherit. Our threads also block the program's signals, so they never receive one in its
+//!    place.
+//! 3. **A file that outlives a call is kept in a [`Descriptor`].** The program might close it and
+//!    reuse the number, typically after a fork, and we must not use or close the wrong file.
+//!
+//! This crate doesn't deal with the C library's own locks. The C library releases the `malloc`
+//! locks in a forked child by itself.
 #![expect(unsafe_code)]
-// UNSAFETY: the standard library has no safe form of a page that a fork zeroes, of a thread without
-// its own bookkeeping, of signal masks, of a process that is no child, and of a descriptor that
-// another owner may have closed.
+// UNSAFETY: the standard library has no safe API for wipe-on-fork pages, raw pthreads, signal
+// masks, spawning a process that isn't our child, or descriptors that other code might have closed.
 
 mod descriptor;
 mod descriptor_table;

@@ -1,9 +1,9 @@
-//! State of which each process has its own, also after a fork.
+//! State that is private to each process, even after a fork.
 //!
-//! `fork` copies the whole memory of a process: its connections, the numbers that must be unique,
-//! and locks that are held by threads which the new process does not have. The kernel can zero a
-//! page in the new process. So one load tells whether this is still the process that created a
-//! value.
+//! `fork` copies all of a process's memory, including its connections, IDs that must be unique, and
+//! locks held by threads that don't exist in the child. To detect a fork cheaply, we keep a process
+//! number in a page that the kernel zeroes in the child (`MADV_WIPEONFORK`). Reading that number
+//! tells us whether we are still the process that created a value.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -12,53 +12,56 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
-/// Number of a process that is no child of a fork.
+/// The [`process_number`] of a process that hasn't been forked since its last exec.
 pub(crate) const NOT_FORKED: u32 = 1;
 
-/// Word with the number of this process, in a page that the kernel zeroes in a forked process.
+/// Points to the current process's number, which is stored in a page that the kernel zeroes in a
+/// forked child.
 static NUMBER: AtomicPtr<AtomicU32> = AtomicPtr::new((&raw const UNUSED).cast_mut());
-/// Stands in for the page until the first use. Always zero.
+/// What [`NUMBER`] points to until the wipe-on-fork page is mapped. Always zero.
 static UNUSED: AtomicU32 = AtomicU32::new(0);
-/// Stands in for the page if the kernel cannot zero one. Always zero.
+/// What [`NUMBER`] points to if the kernel doesn't support wipe-on-fork pages. Always zero.
 static NO_PAGE: AtomicU32 = AtomicU32::new(0);
-/// Greatest number so far. A forked process goes on counting, so it differs from all its ancestors.
+/// The highest process number assigned so far. A forked child inherits this counter and increments
+/// it, so its number differs from those of all its ancestors.
 static LAST: AtomicU32 = AtomicU32::new(NOT_FORKED);
 
-/// Number of this process, which differs from that of each process from which it was forked.
+/// Returns a number that distinguishes this process from every ancestor that it was forked from.
+/// This is a cheap way to detect a fork.
 ///
-/// Costs two loads. Kernels without `MADV_WIPEONFORK` (before Linux 4.14, and gVisor) need a system
-/// call.
+/// It costs two memory loads, or a system call on kernels without `MADV_WIPEONFORK` (gVisor, and
+/// Linux before 4.14).
 #[inline]
 pub fn process_number() -> u32 {
-    // SAFETY: a word that is never freed.
+    // SAFETY: `NUMBER` always points to a static or to a page that is never unmapped.
     let number = unsafe { &*NUMBER.load(Ordering::Acquire) };
-    // Relaxed: the number orders nothing.
+    // Relaxed ordering suffices, because the number guards no other memory.
     match number.load(Ordering::Relaxed) {
         0 => new_number(),
         number => number,
     }
 }
 
-/// Whether this process is the child of a fork, and has not called exec since. `true` if the kernel
-/// cannot tell.
+/// Whether this process was forked and hasn't called exec since. Also `true` if we can't tell.
 #[inline]
 pub(crate) fn is_forked() -> bool {
     process_number() != NOT_FORKED
 }
 
+/// Assigns a process number, on first use or after a fork has wiped the previous one.
 #[cold]
 fn new_number() -> u32 {
     let unused = (&raw const UNUSED).cast_mut();
     if NUMBER.load(Ordering::Acquire) == unused {
         let page = map_page().unwrap_or((&raw const NO_PAGE).cast_mut());
-        // On failure another thread has mapped a page. The one of this thread stays unused.
+        // If this fails, another thread installed its page first, and we leak ours.
         let _ = NUMBER.compare_exchange(unused, page, Ordering::AcqRel, Ordering::Relaxed);
     }
     let page = NUMBER.load(Ordering::Acquire);
     if ptr::eq(page, &raw const NO_PAGE) {
         return NOT_FORKED + std::process::id();
     }
-    // SAFETY: a page that is never freed.
+    // SAFETY: the pointer came from `map_page`, and that page is never unmapped.
     let number = unsafe { &*page };
     let new = LAST.fetch_add(1, Ordering::Relaxed) + 1;
     match number.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed) {
@@ -67,9 +70,11 @@ fn new_number() -> u32 {
     }
 }
 
+/// Maps the wipe-on-fork page that holds the process number. Returns `None` if the kernel can't
+/// provide one.
 fn map_page() -> Option<*mut AtomicU32> {
     const PAGE: usize = 4096;
-    // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
+    // SAFETY: the kernel chooses the address, so the new mapping replaces nothing.
     let page = unsafe {
         mmap_anonymous(
             ptr::null_mut(),
@@ -79,39 +84,43 @@ fn map_page() -> Option<*mut AtomicU32> {
         )
     };
     let page = page.ok()?;
-    // SAFETY: the mapping above, which nothing uses yet.
+    // SAFETY: we just mapped this page, and nothing uses it yet.
     unsafe { madvise(page, PAGE, Advice::LinuxWipeOnFork) }.ok()?;
     let number = page.cast::<AtomicU32>();
-    // The fork may have come before the first use of the library, and even before the library was
-    // loaded.
+    // The process may have forked before the library was first used, or even before it was loaded,
+    // so we ask the kernel.
     let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
     if has_fork_flag(&stat) == Some(false) {
-        // SAFETY: as above.
+        // SAFETY: the page is mapped and writable, and no other thread can see it yet.
         unsafe { number.write(AtomicU32::new(NOT_FORKED)) };
     }
     Some(number)
 }
 
-/// Whether a line of proc_pid_stat(5) shows a fork without a later exec.
+/// Parses the contents of `/proc/self/stat` (see proc_pid_stat(5)), and returns whether the process
+/// was forked and hasn't called exec since.
 fn has_fork_flag(stat: &[u8]) -> Option<bool> {
     const PF_FORKNOEXEC: u32 = 0x40;
-    // The name is field 2, and may hold any bytes. The flags are field 9.
+    // The flags are field 9. Field 2 is the command name in parentheses, which can contain any
+    // bytes, so we count from the last `)`.
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     let flags = str::from_utf8(after_name).ok()?.split_whitespace().nth(6)?;
     Some(flags.parse::<u32>().ok()? & PF_FORKNOEXEC != 0)
 }
 
-/// A value of which each process has its own.
+/// A value of which each process has its own instance: a forked child creates a new one on first
+/// access.
 ///
-/// Values of other processes are neither dropped nor changed. After a fork, another process still
-/// uses what they stand for.
+/// The instances inherited from ancestors are never modified or dropped, because those processes
+/// still use the resources behind them, such as connections.
 pub struct PerProcess<T> {
     first: Entry<T>,
 }
 
-/// Value of one process, and that of the process which was forked from it.
+/// One process's value, in a linked list that leads from the original process through its forked
+/// descendants to the current one.
 ///
-/// `next` is null, or comes from `Box::into_raw` and is freed only by `PerProcess::drop`.
+/// `next` is either null or comes from `Box::into_raw`, and only `PerProcess::drop` frees it.
 struct Entry<T> {
     process: u32,
     value: ManuallyDrop<T>,
@@ -129,17 +138,19 @@ impl<T> Entry<T> {
 }
 
 impl<T: Send + Sync> PerProcess<T> {
-    /// Wraps the value of this process.
+    /// Creates a `PerProcess` that holds `value` for the current process.
     pub fn new(value: T) -> PerProcess<T> {
         PerProcess {
             first: Entry::new(value),
         }
     }
 
-    /// Value of this process. After a fork, `renew` makes it from that of the parent.
+    /// Returns the current process's value. On the first access after a fork, `renew` creates it
+    /// from the inherited value.
     ///
-    /// `renew` must not wait for a lock in the parent's value, because its holder may not exist
-    /// here. If several threads run it at once, one result is kept.
+    /// `renew` must not wait for a lock inside the inherited value, because the thread that holds
+    /// it might not exist in this process. If several threads run `renew` concurrently, only one
+    /// result is kept.
     #[inline]
     pub fn get(&self, renew: impl Fn(&T) -> T) -> &T {
         if self.first.process == process_number() {
@@ -166,13 +177,16 @@ impl<T: Send + Sync> PerProcess<T> {
                 next = new;
                 if let Err(found) = set {
                     next = found;
-                    // SAFETY: from `Box::into_raw` above, and not shared.
+                    // SAFETY: `new` came from `Box::into_raw` above. We lost the race to publish
+                    // it, so no other thread has seen it.
                     let mut unused = unsafe { Box::from_raw(new) };
-                    // SAFETY: dropped once, because the box does not drop it.
+                    // SAFETY: the value is dropped only here, since dropping the box skips a
+                    // `ManuallyDrop` field.
                     unsafe { ManuallyDrop::drop(&mut unused.value) };
                 }
             }
-            // SAFETY: not null, and freed only by `drop`, which has the only reference to `self`.
+            // SAFETY: `next` is not null, and entries are freed only in `drop`, which can't run
+            // while `self` is borrowed.
             entry = unsafe { &*next };
         }
         &entry.value
@@ -184,14 +198,15 @@ impl<T> Drop for PerProcess<T> {
         let process = process_number();
         let drop_own = |entry: &mut Entry<T>| {
             if entry.process == process {
-                // SAFETY: dropped once, because each entry is visited once and then freed.
+                // SAFETY: each entry is visited exactly once and then freed, so its value is
+                // dropped only once.
                 unsafe { ManuallyDrop::drop(&mut entry.value) };
             }
             *entry.next.get_mut()
         };
         let mut next = drop_own(&mut self.first);
         while !next.is_null() {
-            // SAFETY: from `Box::into_raw` in `find`, and freed only here.
+            // SAFETY: `next` came from `Box::into_raw` in `find`, and is freed only here.
             next = drop_own(&mut *unsafe { Box::from_raw(next) });
         }
     }

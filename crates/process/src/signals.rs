@@ -1,8 +1,9 @@
-//! Signals belong to the program.
+//! Keeps the host program's signals away from the library's threads.
 //!
-//! The kernel delivers a signal to any thread that does not block it. A program that blocks SIGTERM
-//! and waits for it with sigwait(3) would die in a thread of the library. So those threads block
-//! all signals, except those of their own faults. The library installs no handler.
+//! The kernel delivers a signal to any thread that doesn't block it. If a program blocks SIGTERM in
+//! order to wait for it with sigwait(3), the signal could reach one of our threads instead and kill
+//! the process. Our threads therefore block all signals except for synchronous faults. The library
+//! never installs a signal handler.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
@@ -10,8 +11,8 @@ use std::ptr;
 
 use libc::sigset_t;
 
-/// Signals that a thread causes itself. If one of them is blocked, the kernel ends the process
-/// without the program's handler.
+/// Synchronous signals, which a thread causes itself. We never block them, because the kernel would
+/// then kill the process without running the program's handler.
 const FAULTS: [c_int; 6] = [
     libc::SIGSEGV,
     libc::SIGBUS,
@@ -21,14 +22,14 @@ const FAULTS: [c_int; 6] = [
     libc::SIGSYS,
 ];
 
-/// Restores the earlier mask of this thread when it is dropped.
+/// Restores the thread's previous signal mask when dropped.
 struct EarlierMask(sigset_t);
 
-/// Runs `start` while this thread takes only faults. A thread or process that it starts has that
-/// mask from its first instruction.
+/// Runs `start` with all signals blocked except for synchronous faults. A thread or process created
+/// by `start` inherits that mask, so it is protected from its very first instruction.
 pub(crate) fn blocked<T>(start: impl FnOnce() -> T) -> T {
     let mut signals = no_signals();
-    // SAFETY: the set is initialized, and the numbers are valid.
+    // SAFETY: the set is initialized, and the signal numbers are valid.
     unsafe {
         libc::sigfillset(&raw mut signals);
         for fault in FAULTS {
@@ -39,13 +40,14 @@ pub(crate) fn blocked<T>(start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// Gives all signals their default action, and unblocks them. A process may call this before its
-/// exec.
+/// Resets all signals to their default action and unblocks them. This is safe to call between fork
+/// and exec.
 pub(crate) fn reset() {
-    // SAFETY: zeros are the default action, without flags.
+    // SAFETY: an all-zero `sigaction` is valid, and means `SIG_DFL` without flags.
     let default: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
     for signal in 1..=libc::SIGRTMAX() {
-        // SAFETY: the action is valid. The call fails only for signals whose action cannot change.
+        // SAFETY: `default` is a valid action. The call fails only for signals whose action can't
+        // be changed, such as SIGKILL.
         unsafe { libc::sigaction(signal, &raw const default, ptr::null_mut()) };
     }
     replace_mask(&no_signals());
@@ -57,16 +59,16 @@ impl Drop for EarlierMask {
     }
 }
 
-/// Returns the earlier mask.
+/// Sets this thread's signal mask, and returns the previous mask.
 fn replace_mask(mask: &sigset_t) -> sigset_t {
     let mut earlier = no_signals();
-    // SAFETY: both sets are initialized.
+    // SAFETY: both signal sets are initialized.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, mask, &raw mut earlier) };
     earlier
 }
 
 fn no_signals() -> sigset_t {
-    // SAFETY: a set is an array of bits, and zeros are the empty one.
+    // SAFETY: `sigset_t` is a plain bit array, and all zeros is the empty set.
     unsafe { MaybeUninit::zeroed().assume_init() }
 }
 

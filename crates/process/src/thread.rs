@@ -1,12 +1,12 @@
-//! Threads that start and end without a lock of the standard library.
+//! Fork-safe threads, which start and exit without taking any lock in the standard library.
 //!
-//! In a program whose `main` is Rust, each thread of `std::thread` takes one global lock when it
-//! starts and when it ends, to register its stack for the report of an overflow. After a fork in
-//! such a moment, no such thread can start in the child. So the library starts its threads with
-//! pthread_create(3). They neither hold that lock nor wait for it.
+//! In a program whose `main` is written in Rust, every `std::thread` takes a global lock when it
+//! starts and exits, to register its stack for overflow reports. If the program forks while that
+//! lock is held, the child can never start such a thread. We avoid the lock by calling
+//! pthread_create(3) directly.
 //!
-//! They block all signals except those of their own faults. A stack overflow in one of them is a
-//! plain SIGSEGV, as in a program in C or Python.
+//! Our threads block all signals except for synchronous faults. A stack overflow in one of them is
+//! a plain SIGSEGV, as it would be in a C or Python program.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_int, c_void};
@@ -17,39 +17,39 @@ use std::{io, ptr};
 
 use crate::{process_number, signals};
 
-/// The default of `std::thread`.
+/// The same stack size that `std::thread` uses by default.
 const STACK_BYTES: usize = 2 << 20;
 
-/// Handle of a thread. After its drop the thread continues. In the child of a fork the handle has
-/// no effect.
+/// A handle to a thread. Dropping the handle detaches the thread, which keeps running. In a forked
+/// child, an inherited handle does nothing.
 #[derive(Debug)]
 pub struct Thread {
-    /// `None` after the join.
+    /// `None` once the thread has been joined.
     id: Option<libc::pthread_t>,
     process: u32,
 }
 
-/// Threads that may borrow for `'env`. See [`scope`].
+/// A scope for spawning threads that borrow data with the lifetime `'env`. See [`scope`].
 #[derive(Debug)]
 pub struct Scope<'env> {
     threads: RefCell<Vec<Thread>>,
-    /// Invariant, so that no caller can shorten `'env`.
+    /// Makes the type invariant in `'env`, so that callers can't shorten that lifetime.
     env: PhantomData<&'env mut &'env ()>,
 }
 
-/// Argument of a new thread.
+/// The argument that `pthread_create` passes to a new thread.
 struct ThreadStart<'env> {
     name: &'static CStr,
     main: Box<dyn FnOnce() + Send + 'env>,
 }
 
-/// Starts a thread. The kernel keeps 15 bytes of its name.
+/// Starts a thread. The kernel truncates `name` to 15 bytes.
 ///
 /// # Errors
 ///
-/// Those of pthread_create(3), such as a limit on threads.
+/// Fails if pthread_create(3) does, for example at the thread limit.
 pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::Result<Thread> {
-    // SAFETY: `main` borrows nothing.
+    // SAFETY: `main` is `'static`, so the thread can't outlive anything that it borrows.
     unsafe {
         create(ThreadStart {
             name,
@@ -58,11 +58,12 @@ pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::R
     }
 }
 
-/// Runs `body`, and waits for the threads that it has started, also if it panics.
+/// Runs `body` and then joins all threads that it spawned, even if it panics. This is the
+/// equivalent of [`std::thread::scope`].
 ///
 /// # Panics
 ///
-/// If one of the threads has panicked.
+/// If any of the threads panicked.
 pub fn scope<'env, T>(body: impl FnOnce(&Scope<'env>) -> T) -> T {
     let mut scope = Scope {
         threads: RefCell::default(),
@@ -74,9 +75,9 @@ pub fn scope<'env, T>(body: impl FnOnce(&Scope<'env>) -> T) -> T {
 }
 
 impl Thread {
-    /// Waits for the end of the thread, and returns whether it has ended without a panic.
+    /// Waits for the thread to exit, and returns `true` unless it panicked.
     ///
-    /// Returns `false` at once in the thread itself, and in the child of a fork.
+    /// Returns `false` immediately if called from the thread itself or in a forked child.
     pub fn join(mut self) -> bool {
         let Some(id) = self.own_id() else {
             return false;
@@ -87,11 +88,12 @@ impl Thread {
         }
         self.id = None;
         let mut result = ptr::null_mut();
-        // SAFETY: a thread of this process that is neither joined nor detached.
+        // SAFETY: the thread belongs to this process, and hasn't been joined or detached.
         unsafe { libc::pthread_join(id, &raw mut result) == 0 && result.is_null() }
     }
 
-    /// In the child of a fork, a new thread may have the same id.
+    /// Returns the thread's ID, unless it was joined or we are in a forked child. The thread
+    /// doesn't exist in the child, where a new thread could reuse its ID.
     fn own_id(&self) -> Option<libc::pthread_t> {
         let id = self.id?;
         (self.process == process_number()).then_some(id)
@@ -101,16 +103,16 @@ impl Thread {
 impl Drop for Thread {
     fn drop(&mut self) {
         if let Some(id) = self.own_id() {
-            // SAFETY: a thread of this process that is neither joined nor detached.
+            // SAFETY: the thread belongs to this process, and hasn't been joined or detached.
             unsafe { libc::pthread_detach(id) };
         }
     }
 }
 
 impl<'env> Scope<'env> {
-    /// Like [`spawn`], for a thread that ends before the scope.
+    /// Like [`spawn`], but the thread is joined at the end of the scope, so it can borrow data.
     pub fn spawn(&self, name: &'static CStr, main: impl FnOnce() + Send + 'env) -> io::Result<()> {
-        // SAFETY: `'env` outlives the call of `scope`, which owns `self` and joins its threads
+        // SAFETY: `'env` outlives the call to `scope`, which owns `self` and joins all its threads
         // before it returns or unwinds.
         let thread = unsafe {
             create(ThreadStart {
@@ -122,7 +124,7 @@ impl<'env> Scope<'env> {
         Ok(())
     }
 
-    /// Returns whether all threads have ended without a panic.
+    /// Joins all threads, and returns `true` if none of them panicked.
     fn join_all(&mut self) -> bool {
         let mut are_fine = true;
         for thread in self.threads.take() {
@@ -138,18 +140,20 @@ impl Drop for Scope<'_> {
     }
 }
 
+/// Starts a pthread with the program's signals blocked.
+///
 /// # Safety
 ///
-/// The thread must be joined before the borrows of `start` end.
+/// The caller must join the thread before anything that `start` borrows goes away.
 unsafe fn create(start: ThreadStart<'_>) -> io::Result<Thread> {
     let mut attributes = MaybeUninit::uninit();
     let attributes = attributes.as_mut_ptr();
-    // SAFETY: the call initializes the attributes.
+    // SAFETY: `attributes` points to writable memory, which the call initializes.
     check(unsafe { libc::pthread_attr_init(attributes) })?;
     let start = Box::into_raw(Box::new(start));
     let mut id = MaybeUninit::uninit();
-    // SAFETY: the attributes are initialized, and destroyed once. The new thread becomes the only
-    // owner of `start`.
+    // SAFETY: the attributes are initialized, and we destroy them exactly once. On success, the new
+    // thread becomes the sole owner of `start`.
     let created = unsafe {
         libc::pthread_attr_setstacksize(attributes, STACK_BYTES);
         let code = signals::blocked(|| {
@@ -159,11 +163,12 @@ unsafe fn create(start: ThreadStart<'_>) -> io::Result<Thread> {
         check(code)
     };
     if let Err(error) = created {
-        // SAFETY: from `Box::into_raw` above, and no thread has received it.
+        // SAFETY: `start` came from `Box::into_raw` above, and no thread was created to take
+        // ownership of it.
         drop(unsafe { Box::from_raw(start) });
         return Err(error);
     }
-    // SAFETY: `pthread_create` has stored the id.
+    // SAFETY: `pthread_create` succeeded, so it initialized `id`.
     let id = unsafe { id.assume_init() };
     Ok(Thread {
         id: Some(id),
@@ -171,13 +176,14 @@ unsafe fn create(start: ThreadStart<'_>) -> io::Result<Thread> {
     })
 }
 
-/// Main function of a thread. Returns null unless the thread has panicked.
+/// Entry point of a new thread. Returns null on success, and a non-null pointer if it panicked.
 extern "C" fn run(start: *mut c_void) -> *mut c_void {
-    // SAFETY: `create` has passed its box to this thread.
+    // SAFETY: `create` got this pointer from `Box::into_raw`, and handed its ownership to this
+    // thread.
     let ThreadStart { name, main } = *unsafe { Box::from_raw(start.cast::<ThreadStart<'_>>()) };
-    // The name only serves debuggers.
+    // The thread can do its work without a name, so we ignore errors.
     let _ = rustix::thread::set_name(name);
-    // The panic hook has printed the reason.
+    // We can discard a panic's payload, because the panic hook has already printed the message.
     match catch_unwind(AssertUnwindSafe(main)) {
         Ok(()) => ptr::null_mut(),
         Err(_) => ptr::dangling_mut(),

@@ -1,6 +1,7 @@
-//! Programs that the preloaded library cannot reach. The format is that of elf(5).
+//! Detects executables in which the preloaded library can't intercept calls, such as static, setuid
+//! and Go programs. We inspect the file's mode and its ELF headers; see elf(5) for the offsets.
 //!
-//! The child of vfork(2) runs this code, so it does not allocate.
+//! This code runs in the child of vfork(2), so it must not allocate.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -9,23 +10,24 @@ use rustix::fs::{FileType, Mode, OFlags, getxattr, open, stat};
 use rustix::io::pread;
 
 const PT_INTERP: u64 = 3;
-/// Bytes that are searched in the path of the dynamic linker, and in the names of the sections.
+/// How many bytes we search in the dynamic linker's path and in the table of section names.
 const TEXT_BYTES: usize = 1024;
 
-/// A reason why the library does not see the calls of a program.
+/// The reason why the preloaded library can't intercept a program's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Blocker {
-    /// Continues the words "the program is".
+    /// Completes the sentence "the program is ...", for example with "a static program".
     pub kind: &'static str,
-    /// Advice for the user.
+    /// What the user can do about it.
     pub remedy: &'static str,
 }
 
-/// A file in the format of this machine, or of another one.
+/// An open ELF file, not necessarily built for this machine's architecture.
 struct Elf(OwnedFd);
 
 impl Blocker {
-    /// Examines a program. `None` also for a script, and for a file that cannot be read.
+    /// Checks whether anything keeps the preloaded library from working in this program. Returns
+    /// `None` if nothing does, and also for scripts and unreadable files.
     pub fn of(path: &CStr) -> Option<Blocker> {
         let found = |kind, remedy| Some(Blocker { kind, remedy });
         let mode = Mode::from_raw_mode(mode_of_file(path)?);
@@ -52,8 +54,9 @@ impl Blocker {
             return found("a Go program", "use the C interface of mcomp in it");
         }
         match elf.loader() {
-            // The dynamic linker of glibc defines versions of symbols, and ldd(1) runs it as a
-            // program.
+            // A file without a dynamic linker is normally static. The exception is glibc's dynamic
+            // linker itself, which ldd(1) runs as a program. We recognize it by its section of
+            // symbol version definitions.
             None if has_section(b".gnu.version_d") => None,
             None => found("a static program", "use a dynamic build of it"),
             Some(loader) if elf.contains(loader, b"ld-musl") => {
@@ -64,12 +67,13 @@ impl Blocker {
     }
 }
 
-/// Whether a file is a readable program or library for the processor of this process.
+/// Whether the file is a readable ELF executable or library for this process's architecture.
 pub fn is_native(path: &CStr) -> bool {
     Elf::open(path).is_some_and(|elf| elf.is_native())
 }
 
-/// `None` for anything but a regular file, because the opening of a device has effects.
+/// Returns the mode of a regular file, and `None` for anything else. We must not open devices,
+/// because that can have side effects.
 fn mode_of_file(path: &CStr) -> Option<u32> {
     stat(path)
         .ok()
@@ -92,13 +96,13 @@ impl Elf {
             .then_some(elf)
     }
 
-    /// Compares the class, the byte order and the machine with those of this process.
+    /// Whether the file's word size, byte order and architecture match our own executable's.
     fn is_native(&self) -> bool {
         let kind = |elf: &Elf| (elf.number(4, 2), elf.number(18, 2));
         Elf::open(c"/proc/self/exe").is_none_or(|own| kind(&own) == kind(self))
     }
 
-    /// Offset and length of the path of the dynamic linker.
+    /// Returns the file offset and length of the dynamic linker's path, if the file names one.
     fn loader(&self) -> Option<(u64, u64)> {
         let mut segments = (0..self.number(56, 2)?).map_while(|index| self.entry(32, 54, index));
         let segment = segments.find(|segment| self.number(*segment, 4) == Some(PT_INTERP))?;
@@ -106,15 +110,16 @@ impl Elf {
             .zip(self.number(segment + 32, 8))
     }
 
-    /// Offset and length of the names of the sections.
+    /// Returns the file offset and length of the string table that holds the section names.
     fn section_names(&self) -> Option<(u64, u64)> {
         let section = self.entry(40, 58, self.number(62, 2)?)?;
         self.number(section + 24, 8)
             .zip(self.number(section + 32, 8))
     }
 
-    /// Offset of an entry. The header has the offset of its table at `table_at`, and its size at
-    /// `size_at`.
+    /// Returns the file offset of entry `index` in the program header or section header table.
+    /// `table_at` and `size_at` are the positions of the two ELF header fields that hold the
+    /// table's offset and its entry size.
     fn entry(&self, table_at: u64, size_at: u64, index: u64) -> Option<u64> {
         let table = self
             .number(table_at, 8)
@@ -122,7 +127,7 @@ impl Elf {
         Some(table + index * self.number(size_at, 2)?)
     }
 
-    /// A little-endian number of `len` bytes.
+    /// Reads a little-endian integer of `len` bytes at `offset`.
     fn number(&self, offset: u64, len: usize) -> Option<u64> {
         let mut bytes = [0; 8];
         (pread(&self.0, &mut bytes[..len], offset) == Ok(len)).then(|| u64::from_le_bytes(bytes))

@@ -1,4 +1,5 @@
-//! A connection to the keeper. A message is its length in four bytes, and its encoding.
+//! A Unix socket connection between a program and the keeper. Each message consists of a 4-byte
+//! little-endian length and the serialized value, and can carry one file descriptor.
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
@@ -18,22 +19,23 @@ use serde::de::DeserializeOwned;
 
 use crate::message::{KeeperError, Request};
 
-/// Limit for a message. The longest one is a report.
+/// Maximum size of a message. The largest message is the report for `mcomp run -v`.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Time for which a connection waits for a place in the keeper's queue, and the delay between its
-/// attempts.
+/// How long we keep trying to connect while the keeper's listen backlog is full, and the delay
+/// between attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// One end of a connection. Its calls block.
+/// One end of a connection to the keeper process. All calls are blocking.
 #[derive(Debug)]
 pub struct Channel(pub(crate) UnixStream);
 
 impl Channel {
-    /// Connects to this user's keeper with this name.
+    /// Connects to the keeper that listens on the socket name `keeper`. It must run as the same
+    /// Unix user as we do.
     ///
     /// # Errors
-    /// There is no such keeper, or this process has no free descriptor.
+    /// Fails if there is no such keeper, or if this process has run out of file descriptors.
     pub fn connect(keeper: &str) -> Result<Channel, KeeperError> {
         let user = own_user();
         let deadline = Instant::now() + CONNECT_TIMEOUT;
@@ -53,24 +55,24 @@ impl Channel {
         }
     }
 
-    /// Sends a request that has no reply.
+    /// Sends a request that the keeper doesn't reply to.
     pub fn tell(&self, request: &Request) {
-        // The next call reports a broken connection.
+        // If the connection is broken, the next request that expects a reply will report it.
         let _ = self.send(request, None);
     }
 
-    /// Sends a request, and waits for its reply.
+    /// Sends a request and waits for the reply.
     ///
     /// # Errors
-    /// The keeper's refusal, or the end of the connection.
+    /// Fails if the keeper replies with an error or the connection breaks.
     pub fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, KeeperError> {
         self.call_with_file(request).map(|(value, _)| value)
     }
 
-    /// Like [`Channel::call`], with the descriptor that the reply carries.
+    /// Like [`Channel::call`], but also returns the file descriptor attached to the reply, if any.
     ///
     /// # Errors
-    /// As for [`Channel::call`].
+    /// The same as for [`Channel::call`].
     pub fn call_with_file<T: DeserializeOwned>(
         &self,
         request: &Request,

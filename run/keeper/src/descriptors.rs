@@ -1,9 +1,13 @@
-//! The descriptors that shm_open(3) returns.
+//! The file descriptors that shm_open(3) returns for shared objects in the cluster.
 //!
-//! Each is an `O_PATH` descriptor of an empty, sealed memfd. So a call that the preloaded library
-//! does not replace fails with `EBADF`, and never works on a local copy. The name of the memfd has
-//! the id of the object. So the descriptor needs no table in the program, and survives dup(2) and
-//! execve(2). The kernel deletes the memfd with its last descriptor, and inotify(7) reports that.
+//! Each one is an `O_PATH` descriptor for an empty, sealed memfd. This has three advantages:
+//!
+//! - Any call that the preloaded library doesn't intercept fails with `EBADF`, instead of silently
+//!   working on a local copy.
+//! - The memfd's name contains the object's ID. The program therefore needs no lookup table, and
+//!   the descriptor survives dup(2) and execve(2).
+//! - The kernel deletes the memfd when its last descriptor is closed, and the keeper learns about
+//!   that through inotify(7).
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -26,21 +30,21 @@ use crate::objects::Object;
 
 const PREFIX: &str = "mcomp-run";
 const FOLDER: &str = "/proc/thread-self/fd";
-/// Room for the path of a descriptor, and for the name of its file.
+/// Buffer size for a descriptor's path in /proc, and for the memfd name that the path links to.
 const PATH_BYTES: usize = 64;
 
-/// The meaning of a descriptor of an object.
+/// The shared object that a descriptor from shm_open(3) refers to, and its access mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObjectDescriptor {
-    /// Id of the object.
+    /// The object's ID.
     pub object: u64,
-    /// Whether it was opened for writing.
+    /// Whether the object was opened for writing.
     pub is_writable: bool,
 }
 
 impl ObjectDescriptor {
-    /// `None` if the calling thread has another file with this number, or none. A signal handler
-    /// may call this.
+    /// Looks up descriptor `number` in the calling thread's descriptor table. Returns `None` if it
+    /// is closed or doesn't refer to a shared object. This function is async-signal-safe.
     pub fn of(number: RawFd) -> Option<ObjectDescriptor> {
         let mut path = [0; PATH_BYTES];
         let mut link = [0; PATH_BYTES];
@@ -57,17 +61,18 @@ impl ObjectDescriptor {
         })
     }
 
-    /// The path that leads to the file of a descriptor.
+    /// Returns the path in /proc that links to the file behind descriptor `number`.
     pub fn path(number: RawFd) -> String {
         format!("{FOLDER}/{number}")
     }
 }
 
-/// The objects that have open descriptors.
+/// Keeps each shared object alive for as long as some program has an open descriptor for it.
 #[derive(Debug)]
 pub(crate) struct Descriptors {
     inotify: OwnedFd,
-    /// By the number of the watch. A leaf lock.
+    /// The object behind each open descriptor, by inotify watch ID. No other lock is acquired while
+    /// this one is held.
     objects: Mutex<HashMap<i32, Arc<Object>>>,
 }
 
@@ -81,7 +86,8 @@ impl Descriptors {
         })
     }
 
-    /// A new descriptor, which holds the object.
+    /// Creates a descriptor for the object, and keeps the object alive until all copies of that
+    /// descriptor are closed.
     pub(crate) fn open(
         &self,
         object: Arc<Object>,
@@ -98,7 +104,8 @@ impl Descriptors {
         Ok(open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
     }
 
-    /// Drops the object of each descriptor that is closed. Returns only after an error.
+    /// Processes inotify events, and releases our reference to an object whenever its descriptor
+    /// has been closed. Returns only on error.
     pub(crate) fn follow(&self) -> io::Result<()> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
@@ -114,13 +121,14 @@ impl Descriptors {
         }
     }
 
-    /// Drops all objects, because no process is left.
+    /// Releases all objects. Call this once all processes of the run have exited.
     pub(crate) fn clear(&self) {
         let objects = std::mem::take(&mut *self.objects.lock());
         drop(objects);
     }
 }
 
+/// Converts an inotify failure into an error that names the sysctl to raise.
 fn lacks(setting: &str) -> impl Fn(Errno) -> KeeperError {
     move |errno| {
         KeeperError::new(

@@ -1,8 +1,10 @@
-//! The heap: one allocation, whose pages the keeper hands out to the processes of the run.
+//! The cluster heap behind `mcomp run --heap`: a single allocation, whose pages the keeper hands
+//! out to the processes of the run.
 //!
-//! Each process maps all of it, and divides its own pages further. Returned pages leave the cache
-//! without a write-back. They are zeroed at the server when they are taken again. So no page
-//! crosses the network before a program has stored to it.
+//! Each process maps the entire heap, and subdivides the pages that it was given. When it returns
+//! pages, we discard them from the pager's cache without writing them back. Before they are reused,
+//! the server zeroes them. As a result, a page's contents never cross the network before a program
+//! has stored to it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,41 +18,47 @@ use rustix::io::Errno;
 use crate::memory::{Memories, Memory, ephemeral};
 use crate::message::KeeperError;
 
-/// Time for which a full heap waits for the pages of a process that has just ended.
+/// When the heap is full, how long a request waits for pages to be freed by a process that has just
+/// exited.
 const RETURN_TIME: Duration = Duration::from_millis(300);
-/// Delay before a fill or an allocation is repeated.
+/// Delay before we retry zeroing pages or allocating a heap.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Everything that a new heap needs.
+/// Everything needed to create a heap.
 #[derive(Debug)]
 pub(crate) struct HeapConfig {
     pub(crate) memories: Arc<Memories>,
-    /// A client whose requests wait for a stopped server. A fill that was given up could still be
-    /// executed, over later stores.
+    /// The client that zeroes pages. Its timeout is very long, so that it waits for a paused
+    /// server. If we abandoned a fill request, the server could still execute it later and
+    /// overwrite a program's newer stores.
     pub(crate) fill_client: Cluster,
     pub(crate) size: u64,
-    /// Time after which the servers free the heap of a silent keeper.
+    /// The TTL of the heap's session: the servers free the heap if they don't hear from the keeper
+    /// for this long.
     pub(crate) ttl: Duration,
 }
 
+/// A heap allocation in the cluster, and the record of which process owns which of its pages.
 #[derive(Debug)]
 pub(crate) struct Heap {
-    /// The allocation ends with it. Dropped first, so the memory is free when its drop is complete.
+    /// The session that owns the allocation; closing it frees the allocation. This field is dropped
+    /// before `memory`, so the space is available again as soon as the mapping is gone.
     _session: Session,
     pub(crate) memory: Arc<Memory>,
     memories: Arc<Memories>,
-    /// A handle of [`HeapConfig::fill_client`].
+    /// A handle to the heap's allocation, opened through [`HeapConfig::fill_client`].
     fill_client: Cluster,
-    /// Taken before the report.
+    /// Lock order: acquire this before [`Memories::report`].
     pages: Mutex<Pages>,
     returned: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Pages {
-    /// The user of each taken page.
+    /// Maps each byte range that is in use to the user ID that the keeper assigned to the owning
+    /// process.
     users: RangeMap<u64, u64>,
-    /// Free pages that may contain other bytes than zeros.
+    /// Free ranges that were used before, and must be zeroed before we hand them out again.
     stale: RangeSet<u64>,
     taken_bytes: u64,
 }
@@ -74,9 +82,11 @@ impl Heap {
         })
     }
 
-    /// A new heap in which `child` has a copy of each page of `parent`.
+    /// Creates a new heap for a forked child. It contains a copy of each of `parent`'s pages, at
+    /// the same offset and owned by `child`.
     pub(crate) fn copy(&self, config: &HeapConfig, parent: u64, child: u64) -> Result<Heap, Error> {
-        // The copy of an earlier child may be on its way back.
+        // If the cluster is full, we retry briefly, because an earlier child's copy might be about
+        // to be freed.
         let deadline = Instant::now() + 2 * RETURN_TIME;
         let copy = loop {
             match Heap::new(config) {
@@ -99,8 +109,8 @@ impl Heap {
         Ok(copy)
     }
 
-    /// Gives zeroed pages to a user, and returns their offset. See
-    /// [`Request::Take`](crate::Request::Take).
+    /// Assigns `len` bytes of zeroed pages to a process and returns their offset, or `None` if they
+    /// don't fit. See [`Request::Take`](crate::Request::Take).
     pub(crate) fn take(
         &self,
         user: u64,
@@ -145,15 +155,16 @@ impl Heap {
         Ok(())
     }
 
-    /// Frees all pages of a user that has ended.
+    /// Frees all pages of a process that has exited.
     pub(crate) fn free_all(&self, user: u64) {
         for bytes in self.pages_of(user) {
-            // It fails only for a heap that has ended.
+            // This fails only if the heap's memory is gone anyway.
             let _ = self.free(user, bytes);
         }
     }
 
-    /// Replaces pages of a user by zeros. It waits through an outage.
+    /// Zeroes pages that the process owns. If the server is unavailable, this waits until it is
+    /// back.
     pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
         self.discard(user, &bytes)?;
         loop {
@@ -170,6 +181,8 @@ impl Heap {
         }
     }
 
+    /// Drops the pages from the pager's cache without writing them back. Fails with `EINVAL` unless
+    /// `user` owns all of them.
     fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
         let is_own = |(own, found): (&Range<u64>, &u64)| {
             *found == user && !bytes.is_empty() && bytes.end <= own.end
@@ -209,7 +222,7 @@ impl Heap {
 }
 
 impl Pages {
-    /// Returns the parts that must be zeroed.
+    /// Assigns the range to `user`, and returns the parts that were used before and need zeroing.
     fn take(&mut self, bytes: Range<u64>, user: u64) -> Vec<Range<u64>> {
         let inside = |stale: &Range<u64>| stale.start.max(bytes.start)..stale.end.min(bytes.end);
         let stale = self.stale.overlapping(&bytes).map(inside).collect();

@@ -1,7 +1,9 @@
-//! The connections of the keeper, each with a thread.
+//! The keeper's request loop, with one thread per connection, and the logic that decides when the
+//! keeper exits.
 //!
-//! The keeper ends a second after the last process of its run. A process that has begun with
-//! posix_spawn(3) needs that time for its `Hello`, if its parent ends at once.
+//! The keeper exits one second after the last process of its run. The delay is for a process
+//! started with posix_spawn(3) whose parent exits immediately, and which needs a moment to connect
+//! and send `Hello`.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,46 +31,51 @@ use crate::message::{KeeperError, MemoryId, Opening, Request};
 use crate::objects::{Object, Objects};
 use crate::report::Report;
 
-/// Time without a process after which the keeper ends.
+/// The keeper exits after this much time without any connected process.
 const IDLE_TIME: Duration = Duration::from_secs(1);
-/// Time for which the end of a run waits for further processes, such as the resource tracker of
-/// Python.
+/// After the main program exits, how long we wait for its remaining processes to exit too, such as
+/// Python's resource tracker.
 const STRAGGLER_TIME: Duration = Duration::from_millis(300);
-/// Time in which all threads of a process end after the first one. After execve(2), the process
-/// itself continues.
+/// How long we wait for a process to exit after its connection has closed, since its other threads
+/// might still be running. The wait needs a limit because execve(2) also closes the connection, and
+/// the process then lives on.
 const EXIT_TIME: Duration = Duration::from_millis(100);
-/// See [`HeapConfig::fill_client`].
+/// Timeout for zeroing heap pages, so long that we practically never abandon a request. See
+/// [`HeapConfig::fill_client`].
 const FILL_TIMEOUT: Duration = Duration::from_secs(86_400);
-/// Delay after a failure to accept a connection.
+/// Delay before we retry a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Settings of a keeper.
+/// Options for [`Keeper::new`].
 #[derive(Clone, Debug)]
 pub struct KeeperOptions {
-    /// The cluster.
+    /// How to connect to the cluster.
     pub client: Options,
-    /// Bytes of the heap, a multiple of 4096.
+    /// Size of the cluster heap (`--heap`), a multiple of 4096, or `None` for no heap.
     pub heap_bytes: Option<u64>,
-    /// Time after which the servers free the heap of a keeper that was killed or cut off. At most
-    /// an hour is used.
+    /// How long the servers wait before they free the heap of a keeper that was killed or
+    /// disconnected. Capped at one hour.
     pub give_up: Duration,
-    /// Whether the report counts the moved bytes.
+    /// Whether to count the bytes transferred, for the report of `mcomp run -v`.
     pub is_verbose: bool,
 }
 
-/// State of the keeper.
+/// The keeper's state: it holds the shared objects and the heap of one `mcomp run`, on behalf of
+/// the programs.
 #[derive(Debug)]
 pub struct Keeper {
     memories: Arc<Memories>,
     objects: Objects,
-    /// Made for the first object, because a user has only 128 instances of inotify(7).
+    /// Created only when the first object is opened, because Linux allows each user just 128
+    /// inotify(7) instances by default.
     descriptors: OnceLock<Descriptors>,
     heap_config: Option<HeapConfig>,
-    /// The heap of the run while it has one. Held while a heap is allocated, which has a timeout.
+    /// The run's cluster heap, once it has been allocated. We hold this lock during the allocation
+    /// request, which has a timeout.
     heap: Mutex<Option<Arc<Heap>>>,
-    /// A leaf lock.
+    /// No other lock is acquired while this one is held.
     users: Mutex<Users>,
-    /// Signalled after each change of [`Users::connections`].
+    /// Notified whenever [`Users::connections`] changes.
     changed: Condvar,
 }
 
@@ -76,15 +83,18 @@ pub struct Keeper {
 struct Users {
     by_id: HashMap<u64, Weak<User>>,
     last_id: u64,
-    /// That of a `Hello` counts until its process has ended.
+    /// Number of open connections. A connection that sent `Hello` stays counted after it closes,
+    /// until its process exits, so that the keeper outlives the process.
     connections: usize,
 }
 
-/// The memory of one process.
+/// The cluster memory that one process is using: its mapped objects and its heap pages. They are
+/// released when the last connection that refers to this record closes.
 #[derive(Debug, Default)]
 struct User {
     id: u64,
-    /// A leaf lock.
+    /// The objects that the process has mapped, by ID. No other lock is acquired while this one is
+    /// held.
     objects: Mutex<HashMap<u64, Arc<Object>>>,
     heap: OnceLock<Arc<Heap>>,
 }
@@ -98,10 +108,10 @@ impl Drop for User {
 }
 
 impl Keeper {
-    /// Checks that the cluster replies, and has room for the heap.
+    /// Connects to the cluster, and checks that it has room for the heap.
     ///
     /// # Errors
-    /// Those of the cluster.
+    /// Fails if the cluster is unreachable or the heap doesn't fit.
     pub fn new(options: KeeperOptions) -> Result<Arc<Keeper>, Error> {
         let memories = Memories::new(
             Cluster::with_options(options.client.clone())?,
@@ -120,8 +130,9 @@ impl Keeper {
             size,
             ttl,
         });
-        // The first large block allocates the heap, because zeroing it takes time. Without room,
-        // the attempt has the reason.
+        // Zeroing the heap takes time, so we normally put off allocating it until a program asks
+        // for its first large block. If the heap doesn't seem to fit, we try right away, so that
+        // the run fails at startup with the cluster's own error.
         let largest_free = memories.cluster.space_report()?.largest_free;
         let heap = match &heap_config {
             Some(config) if config.size > largest_free => Some(Arc::new(Heap::new(config)?)),
@@ -138,17 +149,17 @@ impl Keeper {
         }))
     }
 
-    /// Serves the socket with this name in the background.
+    /// Listens on the socket `name`, and serves its connections on background threads.
     ///
     /// # Errors
-    /// The name is taken, or there is no thread.
+    /// Fails if the name is already in use or a thread can't be started.
     pub fn listen(self: &Arc<Self>, name: &str) -> io::Result<()> {
         let keeper = Arc::clone(self);
         let listener = socket_name::listen(name)?;
         spawn("accept", move || keeper.accept(&listener))
     }
 
-    /// Waits until no process is left, and frees their memory.
+    /// Blocks until all processes of the run have exited, and then releases their memory.
     pub fn wait_for_end(&self) {
         let mut users = self.users.lock();
         while users.connections > 0 || !self.changed.wait_for(&mut users, IDLE_TIME).timed_out() {
@@ -157,7 +168,7 @@ impl Keeper {
         }
         drop(users);
         self.release_all();
-        // A drop may be in progress.
+        // Another thread might still be dropping a mapping. `sync` waits for it to finish.
         let _ = self.memories.sync();
     }
 
@@ -173,11 +184,12 @@ impl Keeper {
             else {
                 continue;
             };
-            // A process that has ended has no descriptor.
+            // We use a pidfd to wait for the peer's exit later. Opening it fails if the peer is
+            // already gone.
             let pid = Pid::from_raw(peer.pid.cast_signed());
             let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
             let connection = Connection::new(&self, Channel(socket), process);
-            // Without a thread, the connection ends.
+            // If the thread can't be started, the connection is dropped and thereby closed.
             let _ = spawn("connection", move || connection.serve());
         }
     }
@@ -196,7 +208,7 @@ impl Keeper {
         Ok(self.heap_config.as_ref().ok_or(Errno::INVAL)?)
     }
 
-    /// The heap of the run, which the first call allocates.
+    /// Returns the run's cluster heap, allocating it on the first call.
     fn heap(&self) -> Result<Arc<Heap>, KeeperError> {
         let mut slot = self.heap.lock();
         if let Some(heap) = &*slot {
@@ -210,7 +222,8 @@ impl Keeper {
     fn open(self: &Arc<Self>, opening: &Opening) -> Result<(u64, OwnedFd), KeeperError> {
         if self.descriptors.get().is_none() && self.descriptors.set(Descriptors::new()?).is_ok() {
             let keeper = Arc::clone(self);
-            // After an error, closed objects stay until the end of the run.
+            // If watching for closed descriptors fails, their objects simply stay alive until the
+            // run ends.
             spawn("descriptors", move || {
                 drop(keeper.descriptors.wait().follow())
             })?;
@@ -222,8 +235,11 @@ impl Keeper {
         ))
     }
 
+    /// Handles the exit of the main program. Releases the run's memory unless other processes are
+    /// still running, and waits until the servers have received all stores.
     fn finish(&self) -> Result<Report, KeeperError> {
-        // `mcomp run` itself has one connection.
+        // One of the connections belongs to `mcomp run` itself, so we wait for the count to drop
+        // to 1.
         let mut users = self.users.lock();
         self.changed
             .wait_while_for(&mut users, |users| users.connections > 1, STRAGGLER_TIME);
@@ -235,7 +251,8 @@ impl Keeper {
         self.memories.sync()
     }
 
-    /// Drops all that is held for the run as a whole.
+    /// Releases the resources that belong to the run as a whole: open objects, the heap, and the
+    /// metadata session.
     fn release_all(&self) {
         if let Some(descriptors) = self.descriptors.get() {
             descriptors.clear();
@@ -246,9 +263,11 @@ impl Keeper {
     }
 }
 
-/// The thread of a connection.
+/// The state of the thread that serves one connection.
 struct Connection {
     channel: Channel,
+    /// A pidfd for the peer process, unless that process was already gone when we accepted the
+    /// connection.
     process: Option<OwnedFd>,
     user: Arc<User>,
     keeper: Arc<Keeper>,
@@ -282,8 +301,8 @@ impl Connection {
         if outlasts_process {
             self.wait_for_process(None);
         }
-        // Another process gets the pages of the heap next, so no thread of this one may store to
-        // them any more.
+        // Dropping the last reference to `user` frees its heap pages for other processes. First
+        // wait for the process to exit, so that none of its threads can still store to them.
         if self.user.heap.get().is_some() && Arc::strong_count(&self.user) == 1 {
             self.wait_for_process(Some(EXIT_TIME));
         }
@@ -292,7 +311,8 @@ impl Connection {
     fn wait_for_process(&self, timeout: Option<Duration>) {
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         if let Some(process) = &self.process {
-            // It fails only without memory.
+            // A pidfd becomes readable when its process exits. `poll` fails only if the kernel is
+            // out of memory.
             let _ = retry_on_intr(|| {
                 poll(&mut [PollFd::new(process, PollFlags::IN)], timeout.as_ref())
             });
@@ -370,7 +390,7 @@ impl Connection {
     }
 
     fn reply<T: Serialize>(&self, reply: Result<T, KeeperError>) {
-        // The next receive fails too.
+        // If the connection is broken, the next `receive` fails too and ends the request loop.
         let _ = self.channel.send(&reply, None);
     }
 
@@ -408,7 +428,8 @@ impl Connection {
         Ok(self.user.heap.wait())
     }
 
-    /// Memory that the user holds from now on.
+    /// Looks up the heap or a shared object, and keeps it alive on behalf of this connection's
+    /// process.
     fn memory(&self, id: MemoryId) -> Result<Arc<Memory>, KeeperError> {
         let MemoryId::Object(id) = id else {
             return Ok(Arc::clone(&self.heap()?.memory));
@@ -446,7 +467,8 @@ impl Connection {
         if offset >= memory.mapping.len() as u64 {
             return Err(Errno::INVAL.into());
         }
-        // The handle would be rejected after the name was removed.
+        // We ask by raw cluster address. A request through the allocation's handle would be
+        // rejected once the object has been unlinked.
         Ok(self
             .keeper
             .memories
@@ -457,7 +479,8 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // The memory goes first, because the end of the run waits for the count.
+        // Release the process's memory before we decrement the count, because shutdown proceeds as
+        // soon as the count drops.
         self.user = Arc::default();
         self.keeper.users.lock().connections -= 1;
         self.keeper.changed.notify_all();

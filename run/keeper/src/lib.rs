@@ -1,9 +1,24 @@
-//! The *keeper*: the process that holds the cluster memory of one `mcomp run`.
+//! The *keeper*: a background process that holds the cluster memory for one invocation of
+//! `mcomp run`, which we call a *run*.
 //!
-//! The programs of a run know nothing of mcomp. They fork, close descriptors, and are stopped or
-//! killed at any time. So the library that `mcomp run` preloads has no session and no key, and asks
-//! the keeper for everything. The keeper has a session of the terminal for itself, so neither
-//! Ctrl-Z nor a signal to the process group reaches it.
+//! The programs in a run know nothing about mcomp. They fork, close descriptors, and get stopped or
+//! killed at any time. So the library that `mcomp run` preloads into them is not a cluster client,
+//! and asks the keeper for everything. Only the keeper has metadata sessions and references to
+//! allocations, and only it deals with allocation names, keys and TLS. It holds a process's memory
+//! until that process's connection closes.
+//!
+//! `mcomp run` can't do this job itself, because Ctrl-Z stops it together with the program. The
+//! keeper runs in its own Unix session, out of reach of Ctrl-Z and of signals to the process group.
+//!
+//! # Terms
+//!
+//! - A *shared object* is memory from shm_open(3) or sem_open(3) that lives in the cluster, because
+//!   its name matches a `--share` pattern. While its size is 0, a one-byte *placeholder* allocation
+//!   reserves the name.
+//! - The *heap* is the allocation that serves the programs' large `malloc` and `mmap` calls under
+//!   `--heap`.
+//! - A *user* is the keeper's record of the objects and heap pages that one process is using. It
+//!   has nothing to do with Unix users.
 //!
 //! # Example
 //!
@@ -12,24 +27,24 @@
 //! | the program calls | its library sends | the keeper |
 //! |---|---|---|
 //! | `shm_open("/sim1", O_CREAT)` | `Open` | allocates the placeholder `shm/sim1`, and replies with a descriptor |
-//! | `ftruncate(fd, 8 MiB)` | `Resize` | replaces the placeholder by 8 MiB, and maps these |
-//! | `mmap(fd)` | `Map`, then `Confirm` | replies with the sources of its own mapping, and the program maps the same bytes |
-//! | `shm_unlink("/sim1")` | `Unlink` | frees the allocation; its own mapping keeps the memory |
-//! | `close(fd)` | nothing | learns of it from inotify(7) |
-//! | `_exit` | nothing | sees the connection end, and drops its mapping; the memory is free then |
+//! | `ftruncate(fd, 8 MiB)` | `Resize` | replaces the placeholder with an 8 MiB allocation, and maps it |
+//! | `mmap(fd)` | `Map`, then `Confirm` | describes its own mapping, so that the program can map the same bytes |
+//! | `shm_unlink("/sim1")` | `Unlink` | frees the allocation; its own mapping keeps the memory from being reused |
+//! | `close(fd)` | nothing | is notified by inotify(7) |
+//! | `_exit` | nothing | sees the connection close and drops its mapping, which releases the memory |
 //!
-//! The keeper never touches the pages of its mappings. They hold the references to the allocations,
-//! and keep the pager running.
+//! The keeper never accesses the pages that it maps. Its mappings exist to hold the references to
+//! the allocations and to keep the pager running.
 //!
 //! # Modules
 //!
-//! | module | content |
+//! | modules | purpose |
 //! |---|---|
-//! | `settings`, `message`, `channel`, `blocker` | all that the preloaded library uses |
-//! | `memory`, `report` | an allocation that the keeper maps; the numbers for `mcomp run -v` |
-//! | `objects`, `descriptors` | `--share` |
-//! | `heap` | `--heap` |
-//! | `keeper` | the connections, and the end of the process |
+//! | `settings`, `message`, `channel`, `blocker` | the interface that the preloaded library uses |
+//! | `memory`, `report` | the keeper's mappings; the statistics for `mcomp run -v` |
+//! | `objects`, `descriptors` | shared objects (`--share`) |
+//! | `heap` | the heap (`--heap`) |
+//! | `keeper` | connections, request handling and shutdown |
 //!
 //! `docs/run.md` describes what programs can rely on.
 

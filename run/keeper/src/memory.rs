@@ -1,4 +1,7 @@
-//! Allocations that the keeper maps for the programs.
+//! The keeper's own mappings of the allocations that its programs use.
+//!
+//! A mapping holds a reference to its allocation, so the cluster doesn't reuse the memory while
+//! programs can still access it, even after the allocation has been freed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,38 +13,42 @@ use parking_lot::{Condvar, Mutex};
 use crate::message::KeeperError;
 use crate::report::Report;
 
-/// Time for which the end of a run waits for the drops in progress. Each has a limit of its own.
+/// How long [`Memories::sync`] waits for other threads to finish dropping their mappings. Each of
+/// those drops also has its own timeout.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// All memory of a keeper.
+/// The keeper's cluster client, and a registry of all allocations that it has mapped.
 #[derive(Debug)]
 pub(crate) struct Memories {
     pub(crate) cluster: Cluster,
-    /// Taken after `all`.
+    /// Lock order: acquire this after `all`.
     pub(crate) report: Mutex<Report>,
     is_verbose: bool,
-    /// An entry stays until the drop of its memory is complete.
+    /// All mapped allocations. An entry is removed only after its [`Memory`] has been completely
+    /// dropped, so `sync` can wait for drops that are in progress.
     all: Mutex<Vec<Weak<Memory>>>,
     dropped: Condvar,
 }
 
-/// An allocation with the keeper's mapping.
+/// An allocation, together with the keeper's mapping of it.
 #[derive(Debug)]
 pub(crate) struct Memory {
     pub(crate) handle: Cluster,
     pub(crate) mapping: Mapping,
-    /// Dropped after the mapping.
+    /// Declared last, so that we stay registered in [`Memories::all`] until `mapping` has been
+    /// dropped.
     entry: Entry,
 }
 
-/// The place of a memory in [`Memories::all`].
+/// Removes a [`Memory`] from the registry [`Memories::all`] when dropped.
 #[derive(Debug)]
 struct Entry {
     memories: Arc<Memories>,
     memory: Weak<Memory>,
 }
 
-/// An allocation that ends with its session, unless it is published.
+/// Describes a temporary allocation, which the cluster frees when our session ends unless we
+/// publish it under a name first.
 pub(crate) fn ephemeral(size: u64, purpose: &str) -> AllocationSpec {
     let labels =
         [EPHEMERAL, ("mcomp-run", purpose)].map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -79,8 +86,8 @@ impl Memories {
         Ok(memory)
     }
 
-    /// Waits until the servers have all earlier stores of the programs, and returns the report of
-    /// that time.
+    /// Waits until everything that the programs have stored so far has reached the servers. Returns
+    /// the usage report as of that moment.
     pub(crate) fn sync(&self) -> Result<Report, KeeperError> {
         let is_dropping =
             |all: &mut Vec<Weak<Memory>>| all.iter().any(|memory| memory.strong_count() == 0);
@@ -99,7 +106,8 @@ impl Memories {
 }
 
 impl Memory {
-    /// Checks that the memory still belongs to its allocation. It waits through an outage.
+    /// Checks that the allocation's memory hasn't been reassigned to another owner. If the servers
+    /// are unavailable, this waits until they are back.
     pub(crate) fn confirm(&self) -> Result<(), MapError> {
         loop {
             match self.mapping.confirm() {
@@ -109,7 +117,8 @@ impl Memory {
         }
     }
 
-    /// Nothing is counted without `-v`, and after the mapping has ended.
+    /// Returns the bytes that the pager has transferred for this mapping. The counts are zero
+    /// without `-v`, or if the mapping is no longer valid.
     fn traffic(&self) -> Traffic {
         if !self.entry.memories.is_verbose {
             return Traffic::default();
@@ -121,7 +130,8 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         if self.entry.memories.is_verbose {
-            // The drop of the mapping would send the last stores after the count.
+            // Write back the dirty pages now. Dropping the mapping would do that too, but only
+            // after we have read the traffic counters.
             let _ = self.mapping.sync();
         }
         let traffic = self.traffic();

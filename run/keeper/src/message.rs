@@ -1,8 +1,10 @@
-//! Requests to the keeper.
+//! The requests that the preloaded library and `mcomp run` send to the keeper.
 //!
-//! The reply to a request is a `Result` with a [`KeeperError`] as its error. Each request names the
-//! type of its value, unless that is `()`. Objects and pages belong to a *user*, which exists while
-//! a connection has it. Each connection begins with a new one.
+//! Each reply is a `Result<T, KeeperError>`, where `T` is `()` unless the request's documentation
+//! says otherwise.
+//!
+//! The keeper records a process's mapped objects and heap pages in a *user*, which lives as long as
+//! some connection is attached to it. Each connection starts out attached to a new, empty user.
 
 use std::fmt::{self, Display};
 use std::io;
@@ -12,113 +14,126 @@ use mcomp_client::{Error, MapError, Status};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-/// A message to the keeper.
+/// A request to the keeper process. In these requests, a *user* is the keeper's record of the
+/// memory that one process is using.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Makes the keeper stay until the sending process has ended. It has no reply.
+    /// Keeps the keeper running until the sending process exits. There is no reply.
     Hello,
-    /// Notes an object that no pattern matches. It has no reply.
+    /// Reports the name of an object that stays local because no `--share` pattern matches it.
+    /// There is no reply.
     NoteLocal(String),
-    /// Asks for the number of this connection's user, a `u64`. With a number, the connection first
-    /// takes that user.
+    /// Replies with the ID (`u64`) of this connection's user, which is the keeper's record of a
+    /// process's memory. If an ID is given, the connection first attaches to that existing user.
     User(Option<u64>),
-    /// Gives this connection's user the objects of the user with this number.
+    /// Prepares for a fork: the child's connection takes a reference to every object that the
+    /// parent has mapped. The value is the parent's ID from [`Request::User`].
     InheritObjects(u64),
-    /// Gives this connection's user a heap of its own, with a copy of the pages of the user with
-    /// this number.
+    /// Prepares for a fork: the child's connection gets its own heap, with a copy of the parent's
+    /// pages. The value is the parent's ID from [`Request::User`].
     InheritHeap(u64),
-    /// Opens an object. The reply is its id, a `u64`, and carries a descriptor.
+    /// Opens a shared object. The reply is the object's ID (`u64`), with a file descriptor
+    /// attached.
     Open(Opening),
-    /// Removes a name.
+    /// Removes a shared object's name, like shm_unlink(3).
     Unlink(String),
-    /// Asks for the size of the object with this id, a `u64`.
+    /// Replies with the size in bytes (`u64`) of the object with this ID.
     Size(u64),
-    /// Gives an object its size. That is refused if it has another one.
+    /// Sets the size of an empty object. Once an object has a nonzero size, changing it is an
+    /// error.
     Resize {
-        /// Id of the object.
+        /// The object's ID.
         object: u64,
-        /// Bytes.
+        /// The requested size in bytes.
         size: u64,
-        /// Whether a larger size is no error.
+        /// Whether to succeed if the object is already larger than `size`, as fallocate(2) does.
         is_minimum: bool,
     },
-    /// Asks for the sources of some bytes, a `Vec<Source>`, and holds the memory for the user.
-    /// `None` means all bytes.
+    /// Replies with the `Vec<Source>` that a process needs in order to map this byte range, or all
+    /// bytes for `None`. The keeper then keeps the memory alive for that process.
     Map(MemoryId, Option<Range<u64>>),
-    /// Checks that the memory has had no other owner. From the start of a mapping on, its server
-    /// checks that.
+    /// Checks that the memory hasn't been reassigned to another owner. A process sends this right
+    /// after it has created a mapping; from then on, the server revokes the mapping if the owner
+    /// changes.
     Confirm(MemoryId),
-    /// Says that the user has no mapping of the object with this id.
+    /// Tells the keeper that the process no longer maps the object with this ID.
     Release(u64),
-    /// Asks whether a mapping may still exist, a `bool`.
+    /// Asks whether a mapping with this tag might still exist on any machine. The reply is a
+    /// `bool`. This is how we detect that the owner of a robust mutex has died.
     IsMapped {
-        /// Id of its object.
+        /// The ID of the mapped object.
         object: u64,
-        /// Offset of one of its bytes.
+        /// The offset of a mapped byte in the object. We ask the server that stores this byte.
         offset: u64,
-        /// Its tag.
+        /// The random tag that the process attached to its mappings of the object.
         tag: u64,
     },
-    /// Takes zeroed pages of the heap. The reply is their offset, an `Option<u64>`.
+    /// Allocates zeroed pages from the heap. The reply is an `Option<u64>` with their offset, or
+    /// `None` if they don't fit.
     Take {
-        /// Bytes.
+        /// The number of bytes to allocate.
         len: u64,
-        /// The only offset that is of use.
+        /// If set, the pages must start at exactly this offset. This is used to grow a block in
+        /// place.
         at: Option<u64>,
-        /// Whether the keeper waits for a moment, because another process may be ending.
+        /// If set and the heap is full, the keeper waits briefly before it gives up, in case
+        /// another process is just exiting and freeing its pages.
         is_last_attempt: bool,
     },
-    /// Returns pages of the heap.
+    /// Returns this byte range of the heap to the keeper, for reuse by any process.
     Return(Range<u64>),
-    /// Replaces pages of the heap by zeros.
+    /// Zeroes this byte range of the heap.
     Zero(Range<u64>),
-    /// Says that the first program has ended. The reply is a [`Report`](crate::Report), when the
-    /// servers have its stores.
+    /// Tells the keeper that the main program has exited. It replies with a
+    /// [`Report`](crate::Report) once the program's stores have reached the servers.
     Finish,
 }
 
-/// Memory that a process maps.
+/// Identifies the cluster memory that a process wants to map.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum MemoryId {
-    /// The heap of the user.
+    /// The requesting process's cluster heap.
     Heap,
-    /// The object with this id.
+    /// The shared object with this ID.
     Object(u64),
 }
 
 /// The arguments of shm_open(3) or sem_open(3).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Opening {
-    /// Name of the allocation.
+    /// The name of the cluster allocation, such as `shm/NAME` or `sem/NAME`.
     pub name: String,
-    /// The action for a name that does not exist. Without it, that is an error.
+    /// How to create the object if it doesn't exist (`O_CREAT`). With `None`, a missing object is
+    /// an error.
     pub creation: Option<Creation>,
-    /// Whether the object must be empty.
+    /// Whether `O_TRUNC` was given. We can't shrink an object, so opening fails unless it is empty.
     pub truncates: bool,
-    /// Whether the descriptor allows stores.
+    /// Whether the object is opened for writing.
     pub is_writable: bool,
 }
 
-/// A new object.
+/// How to create a shared object that doesn't exist yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Creation {
-    /// Whether a name that exists is an error.
+    /// Whether to fail if the object already exists (`O_EXCL`).
     pub is_exclusive: bool,
-    /// The bytes that it has from its first instant.
+    /// The initial contents, such as a semaphore's value. They are written before the name becomes
+    /// visible.
     pub contents: Vec<u8>,
 }
 
-/// The failure of a call of the program.
+/// An error to report to the program from an intercepted C library call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperError {
-    /// Value for `errno`.
+    /// The value to store in `errno`.
     pub errno: i32,
-    /// Sentence for the user. An error that the call could also have without mcomp has none.
+    /// An explanation to print on stderr. It is `None` for ordinary errors that could also occur
+    /// without mcomp, such as `ENOENT`.
     pub message: Option<String>,
 }
 
 impl KeeperError {
-    /// A failure with a sentence.
+    /// Creates an error with an explanation for the user.
     pub fn new(errno: Errno, message: impl Display) -> KeeperError {
         KeeperError {
             errno: errno.raw_os_error(),
@@ -126,7 +141,7 @@ impl KeeperError {
         }
     }
 
-    /// Puts the failed action before the sentence.
+    /// Prefixes the message, if there is one, with "cannot `action`: ".
     #[must_use]
     pub fn during(self, action: impl Display) -> KeeperError {
         KeeperError {

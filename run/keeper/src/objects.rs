@@ -1,18 +1,22 @@
-//! Objects of shm_open(3) and sem_open(3) as allocations.
+//! Implements the shared objects of shm_open(3) and sem_open(3) as named cluster allocations.
 //!
-//! An object begins with size 0, and an allocation cannot. So a *placeholder* of one byte has the
-//! name at first. ftruncate(2) allocates the pages, and one command publishes them in place of that
-//! placeholder. So only one size can win.
+//! A new object has size 0, but an allocation can't be empty. So we first reserve the name with a
+//! one-byte *placeholder* allocation. ftruncate(2) then allocates the real pages, and a single
+//! metadata command replaces the placeholder with them. If several processes race to set the size,
+//! only one of them wins.
 //!
-//! | allocation | label `size` | id of the object |
+//! An allocation's generation (its unique ID) changes in this step, so labels carry the object's
+//! size and its stable ID:
+//!
+//! | allocation | label `size` | the object's ID |
 //! |---|---|---|
-//! | placeholder | 0 | its generation |
-//! | pages | the size in bytes | label `id`: the generation of the placeholder |
-//! | made by `mcomp alloc` | none | its generation |
+//! | placeholder | 0 | the allocation's generation |
+//! | real pages | the size in bytes | label `id`, which holds the placeholder's generation |
+//! | created by `mcomp alloc` | none | the allocation's generation |
 //!
-//! An empty object whose name is gone has nothing in the cluster. Only the keeper that has freed
-//! its placeholder knows that the object has no pages elsewhere. So only that keeper may give it a
-//! size.
+//! An object that is unlinked while still empty leaves no trace in the cluster. Only the keeper
+//! that freed the placeholder can be sure that no other run has allocated pages for the object, so
+//! only that keeper can still set its size.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -29,12 +33,12 @@ use crate::message::{Creation, KeeperError, Opening};
 const SIZE_LABEL: &str = "size";
 const ID_LABEL: &str = "id";
 
-/// The objects that processes of this run have opened or mapped.
+/// The shared objects that the processes of this run have opened or mapped.
 #[derive(Debug)]
 pub(crate) struct Objects {
     memories: Arc<Memories>,
     session: RenewedSession,
-    /// A leaf lock.
+    /// The live objects, by ID. No other lock is acquired while this one is held.
     by_id: Mutex<HashMap<u64, Weak<Object>>>,
 }
 
@@ -42,16 +46,18 @@ pub(crate) struct Objects {
 pub(crate) struct Object {
     pub(crate) id: u64,
     pub(crate) name: String,
-    /// Held during commands about this object, each of which has a timeout.
+    /// We hold this lock across metadata requests about the object, all of which have timeouts.
     state: Mutex<ObjectState>,
 }
 
 #[derive(Clone, Debug)]
 enum ObjectState {
-    /// It was empty at the last look.
+    /// When we last checked, the object was still empty, and a placeholder allocation reserved its
+    /// name.
     Named,
-    /// This keeper has freed the placeholder.
+    /// The object is empty and has no name any more: this keeper freed its placeholder allocation.
     Unlinked,
+    /// The object has its final size in bytes, and we have mapped its pages.
     Sized(u64, Arc<Memory>),
 }
 
@@ -84,7 +90,8 @@ impl Objects {
             let allocation = self.find_or_create(opening)?;
             let object = self.object_of(&allocation, &opening.name);
             match self.adopt(&object, &mut object.state.lock(), &allocation) {
-                // The name has another allocation by now.
+                // The allocation was freed or replaced since we looked up the name, so look it up
+                // again.
                 Err(error) if has_ended(&error) => continue,
                 adopted => adopted?,
             }
@@ -107,7 +114,8 @@ impl Objects {
                 .ok_or(Errno::NOENT)?;
             let object = self.get(id_of(&allocation)).ok();
             let mut state = object.as_ref().map(|object| object.state.lock());
-            // Descriptors of this run must keep the pages, also if another run has made them.
+            // If this run has the object open, map its pages before we free them, even if another
+            // run allocated them. Open descriptors must keep working after the unlink.
             let adopted = match (&object, &mut state) {
                 (Some(object), Some(state)) => self.adopt(object, state, &allocation),
                 _ => Ok(()),
@@ -128,7 +136,7 @@ impl Objects {
         }
     }
 
-    /// The size of an object with its memory, unless it is empty.
+    /// Returns the object's size and memory, or `None` if its size is still 0.
     pub(crate) fn contents(
         &self,
         object: &Object,
@@ -175,9 +183,10 @@ impl Objects {
         }
     }
 
-    /// Closes the session, so that placeholders belong to the cluster.
+    /// Closes our metadata session. The placeholder allocations of empty objects then pass to the
+    /// cluster, instead of becoming orphans.
     pub(crate) fn close(&self) {
-        // Otherwise the session expires.
+        // If closing fails, the session eventually expires.
         let _ = self.session.close();
     }
 
@@ -219,6 +228,8 @@ impl Objects {
         }
     }
 
+    /// Creates a named allocation with the given contents, or a one-byte placeholder if they are
+    /// empty.
     fn create(&self, name: &str, contents: &[u8]) -> Result<Allocation, Error> {
         let session = self.session.current()?;
         let labels = vec![label(SIZE_LABEL, contents.len() as u64)];
@@ -240,8 +251,11 @@ impl Objects {
         })
     }
 
-    /// Allocates and maps the pages of an object. They take the place of the placeholder with this
-    /// generation.
+    /// Allocates and maps the pages for an empty object, and atomically replaces its placeholder
+    /// allocation, whose generation is `placeholder`.
+    ///
+    /// `None` means that the object was already unlinked. We then free the new allocation at once,
+    /// and only our mapping keeps the memory alive.
     fn make_pages(
         &self,
         object: &Object,
@@ -266,7 +280,8 @@ impl Objects {
         })
     }
 
-    /// Allocates pages for `finish`, which gives them a name or frees them.
+    /// Creates an unnamed, temporary allocation and passes it to `finish`, which must publish or
+    /// free it. On any error, the allocation is discarded.
     fn with_draft<T>(
         &self,
         size: u64,
@@ -300,8 +315,8 @@ impl Objects {
         object
     }
 
-    /// Looks whether another run has given the object its size. Returns the generation of the
-    /// placeholder if that is still there.
+    /// Updates `state` if another run has set the object's size in the meantime. If the object's
+    /// name still refers to its empty placeholder allocation, returns that allocation's generation.
     fn refresh(
         &self,
         object: &Object,
@@ -327,7 +342,8 @@ impl Objects {
         Ok(None)
     }
 
-    /// Maps the allocation of an object, if it has the pages and this keeper does not.
+    /// If `allocation` holds the object's real pages and we still considered the object empty, maps
+    /// the pages and updates `state`.
     fn adopt(
         &self,
         object: &Object,
@@ -373,7 +389,7 @@ fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperErr
     KeeperError::new(Errno::INVAL, message)
 }
 
-/// Whether a call has failed because its allocation was freed or replaced since the lookup.
+/// Whether a request failed because the allocation was freed or replaced after we looked it up.
 fn has_ended(error: &Error) -> bool {
     matches!(
         error,

@@ -1,25 +1,28 @@
-//! The numbers for `mcomp run -v`.
+//! The statistics that `mcomp run -v` prints when the program exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_client::Traffic;
 use serde::{Deserialize, Serialize};
 
-/// Names of each kind that a report lists.
+/// Maximum number of shared object names in a report, and likewise of local object names.
 const NAMES_MAX: usize = 1000;
 
-/// The use of memory by all processes of a run.
+/// A summary of the memory used by all processes of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The first thousand objects in the cluster, with their sizes in bytes.
+    /// The names and sizes in bytes of the objects that were shared through the cluster, limited to
+    /// the first 1000.
     pub shared: BTreeMap<String, u64>,
-    /// The first thousand objects that have stayed on this machine.
+    /// The names of the objects that stayed local because no `--share` pattern matched, limited to
+    /// the first 1000.
     pub local: BTreeSet<String>,
-    /// Most bytes of a heap that were taken at one time.
+    /// The peak number of bytes that processes had taken from the cluster heap. If forked children
+    /// got their own copies, this is the peak of the fullest copy or of the original.
     pub heap_peak_bytes: u64,
-    /// Bytes of pages that the pager has received from servers.
+    /// Bytes of page contents that the pager fetched from the servers.
     pub fetched_bytes: u64,
-    /// Bytes of pages that it has sent to them.
+    /// Bytes of page contents that the pager wrote back to the servers.
     pub sent_bytes: u64,
 }
 

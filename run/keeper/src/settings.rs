@@ -1,28 +1,30 @@
-//! The environment variable through which `mcomp run` instructs the preloaded library.
+//! The settings that `mcomp run` passes to the preloaded library in an environment variable.
 
 use std::fmt;
 
-/// Settings of a run. Their text is `KEEPER/FLAGS/PATTERN/PATTERN…`, because no name of an object
-/// contains a slash.
+/// The settings of a run, encoded as `KEEPER/FLAGS/PATTERN/PATTERN…`. The slash is a safe separator
+/// because shared object names can't contain one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Name of the keeper's socket.
+    /// The name of the socket on which the keeper listens.
     pub keeper: String,
-    /// Whether large blocks lie in the cluster.
+    /// Whether large allocations are served from the cluster (`--heap`).
     pub has_heap: bool,
-    /// Whether the child of a fork gets a copy of the heap.
+    /// Whether a forked child gets a copy of the heap (`--heap-fork copy`).
     pub copies_heap: bool,
-    /// Whether the keeper wants the names that stay local.
+    /// Whether to tell the keeper about objects that stay local, for the report of `mcomp run -v`.
     pub is_verbose: bool,
-    /// Patterns of the shared names, for fnmatch(3).
+    /// The `--share` patterns, in fnmatch(3) syntax. Objects with a matching name live in the
+    /// cluster.
     pub patterns: Vec<String>,
 }
 
 impl Settings {
-    /// Name of the variable. Its number is the version of the text, and of the messages.
+    /// The name of the environment variable. Its numeric suffix versions both the variable's format
+    /// and the protocol between the library and the keeper.
     pub const VARIABLE: &str = "MCOMP_RUN_1";
 
-    /// Reads the text that [`fmt::Display`] writes.
+    /// Parses the format that [`fmt::Display`] writes. Returns `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Settings> {
         let mut fields = text.split('/');
         let keeper = fields.next()?.to_owned();

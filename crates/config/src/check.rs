@@ -1,5 +1,5 @@
-//! Checks of the values. A failed check adds a problem, and the next checks continue, so that all
-//! problems are reported together.
+//! Validates the raw values and builds a [`Config`] from them. A failed check records a problem and
+//! lets the remaining checks run, so that the user sees all problems at once.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,9 @@ use crate::store::{StoreEndpoint, is_bucket_name, is_plain};
 
 const SERVERS_MAX: i64 = 256;
 const NAME_LEN_MAX: usize = 40;
-/// Limit for counts that depend on the machine. A higher number is probably a typing error.
+/// Upper limit for counts that have no natural maximum. Anything higher is probably a typo.
 const COUNT_MAX: i64 = 1_000_000;
-/// Minimum with which a few connections can have large requests.
+/// The smallest buffer budget that still leaves room for large requests.
 const BUFFER_BUDGET_BYTES_MIN: u64 = 1 << 20;
 
 const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
@@ -38,9 +38,11 @@ const WAIT_MAX: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
-/// Checks all values, then their consistency. Relative paths begin in `folder`, and those of keys
-/// and certificates in `own_folder`, the folder of the file. So `--base-dir` moves only the data,
-/// and clients without it find the same keys.
+/// Validates each value, and then the rules that span several values.
+///
+/// Relative paths are resolved against `folder`, except that paths to secrets and certificates are
+/// resolved against `own_folder`, which contains the file. That way `--base-dir` relocates only the
+/// data, and a client that doesn't pass the flag still finds the same credentials.
 pub(crate) fn check(
     raw: RawConfig,
     folder: PathBuf,
@@ -58,12 +60,13 @@ pub(crate) fn check(
     }
 }
 
-/// Checks of single values. They return `None` after adding a problem.
+/// Validates individual values. When a value is invalid, its method records a problem and returns
+/// `None`.
 struct Checker {
     raw: RawConfig,
     folder: PathBuf,
     own_folder: PathBuf,
-    /// Valid values, in the order of the file.
+    /// The valid values so far, in the order that `mcomp config show` prints them.
     shown: Vec<EffectiveValue>,
 }
 
@@ -150,7 +153,7 @@ impl Checker {
     }
 
     fn servers(&mut self) -> Option<Vec<ServerEntry>> {
-        // All entries are checked, also after an invalid one.
+        // Collect into a `Vec` first, so that we keep checking after an invalid entry.
         let servers: Vec<Option<ServerEntry>> = (0..self.raw.servers.len())
             .map(|id| self.server(id))
             .collect();
@@ -206,7 +209,8 @@ impl Checker {
         }
     }
 
-    /// The inner option is `None` if there is no secret.
+    /// Validates an optional address. Returns `None` if it is invalid, and `Some(None)` if it isn't
+    /// set.
     fn optional_endpoint(
         &mut self,
         key: String,
@@ -387,7 +391,8 @@ impl Checker {
         })
     }
 
-    /// Also `None` if one of the files is missing, which `check_consistency` reports.
+    /// Returns the TLS files if all three are set. If only some are, `check_consistency` reports
+    /// the problem.
     fn tls(&mut self) -> Option<TlsFiles> {
         let [ca, cert, key] = TLS_KEYS.map(|dotted| self.optional_path(dotted));
         Some(TlsFiles {
@@ -483,7 +488,7 @@ impl Checker {
         None
     }
 
-    /// Like [`Self::read`], for a key that may be absent.
+    /// Like [`Self::read`], but a missing key is not a problem.
     fn optional<T>(
         &mut self,
         dotted: &'static str,
@@ -496,7 +501,8 @@ impl Checker {
         None
     }
 
-    /// Returns the value of a key, or adds a problem.
+    /// Converts a key's value with `reading`, and remembers it for `mcomp config show`. If the
+    /// value is missing or invalid, records a problem and returns `None`.
     fn read<T>(
         &mut self,
         dotted: &'static str,

@@ -1,4 +1,4 @@
-//! The checked configuration.
+//! The validated configuration, with one struct for each section of mcomp.cfg.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,15 +11,17 @@ use crate::ownership::{PassReason, PassedFile};
 use crate::scalar::Scalar;
 use crate::store::StoreEndpoint;
 
-/// A checked configuration.
+/// A validated cluster configuration. Parsing guarantees that:
 ///
-/// - `k` is a positive multiple of 4 KiB, and `n * k` is at most 2^60.
-/// - `n` is 1 to 256 and equals the number of servers; `snapshot.master` is below it.
-/// - No two processes share an endpoint, except a loopback one for HTTP on different machines.
-/// - If snapshots are scheduled, all servers have a snapshot process.
+/// - `k`, the memory per server, is a positive multiple of 4 KiB, and `n * k` is at most 2^60.
+/// - `n` is between 1 and 256 and equals the number of servers, and `snapshot.master` is less than
+///   `n`.
+/// - No two processes share an endpoint, except for loopback HTTP endpoints on different machines.
+/// - If snapshots are scheduled, every server has a snapshot process.
 /// - Either all TLS files are set, or none.
-/// - The name has 1 to 40 characters of `a-z`, `0-9`, `_` and `-`.
-/// - All durations are positive and at most a year, so they can be added to the present time.
+/// - The cluster name consists of 1 to 40 characters from `a-z`, `0-9`, `_` and `-`.
+/// - All timeouts and intervals are positive and at most a year, so adding one to the current time
+///   can't overflow.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(crate) path: PathBuf,
@@ -42,192 +44,206 @@ pub struct Config {
     pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
     pub(crate) passed: Vec<PassedFile>,
-    /// Values of the file itself, as they were typed.
+    /// The values as written in the file, without defaults or overrides.
     pub(crate) typed: BTreeMap<&'static str, Scalar>,
     pub(crate) is_bundle: bool,
     pub(crate) seeds: Vec<HostPort>,
 }
 
-/// Addresses of a server and of the snapshot process on its machine.
+/// One `[[server]]` entry: the addresses of a memory server and of the snapshot process on its
+/// machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerEntry {
     /// Address of the memory server.
     pub address: HostPort,
-    /// Address of the snapshot process. Optional if snapshots are not scheduled.
+    /// Address of the snapshot process. Required only if snapshots are scheduled.
     pub snapshot: Option<HostPort>,
-    /// Address of the HTTP endpoint for monitors, if any.
+    /// Address on which the memory server serves metrics and health checks over HTTP, if any.
     pub http: Option<HostPort>,
-    /// Address of the HTTP endpoint of the snapshot process, if any.
+    /// Address on which the snapshot process serves metrics and health checks over HTTP, if any.
     pub snapshot_http: Option<HostPort>,
-    /// Name of the machines that may fail together with this one. By default,
-    /// [`HostPort::default_zone`].
+    /// The server's failure domain, such as its rack. Defaults to [`HostPort::default_zone`].
     pub zone: String,
 }
 
-/// Settings of snapshots.
+/// The `[snapshot]` section of mcomp.cfg.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SnapshotConfig {
-    /// Server whose snapshot process is the master.
+    /// ID of the server whose snapshot process is the master, which coordinates each snapshot and
+    /// writes the file.
     pub master: u32,
-    /// Time between scheduled snapshots; `None` for snapshots on request only.
+    /// Interval between scheduled snapshots, or `None` to take snapshots only on request.
     pub every: Option<Duration>,
-    /// Absolute path of the folder for snapshots. It need not exist yet.
+    /// Absolute path of the snapshot folder, which might not exist yet.
     pub dir: PathBuf,
-    /// Number of scheduled snapshots that are kept, at least 1.
+    /// How many scheduled snapshots to keep, at least 1.
     pub keep: u32,
-    /// Maximum number of files in a chain of scheduled snapshots; 1 makes all of them full.
+    /// Maximum length of a chain of scheduled snapshots, counting the full snapshot and the
+    /// incremental ones that build on it. With 1, every snapshot is full.
     pub full_every: u32,
-    /// Compression level of zstd; 0 for no compression.
+    /// The zstd compression level, or 0 for no compression.
     pub level: i32,
-    /// Maximum duration of the hold during a cut.
+    /// How long the servers can withhold replies while they all switch to a new snapshot. After
+    /// this time they abort the snapshot and resume.
     pub hold_max: Duration,
-    /// Maximum duration of a snapshot. A longer one is aborted.
+    /// A snapshot that takes longer than this is aborted.
     pub time_limit: Duration,
-    /// Second place for snapshots: the absolute path of a folder, or `s3://BUCKET/PREFIX`.
+    /// Where to store a second copy of each snapshot: an absolute folder path, or
+    /// `s3://BUCKET/PREFIX`.
     pub backup: Option<PathBuf>,
-    /// Address of the object store; `None` for that of `$AWS_ENDPOINT_URL`, or Amazon's.
+    /// URL of the S3-compatible object store. If `None`, we use `$AWS_ENDPOINT_URL`, or else Amazon
+    /// S3.
     pub s3_endpoint: Option<StoreEndpoint>,
-    /// Region of the bucket; `None` for that of `$AWS_REGION`.
+    /// The bucket's region. If `None`, we use `$AWS_REGION`.
     pub s3_region: Option<String>,
-    /// Whether the master restores the newest snapshot when memory is lost.
+    /// Whether to restore the newest snapshot automatically when the servers have lost their
+    /// memory, for example in a reboot.
     pub restore_on_loss: bool,
 }
 
 impl SnapshotConfig {
-    /// Whether the snapshot processes have work without a request: a schedule, or copies that were
-    /// missed.
+    /// Whether the snapshot processes need to run even if nobody requests a snapshot, either to
+    /// follow the schedule or to catch up on missed backup copies.
     pub fn needs_processes(&self) -> bool {
         self.every.is_some() || self.backup.is_some()
     }
 }
 
-/// Settings of the metadata.
+/// The `[metadata]` section of mcomp.cfg.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MetadataConfig {
-    /// Absolute path of the folder for the Raft log. It need not exist yet.
+    /// Absolute path of the folder for the Raft log, which might not exist yet.
     pub dir: PathBuf,
-    /// Whether the obsolete key `metadata.quarantine` is set. It has no effect.
+    /// Whether the obsolete key `metadata.quarantine` is set to a duration. This only causes a
+    /// warning.
     pub has_quarantine: bool,
-    /// Placement of allocations.
+    /// Where new allocations are placed.
     pub placement: AllocationPolicy,
 }
 
-/// Placement of allocations.
+/// How the cluster chooses the address of a new allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllocationPolicy {
-    /// Small gaps and low addresses first, so that large free ranges remain.
+    /// Fill small gaps and low addresses first, which preserves large free ranges.
     Pack,
-    /// The server with the most free memory.
+    /// Use the server with the most free memory.
     Spread,
 }
 
-/// Limits of a memory server for its clients.
+/// The `[limits]` section of mcomp.cfg: the limits that a memory server imposes on its clients.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LimitsConfig {
-    /// Maximum number of connections. Further ones get BUSY.
+    /// Maximum number of client connections. Additional connections are rejected with BUSY.
     pub max_connections: u32,
-    /// Maximum number of connections of one address, or of one local user; `None` for no such
-    /// limit.
+    /// Maximum number of connections from one IP address, or from one local user over Unix sockets.
+    /// `None` means no separate limit.
     pub max_connections_per_address: Option<u32>,
-    /// Maximum duration of a handshake.
+    /// How long a new connection has to complete its handshake.
     pub handshake_timeout: Duration,
-    /// Maximum time between the first and the last byte of a frame.
+    /// How long a client has to finish sending a frame once its first byte has arrived.
     pub frame_timeout: Duration,
-    /// Maximum time that a reply waits for a client that does not read.
+    /// How long the server waits to send a reply to a client that isn't reading.
     pub write_timeout: Duration,
-    /// Time for which the stored replies of a session are kept after its connection has broken.
+    /// How long the server keeps a disconnected client's cached replies, which it needs to
+    /// deduplicate retries.
     pub retry_window: Duration,
-    /// Maximum size of all large connection buffers together.
+    /// Maximum total size of the large buffers of all connections.
     pub buffer_budget_bytes: u64,
 }
 
-/// Settings of clients.
+/// The `[client]` section of mcomp.cfg.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientConfig {
-    /// Timeout of a request.
+    /// How long a request can go without making progress before it fails.
     pub timeout: Duration,
-    /// Timeout of a connection attempt with its handshake.
+    /// Timeout for establishing a connection, including the handshake.
     pub connect_timeout: Duration,
-    /// Maximum number of connections of a client to one server.
+    /// Maximum number of connections that one client opens to each server.
     pub max_connections: u32,
-    /// Whether to use the Unix socket of a server on the same machine.
+    /// Whether to connect to servers on the same machine through Unix sockets instead of TCP.
     pub unix: bool,
-    /// Whether to read the segment of a server on the same machine directly.
+    /// Whether to read directly from the shared memory of servers on the same machine, instead of
+    /// sending requests.
     pub segment: bool,
-    /// Whether messages have a CRC-32.
+    /// When to protect messages with a CRC-32.
     pub checksum: Checksum,
 }
 
-/// Time that a thread polls its socket before it sleeps. Zero means no polling.
+/// The `[spin]` section of mcomp.cfg: how long a thread busy-polls its socket before it blocks.
+/// Zero disables polling.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Spin {
-    /// In a server, for the next request.
+    /// How long a server polls for the next request.
     pub server: Duration,
-    /// In a client, for a reply.
+    /// How long a client polls for a reply.
     pub client: Duration,
 }
 
-/// Memory that programs map.
+/// The `[mapping]` section of mcomp.cfg: settings for memory-mapped access, and for the pagers that
+/// cache mapped blocks on other machines.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MappingConfig {
-    /// Time without an exchange after which a pager is silent.
+    /// A pager's lease on its cached blocks expires if the server doesn't hear from it for this
+    /// long.
     pub lease: Duration,
-    /// Time without an exchange after which a server gives a pager up. A shorter time than the
-    /// lease counts as the lease.
+    /// A server permanently expels a pager that it hasn't heard from for this long. Values shorter
+    /// than `lease` are raised to `lease`.
     pub give_up: Duration,
-    /// Whether the writable blocks of such a pager have the bytes of their last write-back.
-    /// Otherwise they are lost.
+    /// What happens to the blocks that an expelled pager might have modified. If `true`, they
+    /// revert to their last written-back contents. If `false`, reading them is an error.
     pub accepts_loss: bool,
-    /// Time after which a page fault that still waits ends its mapping.
+    /// If a page fault is still unresolved after this long, the mapping is terminated and the
+    /// program gets SIGBUS. `None` means that it waits indefinitely.
     pub wait_max: Option<Duration>,
-    /// Limit for the cache of a pager.
+    /// Maximum size of a pager's cache, or `None` to limit it only by the machine's free memory.
     pub cache_bytes: Option<u64>,
-    /// Ids of the users that may map a segment in place, besides its owner.
+    /// The UIDs, besides the server's own, whose programs are allowed to map a local server's
+    /// shared memory directly.
     pub users: Vec<u32>,
 }
 
-/// Absolute paths of the TLS files.
+/// Absolute paths of the PEM files for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Certificates of the accepted authorities.
+    /// The certificates of the trusted certificate authorities.
     pub ca: PathBuf,
-    /// Certificate of this machine.
+    /// This machine's certificate.
     pub cert: PathBuf,
-    /// Private key of this machine.
+    /// This machine's private key.
     pub key: PathBuf,
 }
 
-/// Whether messages have a CRC-32.
+/// When to protect messages with a CRC-32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// Only between machines.
+    /// Only on connections between different machines.
     Auto,
-    /// Always.
+    /// On all connections.
     On,
-    /// Never.
+    /// Don't use a CRC on any connection.
     Off,
 }
 
 impl Config {
-    /// Path of the file, as it was found.
+    /// The path from which the file was loaded, which can be relative.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Absolute path of the folder in which relative paths begin: that of the file, or that of
-    /// `--base-dir`.
+    /// The absolute path against which relative paths are resolved. This is `--base-dir` if given,
+    /// and otherwise the folder that contains the file.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The absolute values of `--config` and `--base-dir` that give this configuration in any
-    /// folder.
+    /// Returns absolute paths for `--config` and, if needed, `--base-dir` that load this same
+    /// configuration from any working directory.
     pub fn location(&self) -> (PathBuf, Option<PathBuf>) {
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let file = absolute(self.path());
@@ -236,7 +252,8 @@ impl Config {
         (file, base_dir)
     }
 
-    /// Whether the file is a bundle, which contains its secret and its TLS files.
+    /// Whether the file is a bundle: a configuration with the secret and the TLS files embedded in
+    /// it.
     pub fn is_bundle(&self) -> bool {
         self.is_bundle
     }
@@ -246,32 +263,32 @@ impl Config {
         &self.name
     }
 
-    /// Bytes that each server contributes.
+    /// The number of bytes of memory that each server contributes.
     pub fn k(&self) -> u64 {
         self.k
     }
 
-    /// Number of servers. Their ids are 0 to n - 1.
+    /// The number of servers. Their IDs range from 0 to n - 1.
     pub fn n(&self) -> u32 {
         u32::try_from(self.servers.len()).expect("n is at most 256")
     }
 
-    /// Size of the address space in bytes, n * k.
+    /// The size of the cluster's address space in bytes, which is `n * k`.
     pub fn space(&self) -> u64 {
         u64::from(self.n()) * self.k
     }
 
-    /// Number of replicas of each block.
+    /// How many servers store a copy of each block: 1, 3 or 5.
     pub fn replicas(&self) -> u32 {
         self.replicas
     }
 
-    /// The servers by id.
+    /// The servers, indexed by ID.
     pub fn servers(&self) -> &[ServerEntry] {
         &self.servers
     }
 
-    /// Returns the server with this id, or an error for an unknown id.
+    /// Returns the server with this ID, or an error if there is none.
     pub fn server(&self, id: u32) -> Result<&ServerEntry, ConfigError> {
         self.servers
             .get(id as usize)
@@ -282,11 +299,12 @@ impl Config {
             })
     }
 
-    /// Returns the configuration with `n` servers, because mcomp.cfg may have fewer or more than
-    /// the cluster. `addresses` has the addresses of the servers that it does not list, by id.
+    /// Returns a copy with exactly `n` servers, for when the running cluster has more or fewer
+    /// servers than mcomp.cfg lists. `addresses` supplies the addresses of the unlisted servers, by
+    /// ID.
     ///
     /// # Panics
-    /// If `n` is 0, or if the address of a server is missing.
+    /// If `n` is 0, or if an unlisted server is missing from `addresses`.
     #[must_use]
     pub fn with_servers(&self, n: u32, addresses: &BTreeMap<u32, HostPort>) -> Config {
         assert!(n > 0, "a cluster has servers");
@@ -312,7 +330,7 @@ impl Config {
         }
     }
 
-    /// The same with the servers of a later version of its file.
+    /// Returns a copy that uses the server list of `later`, a newer version of the same file.
     #[must_use]
     pub fn with_servers_of(&self, later: &Config) -> Config {
         Config {
@@ -321,11 +339,11 @@ impl Config {
         }
     }
 
-    /// The same with the servers of the cluster's records. The master is server 0 if its server is
-    /// not among them.
+    /// Returns a copy that uses the server list reported by the cluster itself. If the configured
+    /// snapshot master isn't in that list, server 0 becomes the master.
     ///
     /// # Panics
-    /// If there are no servers.
+    /// If `servers` is empty.
     #[must_use]
     pub fn with_server_list(&self, servers: Vec<ServerEntry>) -> Config {
         assert!(!servers.is_empty(), "a cluster has servers");
@@ -344,89 +362,90 @@ impl Config {
         }
     }
 
-    /// Settings of snapshots.
+    /// The `[snapshot]` section.
     pub fn snapshot(&self) -> &SnapshotConfig {
         &self.snapshot
     }
 
-    /// Settings of the metadata.
+    /// The `[metadata]` section.
     pub fn metadata(&self) -> &MetadataConfig {
         &self.metadata
     }
 
-    /// Absolute path of the file with the metadata of server `id`.
+    /// Absolute path of the database file in which server `id` stores its Raft log and metadata.
     pub fn metadata_file(&self, id: u32) -> PathBuf {
         self.metadata.dir.join(format!("{}.{id}.redb", self.name))
     }
 
-    /// Absolute path of the file in which a stopped server of replicated memory leaves the results
-    /// of its last operations.
+    /// Absolute path of the file in which a server of a replicated cluster saves the results of
+    /// recent operations when it shuts down.
     pub fn history_file(&self, id: u32) -> PathBuf {
         self.metadata_file(id).with_extension("history")
     }
 
-    /// Limits of a memory server for its clients.
+    /// The `[limits]` section.
     pub fn limits(&self) -> &LimitsConfig {
         &self.limits
     }
 
-    /// Settings of clients.
+    /// The `[client]` section.
     pub fn client(&self) -> &ClientConfig {
         &self.client
     }
 
-    /// Settings of pagers.
+    /// The `[mapping]` section.
     pub fn mapping(&self) -> &MappingConfig {
         &self.mapping
     }
 
-    /// Polling times.
+    /// The `[spin]` section, which configures busy polling.
     pub fn spin(&self) -> Spin {
         self.spin
     }
 
-    /// Absolute path of the file with the secret keys, if clients must authenticate.
+    /// Absolute path of the file with the cluster's secret keys, or `None` if authentication is
+    /// disabled.
     pub fn secret_file(&self) -> Option<&Path> {
         self.secret_file.as_deref()
     }
 
-    /// TLS files, if connections over TCP use TLS.
+    /// The TLS files, or `None` if TCP connections don't use TLS.
     pub fn tls(&self) -> Option<&TlsFiles> {
         self.tls.as_ref()
     }
 
-    /// User id of the servers, if mcomp.cfg names it.
+    /// The UID that the servers run as, if `security.server_user` is set.
     pub fn server_user(&self) -> Option<u32> {
         self.server_user
     }
 
-    /// Duration from which a server logs a data request as slow, if any.
+    /// Servers log data requests that take at least this long. `None` disables that log.
     pub fn slow_request(&self) -> Option<Duration> {
         self.slow_request
     }
 
-    /// Least severe events that servers, snapshot processes and gateways log, such as `warn`.
+    /// The minimum log level for servers, snapshot processes and gateways, such as `warn`.
     pub fn log_level(&self) -> &'static str {
         self.log_level
     }
 
-    /// Absolute path of the operation log of server `id`, if any. The id is appended to the
-    /// configured path, because mcomp.cfg is the same for all servers.
+    /// Absolute path of server `id`'s operation log, if that log is enabled. We append the ID to
+    /// the configured path, because all servers share the same mcomp.cfg.
     pub fn op_log(&self, id: u32) -> Option<PathBuf> {
         let mut path = self.op_log.clone()?.into_os_string();
         path.push(format!(".{id}"));
         Some(path.into())
     }
 
-    /// Files that the search has found before this one, and does not trust. The user may have meant
-    /// one of them.
+    /// The files that the search found before this one, but skipped because another user could
+    /// control them. The user might have intended one of those instead.
     pub fn distrusted(&self) -> impl Iterator<Item = &PassedFile> {
         self.passed
             .iter()
             .filter(|file| file.reason != PassReason::ClosedFolder)
     }
 
-    /// All effective values with their origins, in the order of the file.
+    /// All effective values with their origins, as `mcomp config show` prints them.
     pub fn shown(&self) -> &[EffectiveValue] {
         &self.shown
     }

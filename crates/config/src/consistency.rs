@@ -1,5 +1,5 @@
-//! Checks of values that depend on each other, such as the number of servers, TLS files and
-//! endpoints. Each check runs if the values that it needs are valid.
+//! Checks the rules that span several values, such as that `cluster.n` matches the server list and
+//! that no endpoint is used twice. A check is skipped if a value that it needs is already invalid.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,15 @@ use crate::endpoint::HostPort;
 use crate::raw::{RawConfig, RawEntry};
 use crate::size::BLOCK_BYTES;
 
-/// Far below 2^63, so that an address plus a length cannot overflow.
+/// Maximum size of the address space. It is far below 2^63, so adding a length to an address can't
+/// overflow.
 const SPACE_BYTES_MAX: u64 = 1 << 60;
 
-/// Keys of the TLS files. Either all of them are set, or none.
+/// The keys that name the TLS files. Either all of them must be set, or none.
 pub(crate) const TLS_KEYS: [&str; 3] = ["security.tls_ca", "security.tls_cert", "security.tls_key"];
 
-/// Adds the problems to `written`. An invalid value is passed as `None`.
+/// Runs all checks that span several values, and records their problems in `raw`. An argument is
+/// `None` if that value has already failed validation.
 pub(crate) fn check_consistency(
     raw: &mut RawConfig,
     k: Option<u64>,
@@ -44,7 +46,7 @@ pub(crate) fn check_consistency(
     check_duplicates(raw);
 }
 
-/// TLS needs all three files.
+/// Checks that the three TLS files are either all set or all unset.
 fn check_tls(raw: &mut RawConfig) {
     let (named, missing): (Vec<&str>, Vec<&str>) = TLS_KEYS
         .iter()
@@ -106,7 +108,7 @@ fn check_snapshotters(raw: &mut RawConfig) {
 }
 
 fn check_duplicates(raw: &mut RawConfig) {
-    // Endpoints in use, with their keys.
+    // Maps each endpoint seen so far to the key that uses it, for the error message.
     let mut taken: BTreeMap<String, String> = BTreeMap::new();
     for endpoint_use in endpoint_uses(raw) {
         let EndpointUse {
@@ -132,9 +134,9 @@ fn check_duplicates(raw: &mut RawConfig) {
     }
 }
 
-/// A valid endpoint.
+/// One valid endpoint in a `[[server]]` entry.
 struct EndpointUse {
-    /// Index of its server.
+    /// The ID of the server whose entry contains the endpoint.
     id: usize,
     key: String,
     endpoint: HostPort,
@@ -143,9 +145,9 @@ struct EndpointUse {
 }
 
 impl EndpointUse {
-    /// Returns a text that must be unique among all endpoints. Each machine has a loopback
-    /// interface of its own, so servers on different hosts may use the same loopback endpoint for
-    /// HTTP.
+    /// Returns the string by which we detect duplicate endpoints. Each machine has its own loopback
+    /// interface, so we qualify a loopback HTTP endpoint with the server's host. Servers on
+    /// different hosts can then use the same one.
     fn place(&self, raw: &RawConfig) -> String {
         let is_loopback = self.endpoint.ip().is_some_and(|ip| ip.is_loopback());
         let is_loopback = is_loopback || self.endpoint.as_str().starts_with("localhost:");
@@ -166,7 +168,7 @@ impl EndpointUse {
     }
 }
 
-/// All valid endpoints: first those of the cluster, then those for HTTP.
+/// Returns all valid endpoints in the server list, with the HTTP endpoints last.
 fn endpoint_uses(raw: &RawConfig) -> Vec<EndpointUse> {
     let mut endpoint_uses = Vec::new();
     for (id, server) in raw.servers.iter().enumerate() {
@@ -193,7 +195,7 @@ fn endpoint_uses(raw: &RawConfig) -> Vec<EndpointUse> {
     endpoint_uses
 }
 
-/// Adds a problem of a key that has a value.
+/// Records a problem with a key, which must have a value.
 fn reject_key(raw: &mut RawConfig, dotted: &str, text: String) {
     let entry = raw.entries[dotted].clone();
     raw.reject(dotted, &entry, text);

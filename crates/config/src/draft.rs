@@ -1,9 +1,8 @@
-//! Writer of mcomp.cfg, for the commands that make the files of other machines.
+//! Writes mcomp.cfg files, for the commands that generate a configuration for another machine.
 //!
-//! A draft has the values of a file as they were typed, without those of variables and flags. It is
-//! not checked: [`Config::parse`] checks its text.
-//!
-//! Leaves out comments.
+//! A draft contains the values as they were written in a file, without overrides from environment
+//! variables or flags. The file's comments are not preserved. A draft isn't validated; pass its
+//! text to [`Config::parse`] for that.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -14,16 +13,17 @@ use crate::scalar::Scalar;
 
 const N: &str = "cluster.n";
 
-/// Contents of an mcomp.cfg. `Display` prints the file.
+/// The editable contents of an mcomp.cfg. `Display` formats them as TOML.
 #[derive(Clone, Debug, Default)]
 pub struct Draft {
-    /// The servers by id. Their number is `cluster.n`.
+    /// The servers, indexed by ID. `cluster.n` is derived from the length of this list.
     pub servers: Vec<ServerEntry>,
     values: BTreeMap<&'static str, Scalar>,
 }
 
 impl Config {
-    /// The values of the file, with the servers of this configuration.
+    /// Returns an editable draft with the values from the file and this configuration's current
+    /// server list.
     pub fn draft(&self) -> Draft {
         Draft {
             servers: self.servers.clone(),
@@ -33,7 +33,7 @@ impl Config {
 }
 
 impl Draft {
-    /// The value of a key such as `snapshot.dir`, if it is a string.
+    /// Returns the value of a key such as `snapshot.dir`, if it is set to a string.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.values.get(key)?.text().ok()
     }
@@ -122,7 +122,7 @@ fn write_server(f: &mut fmt::Formatter<'_>, server: &ServerEntry) -> fmt::Result
     }
 }
 
-/// A text as a basic string of TOML.
+/// Quotes and escapes `text` as a TOML basic string.
 fn quoted(text: &str) -> String {
     let escaped = |c: char| match c {
         '"' | '\\' => format!("\\{c}"),

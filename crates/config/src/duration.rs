@@ -1,6 +1,6 @@
-//! Durations as text: a whole or decimal number with a unit. A number without a unit is rejected,
-//! because it could mean seconds or milliseconds. [`format_duration`] is exact, and
-//! [`parse_duration`] reads its result.
+//! Parses and formats durations, which are written as an integer or decimal number with a unit. A
+//! bare number is rejected, because it could mean either seconds or milliseconds.
+//! [`format_duration`] never rounds, so its output round-trips through [`parse_duration`].
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::quantity::{Quantity, QuantityError};
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Units of [`format_duration`] in nanoseconds, largest first.
+/// The duration units and their lengths in nanoseconds, largest first.
 const UNITS_NS: [(&str, u64); 5] = [
     ("h", 3600 * 1000 * NS_PER_MS),
     ("min", 60 * 1000 * NS_PER_MS),
@@ -17,12 +17,13 @@ const UNITS_NS: [(&str, u64); 5] = [
     ("us", 1000),
 ];
 
-/// Maximum number of decimals. With more, the calculation could overflow.
+/// Maximum number of digits after the decimal point. More could overflow the calculation in
+/// [`scale`].
 const DECIMALS_MAX: usize = 18;
 
 /// Parses a duration such as `20us`, `500ms`, `5s`, `1.5s`, `5m`, `10min` or `1h`.
 ///
-/// It must be a whole number of nanoseconds below 584 years, because 64 bits have room for these.
+/// The result must be a whole number of nanoseconds that fits in 64 bits, which is about 584 years.
 pub fn parse_duration(text: &str) -> Result<Duration, QuantityError> {
     let trimmed = text.trim();
     let end = trimmed
@@ -40,8 +41,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, QuantityError> {
     Ok(Duration::from_nanos(scale(text, whole, decimals, unit_ns)?))
 }
 
-/// Formats a duration in the largest unit that divides it, otherwise in decimal milliseconds: `1h`,
-/// `90s`, `100ms`, `250us`.
+/// Formats a duration in the largest unit that divides it evenly, such as `1h`, `90s`, `100ms` or
+/// `250us`. If no unit does, it uses fractional milliseconds.
 pub fn format_duration(duration: Duration) -> String {
     let ns = duration.as_nanos();
     let whole = |unit_ns: u64| ns != 0 && ns.is_multiple_of(u128::from(unit_ns));
@@ -78,7 +79,8 @@ fn unit_ns(text: &str, unit: &str) -> Result<u64, QuantityError> {
     })
 }
 
-/// Converts `whole.decimals` units to nanoseconds.
+/// Converts the number `whole.decimals` to nanoseconds, given a unit of `unit_ns` nanoseconds.
+/// `text` is only used in errors.
 fn scale(text: &str, whole: &str, decimals: &str, unit_ns: u64) -> Result<u64, QuantityError> {
     let too_large = || QuantityError::TooLarge {
         quantity: Quantity::Duration,
@@ -95,7 +97,8 @@ fn scale(text: &str, whole: &str, decimals: &str, unit_ns: u64) -> Result<u64, Q
         "" => 0,
         digits => digits.parse::<u128>().map_err(|_| too_fine())?,
     };
-    // At most 10^18 times an hour in nanoseconds, which is 10^31 and below 2^128.
+    // This can't overflow: it is at most 10^18 times an hour in nanoseconds, which is less than
+    // 10^31 and fits in a `u128`.
     let fraction_scaled = fraction * u128::from(unit_ns);
     let divisor = 10u128.pow(u32::try_from(decimals.len()).expect("at most DECIMALS_MAX"));
     if !fraction_scaled.is_multiple_of(divisor) {

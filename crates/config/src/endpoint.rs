@@ -1,7 +1,7 @@
-//! Endpoints, `host:port`, and their zones.
+//! Parses `host:port` endpoints and zone (failure domain) names.
 //!
-//! A host name is resolved only when the endpoint is used. So the file is valid even while the name
-//! service is down.
+//! A host name is resolved only when the endpoint is used, so a configuration stays valid even
+//! while DNS is down.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -9,17 +9,17 @@ use std::str::FromStr;
 
 use crate::error::ConfigError;
 
-/// Maximum length of a host name in DNS.
+/// Maximum length of a DNS host name.
 const HOST_LEN_MAX: usize = 253;
-/// Maximum length of a part of a host name between two dots.
+/// Maximum length of a DNS label, which is the part of a host name between two dots.
 const LABEL_LEN_MAX: usize = 63;
 
-/// A reachable host and port.
+/// A host and port that other processes can connect to.
 ///
-/// - The port is not 0, and an IP address is neither unspecified nor multicast.
-/// - The text is normalized: host names in lower case, IP addresses as `std` prints them, and IPv4
-///   addresses in IPv6 form as IPv4. So equal endpoints have equal texts, except two names of the
-///   same host.
+/// - The port is not 0, and the host is not a wildcard or multicast address.
+/// - The text is normalized: host names are lowercased, IP addresses are in the form that `std`
+///   prints, and IPv4-mapped IPv6 addresses become IPv4. Two spellings of an endpoint therefore
+///   compare equal, although two different names for the same host don't.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
     text: String,
@@ -34,12 +34,12 @@ enum Host {
 }
 
 impl HostPort {
-    /// `host:port`.
+    /// Returns the endpoint as normalized `host:port` text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The name or the IP address, without brackets.
+    /// Returns the host name or IP address, without the brackets around an IPv6 address.
     pub fn host(&self) -> String {
         match &self.host {
             Host::Literal(address) => address.ip().to_string(),
@@ -47,8 +47,8 @@ impl HostPort {
         }
     }
 
-    /// Zone of a server at this endpoint, unless it names another one: its host. All loopback
-    /// addresses are `localhost`.
+    /// Returns the zone (failure domain) of a server at this endpoint if none is configured. That
+    /// is the host, or `localhost` for any loopback address.
     pub fn default_zone(&self) -> String {
         if self.ip().is_some_and(|ip| ip.is_loopback()) {
             "localhost".to_owned()
@@ -57,18 +57,18 @@ impl HostPort {
         }
     }
 
-    /// The same host with another port. `None` for port 0.
+    /// Returns the same host with a different port, or `None` if `port` is 0.
     pub fn with_port(&self, port: u16) -> Option<HostPort> {
         let (host, _) = self.text.rsplit_once(':')?;
         format!("{host}:{port}").parse().ok()
     }
 
-    /// The port, never 0.
+    /// Returns the port, which is never 0.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The IP address, if the host is not a name.
+    /// Returns the IP address, or `None` if the host is a name.
     pub fn ip(&self) -> Option<IpAddr> {
         match &self.host {
             Host::Literal(address) => Some(address.ip()),
@@ -76,8 +76,8 @@ impl HostPort {
         }
     }
 
-    /// Returns at least one socket address, in the order in which to try them. Asks the resolver if
-    /// the host is a name.
+    /// Returns the socket addresses to try, in order; there is always at least one. If the host is
+    /// a name, this queries the system's resolver.
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, ConfigError> {
         let name = match &self.host {
             Host::Literal(address) => return Ok(vec![*address]),
@@ -101,7 +101,7 @@ impl HostPort {
         let ip = address.ip().to_canonical();
         let address = match ip {
             IpAddr::V4(_) => SocketAddr::new(ip, address.port()),
-            IpAddr::V6(_) => address, // keeps the scope of a link-local address
+            IpAddr::V6(_) => address, // preserves a link-local address's scope ID
         };
         let text = address.to_string();
         if address.port() == 0 {
@@ -120,7 +120,7 @@ impl HostPort {
     fn of_name(text: &str) -> Result<Self, HostPortError> {
         let malformed = || HostPortError::Malformed { text: text.into() };
         let (name, port) = text.rsplit_once(':').ok_or_else(malformed)?;
-        // `parse` alone would accept a sign.
+        // Check the digits ourselves, because `parse` would accept a leading `+`.
         if !port.bytes().all(|b| b.is_ascii_digit()) {
             return Err(malformed());
         }
@@ -181,34 +181,34 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// Reason why a text is not an endpoint. The remedy is always to correct the text.
+/// Why a string is not a valid `host:port` endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HostPortError {
-    /// The text is not `host:port`.
+    /// The string doesn't have the form `host:port`.
     #[error("{text:?} is not host:port: write it like 10.0.0.7:7401, [fd00::7]:7401 or node7:7401")]
     Malformed {
-        /// The text.
+        /// The rejected input.
         text: String,
     },
-    /// Port 0 means "any port", so other processes could not find it.
+    /// The port is 0. That would bind to an arbitrary port, which other processes couldn't find.
     #[error("{text:?} has port 0: write a port from 1 to 65535")]
     PortZero {
-        /// The text.
+        /// The rejected input.
         text: String,
     },
-    /// `0.0.0.0`, `[::]` and multicast addresses do not identify a machine.
+    /// The host is `0.0.0.0`, `[::]` or a multicast address, none of which identifies one machine.
     #[error(
         "{text:?} is not the address of one machine: write one that the other machines can reach"
     )]
     Unreachable {
-        /// The text.
+        /// The rejected input.
         text: String,
     },
 }
 
-/// Whether the name consists of letters, digits, `-`, `_` and dots. A last part of digits is
-/// rejected, because the text is then an invalid IP address.
+/// Whether `name` is a valid host name: dot-separated labels of letters, digits, `-` and `_`. We
+/// reject an all-numeric last label, because the name is then really a malformed IP address.
 fn is_host_name(name: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_LEN_MAX).contains(&label.len())

@@ -1,5 +1,4 @@
-//! Errors of a configuration. The user must correct each of them, so they all have the same exit
-//! code, 78.
+//! Configuration errors. Only the user can fix them, so they all map to the same exit code, 78.
 
 use std::fmt;
 use std::io;
@@ -8,110 +7,113 @@ use std::path::PathBuf;
 use crate::origin::Origin;
 use crate::ownership::PassedFile;
 
-/// Reason why there is no configuration, or why it has no answer.
+/// An error from loading the configuration, or from looking something up in it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// No file was found.
+    /// No configuration file was found.
     #[error(
         "no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` installs \
          one, and --config names another",
         list(.looked), reasons(.passed)
     )]
     NotFound {
-        /// The searched paths, in order.
+        /// The paths that were searched, in order.
         looked: Vec<PathBuf>,
-        /// Those of them that the search has passed over.
+        /// The searched paths that were skipped as untrusted or inaccessible, with the reasons.
         passed: Vec<PassedFile>,
     },
-    /// The file exists and cannot be read.
+    /// The file exists but can't be read.
     #[error("{}: cannot be read: {source}", .path.display())]
     Unreadable {
-        /// Path of the file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: io::Error,
     },
-    /// The folder of `--base-dir` does not exist, or is not a folder.
+    /// The path given as `--base-dir` doesn't exist or isn't a folder.
     #[error(
         "the folder of --base-dir, {}, cannot be used: {source}; create it, or name another",
         .path.display()
     )]
     Data {
-        /// The path.
+        /// The path given as `--base-dir`.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: io::Error,
     },
-    /// The file is too long, so it is probably a device or a memory image.
+    /// The file is too large to be a configuration, so it is probably a device or a memory image.
     #[error(
         "{}: longer than {limit_bytes} bytes, so it is not an mcomp.cfg: name another with \
          --config",
         .path.display()
     )]
     TooLong {
-        /// Path of the file.
+        /// Path of the oversized file.
         path: PathBuf,
         /// Maximum length in bytes.
         limit_bytes: u64,
     },
-    /// Values are invalid. Has all problems in the order of the file.
+    /// Some values are invalid. Lists all problems, in the order in which they appear in the file.
     #[error("{}", problems(.0))]
     Invalid(Vec<ConfigProblem>),
-    /// There is no server with this id.
+    /// The configuration has no server with the requested ID.
     #[error("{} has no server {id}: its servers are 0 to {}", .path.display(), .n - 1)]
     NoSuchServer {
-        /// Path of the file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// The unknown id.
+        /// The requested server ID.
         id: u32,
         /// Number of servers in the file.
         n: u32,
     },
-    /// No server has an address of this machine.
+    /// We can't tell which server to run, because none of the configured addresses belongs to this
+    /// machine.
     #[error(
         "no server of {} has an address of this machine; it lists {}: pass --id, or correct the \
          addresses",
         .path.display(), .addresses.join(", ")
     )]
     NoneLocal {
-        /// Path of the file.
+        /// Path of the configuration file.
         path: PathBuf,
         /// Addresses of all servers.
         addresses: Vec<String>,
     },
-    /// Several servers have addresses of this machine.
+    /// We can't tell which server to run, because several of the configured addresses belong to
+    /// this machine.
     #[error(
         "servers {} of {} have addresses of this machine: pass --id",
         join(.ids), .path.display()
     )]
     SeveralLocal {
-        /// Path of the file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Ids of these servers.
+        /// The IDs of the servers on this machine.
         ids: Vec<u32>,
     },
-    /// A host name has no address.
+    /// A host name could not be resolved.
     #[error(
         "the host of {endpoint} cannot be resolved: {source}; correct it in mcomp.cfg or in the \
          name service"
     )]
     Unresolved {
-        /// `host:port`.
+        /// The `host:port` endpoint whose host could not be resolved.
         endpoint: String,
-        /// Error of the resolver.
+        /// The resolver's error.
         source: io::Error,
     },
 }
 
-/// An invalid or missing value. `Display` prints one line.
+/// An invalid or missing value. `Display` formats it as a single line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// Location of the value.
+    /// Where the value was set.
     pub place: SourceLocation,
-    /// Key such as `cluster.k`; empty if the file is not TOML.
+    /// The affected key, such as `cluster.k`. Empty if the problem isn't about one key, as with a
+    /// TOML syntax error.
     pub key: String,
-    /// Description of the problem, with the value and the remedy.
+    /// What is wrong with the value, and how to fix it.
     pub text: String,
 }
 
@@ -120,31 +122,31 @@ impl fmt::Display for ConfigProblem {
         let Self { place, key, text } = self;
         match key.as_str() {
             "" => write!(f, "{place}: {text}"),
-            // A quoted key in TOML may contain control characters.
+            // Escape the key, because a quoted TOML key can contain control characters.
             key => write!(f, "{place}: {}: {text}", key.escape_debug()),
         }
     }
 }
 
-/// Location of a value.
+/// Where a value was set, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SourceLocation {
-    /// In the file.
+    /// In the configuration file.
     File {
-        /// Path of the file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Line, counted from 1. `None` for a missing value.
+        /// The 1-based line number, or `None` if the value doesn't appear in the file.
         line: Option<usize>,
     },
-    /// In an environment variable.
+    /// In the environment variable with this name.
     Variable(String),
-    /// In a command line flag.
+    /// In a command-line flag.
     Flag,
 }
 
 impl SourceLocation {
-    /// Returns the location for an origin. A default is only invalid together with values of the
-    /// file, so the file is its location.
+    /// Returns the location to report for a value with this origin. A default can only be invalid
+    /// by conflicting with something in the file, so we point to the file.
     pub(crate) fn new(path: PathBuf, line: Option<usize>, origin: &Origin) -> Self {
         match origin {
             Origin::Default | Origin::File => Self::File { path, line },

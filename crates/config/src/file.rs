@@ -1,8 +1,8 @@
-//! Parser of the file: TOML with the line of each value. It reports unknown names, and does not
-//! check values.
+//! Parses the TOML file into raw values, and remembers each value's line number. It reports unknown
+//! keys and sections, but doesn't validate the values.
 //!
-//! A derived deserializer would stop at the first unknown name. This parser reports all of them
-//! together.
+//! We walk the TOML document by hand because a derived deserializer would stop at the first unknown
+//! key, and we want to report all of them at once.
 
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
@@ -14,11 +14,12 @@ use crate::raw::{RawConfig, RawEntry, RawServer};
 use crate::scalar::Scalar;
 use crate::suggest::nearest;
 
-/// Maximum number of characters of a line in an error message.
+/// Maximum number of characters of the offending line that we quote in a syntax error.
 const SHOWN_LEN_MAX: usize = 60;
 
 impl RawConfig {
-    /// Applies the values of the file. Fails if it is not TOML.
+    /// Parses `text` and applies its values on top of the defaults. Fails only if it isn't valid
+    /// TOML.
     pub(crate) fn apply_file(&mut self, text: &str) -> Result<(), ConfigProblem> {
         let lines = LineIndex::new(text);
         let table = DeTable::parse(text).map_err(|error| ConfigProblem {
@@ -120,7 +121,7 @@ impl RawEntry {
     }
 }
 
-/// Offsets of the first byte of each line.
+/// Converts byte offsets to line numbers, using the offset at which each line starts.
 struct LineIndex {
     starts: Vec<usize>,
 }
@@ -133,7 +134,7 @@ impl LineIndex {
         }
     }
 
-    /// Returns the line of a byte, counted from 1.
+    /// Returns the 1-based number of the line that contains the byte at `offset`.
     fn line(&self, offset: usize) -> usize {
         self.starts.partition_point(|start| *start <= offset)
     }
@@ -148,7 +149,8 @@ fn scalar(value: &DeValue<'_>) -> Scalar {
     }
 }
 
-/// Converts an integer. The TOML parser has checked its form, so only its size can be wrong.
+/// Converts a TOML integer, saturating on overflow. The TOML parser has already checked the syntax,
+/// so overflow is the only possible error.
 fn saturated(integer: &DeInteger<'_>) -> i128 {
     let max = if integer.as_str().starts_with('-') {
         i128::MIN
@@ -158,8 +160,8 @@ fn saturated(integer: &DeInteger<'_>) -> i128 {
     i128::from_str_radix(integer.as_str(), integer.radix()).unwrap_or(max)
 }
 
-/// Describes a syntax error with its line. Adds a hint if the line is `[server]`, which TOML
-/// forbids beside `[[server]]`.
+/// Formats a TOML syntax error and quotes the offending line. Adds a hint if that line is
+/// `[server]`, which TOML doesn't allow together with `[[server]]`.
 fn syntax(text: &str, error: &toml::de::Error) -> String {
     let message = error.message().lines().next().unwrap_or_default();
     let before = error.span().and_then(|span| text.get(..span.start));

@@ -1,4 +1,4 @@
-//! Detection of the server of this machine, if `--id` is missing. Several candidates are an error.
+//! Works out which of the configured servers belongs to this machine, for when `--id` isn't given.
 
 use std::net::SocketAddr;
 
@@ -6,8 +6,9 @@ use crate::config::{Config, ServerEntry};
 use crate::error::ConfigError;
 
 impl Config {
-    /// Returns the ids of the servers with addresses of this machine, in order. Names that cannot
-    /// be resolved do not count. `is_local` is `mcomp_net::is_local`, except in tests.
+    /// Returns the IDs of the servers whose address belongs to this machine, in ascending order.
+    /// Host names that can't be resolved are skipped. Outside of tests, pass `mcomp_net::is_local`
+    /// as `is_local`.
     pub fn server_ids_local(&self, is_local: impl Fn(SocketAddr) -> bool) -> Vec<u32> {
         let lives_here = |server: &ServerEntry| {
             server
@@ -22,7 +23,8 @@ impl Config {
             .collect()
     }
 
-    /// Returns the only server with an address of this machine.
+    /// Returns the ID of the server whose address belongs to this machine. Fails unless there is
+    /// exactly one.
     pub fn own_id(&self, is_local: impl Fn(SocketAddr) -> bool) -> Result<u32, ConfigError> {
         let ids = self.server_ids_local(is_local);
         let path = self.path().to_path_buf();

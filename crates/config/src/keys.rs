@@ -1,30 +1,31 @@
-//! Table of all keys with their defaults.
+//! The table of all configuration keys and their defaults, and the error messages for unknown keys
+//! and environment variables.
 //!
-//! `[[server]]` is not part of it: its entries have no defaults, and cannot be set by variables or
-//! flags, because they must be the same on all machines.
+//! The `[[server]]` keys are not in the table. They must be the same on all machines, so
+//! environment variables and flags can't set them.
 
 use crate::suggest::nearest;
 
-/// A key of `mcomp.cfg`.
+/// A key in `mcomp.cfg`, with its default.
 pub(crate) struct ConfigKey {
-    /// `section.name`.
+    /// The full name, in the form `section.name`.
     pub(crate) dotted: &'static str,
     pub(crate) default: Fallback,
 }
 
-/// Value of a key that is not set.
+/// What happens if a key isn't set.
 pub(crate) enum Fallback {
-    /// The key is required.
+    /// Omitting the key is an error.
     Required,
-    /// The key is optional.
+    /// The key is optional and has no default.
     Absent,
-    /// The default, which is checked like any other value.
+    /// The key defaults to this text, which is validated like any other value.
     Text(&'static str),
 }
 
 use Fallback::{Absent, Required, Text};
 
-/// All keys, in the order of `mcomp config show`.
+/// All keys, in the order that `mcomp config show` prints them.
 pub(crate) const KEYS: [ConfigKey; 48] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
@@ -89,7 +90,7 @@ impl ConfigKey {
         self.split().1
     }
 
-    /// Environment variable for this key.
+    /// Returns the environment variable that overrides this key, such as `MCOMP_SNAPSHOT_EVERY`.
     pub(crate) fn variable(&self) -> String {
         format!("MCOMP_{}", self.dotted.replace('.', "_").to_uppercase())
     }
@@ -101,8 +102,8 @@ impl ConfigKey {
     }
 }
 
-/// Keys of the files that a bundle contains: the secret, the authority, the certificate and its
-/// key.
+/// The keys that name credential files: the secret, the CA certificate, the machine's certificate
+/// and its private key. A bundle embeds these files in the configuration itself.
 pub const CREDENTIAL_KEYS: [&str; 4] = [
     "security.secret_file",
     "security.tls_ca",
@@ -110,10 +111,10 @@ pub const CREDENTIAL_KEYS: [&str; 4] = [
     "security.tls_key",
 ];
 
-/// Keys of a `[[server]]` entry.
+/// The keys that a `[[server]]` entry accepts.
 pub(crate) const SERVER_KEYS: [&str; 5] = ["address", "snapshot", "http", "snapshot_http", "zone"];
 
-/// Names of the sections, in order.
+/// Returns the names of all sections except `[[server]]`, in table order.
 pub(crate) fn sections() -> Vec<&'static str> {
     let mut sections: Vec<&str> = KEYS.iter().map(ConfigKey::section).collect();
     sections.dedup();
@@ -125,8 +126,8 @@ pub(crate) fn find(section: &str, name: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(is_it)
 }
 
-/// Error message for an unknown key. Suggests a similar key of the section, or the same key of
-/// another section.
+/// Returns the error message for an unknown key. It suggests a similarly spelled key in this
+/// section, or another section that has the key.
 pub(crate) fn unknown_key(section: &str, name: &str) -> String {
     let siblings = || KEYS.iter().filter(|key| key.section() == section);
     let elsewhere = || KEYS.iter().find(|key| key.name() == name);
@@ -140,7 +141,7 @@ pub(crate) fn unknown_key(section: &str, name: &str) -> String {
     }
 }
 
-/// Error message for an unknown section.
+/// Returns the error message for an unknown section, with a suggestion if possible.
 pub(crate) fn unknown_section(name: &str) -> String {
     let known = sections();
     if let Some(section) = nearest(name, known.iter().copied()) {
@@ -161,7 +162,7 @@ pub(crate) fn unknown_section(name: &str) -> String {
     )
 }
 
-/// Other variables of mcomp.
+/// Environment variables that mcomp uses for purposes other than overriding a key.
 const OTHER_VARIABLES: [&str; 7] = [
     "MCOMP_CONFIG",
     "MCOMP_FENCE",
@@ -171,7 +172,7 @@ const OTHER_VARIABLES: [&str; 7] = [
     "MCOMP_PROGRAM",
     "MCOMP_SEEDS",
 ];
-/// Prefixes of variables for `mcomp run` and for tests.
+/// Prefixes of the environment variables that `mcomp run` and the tests use internally.
 const FOREIGN: [&str; 4] = [
     "MCOMP_RUN_",
     "MCOMP_TEST_",
@@ -182,10 +183,10 @@ const FOREIGN: [&str; 4] = [
 /// Why an environment variable that looks like one of ours sets no key.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VariableError {
-    /// The name has no known section, but resembles this variable.
+    /// The name doesn't start with a known section, but is similar to the variable given here.
     #[error("sets nothing; did you mean {0}?")]
     Misspelled(String),
-    /// The name has a known section, and resembles this variable.
+    /// The name starts with a known section, and is similar to the variable given here.
     #[error("sets no key; did you mean {0}?")]
     MisspelledKey(String),
     #[error("sets no key; [[server]] can be set only in the file: unset it")]
@@ -194,10 +195,10 @@ pub(crate) enum VariableError {
     UnknownKey,
 }
 
-/// Returns the key that an environment variable sets, or an error if the name seems
-/// misspelled.
+/// Returns the key that an environment variable overrides, or an error if the name looks like a
+/// misspelling of one of our variables.
 ///
-/// Other variables are ignored, because other programs may use them.
+/// Returns `None` for all other variables, since they might belong to other programs.
 pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, VariableError>> {
     let rest = name.strip_prefix("MCOMP_")?;
     if OTHER_VARIABLES.contains(&name)
@@ -212,7 +213,7 @@ pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, Varia
         let after = rest.strip_prefix(section.to_uppercase().as_str());
         after.is_some_and(|after| after.starts_with('_'))
     };
-    // A single word probably belongs to another program.
+    // A bare key or section name, such as `MCOMP_DIR`, probably belongs to another program.
     let is_word = |word: &str| word.eq_ignore_ascii_case(rest);
     let mut sections = sections();
     sections.push("server");
@@ -226,7 +227,8 @@ pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, Varia
     Some(Err(VariableError::Misspelled(meant)))
 }
 
-/// Returns a variable with a similar name.
+/// Returns the known variable whose name is most similar to `MCOMP_` followed by `rest`, if any is
+/// close.
 fn misspelled(rest: &str) -> Option<String> {
     let variables: Vec<String> = KEYS
         .iter()

@@ -1,16 +1,20 @@
-//! The configuration file `mcomp.cfg`. It is the same on every machine.
+//! Finds, parses and validates `mcomp.cfg`, the configuration file that all machines of a cluster
+//! share.
 //!
-//! A value can come from a flag, an environment variable, the file, or a default, in this order.
-//! All values are then checked together. A [`Config`] exists only if all checks have passed, so its
-//! users need no further checks.
+//! Each value comes from a command-line flag, an environment variable, the file or a default, in
+//! that order of precedence. All values are then validated together. Loading returns a [`Config`]
+//! only if every check passes, so the code that uses it needs no further validation.
 //!
-//! Promises:
-//! - All problems are reported together, each with its file and line, the value, and a remedy.
-//! - Each value has its [`Origin`], which `mcomp config show` prints.
-//! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks
-//!   the resolver, and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
+//! - All problems are reported at once, each with its file and line, the offending value, and how
+//!   to fix it.
+//! - Each value remembers its [`Origin`], which `mcomp config show` prints.
+//! - Access to the system is confined to a few functions. Only [`Config::load`] reads files, only
+//!   [`HostPort::resolve`] queries DNS, and the environment is captured up front by
+//!   [`Search::of_process`] or [`Overrides::of_process`].
 //!
-//! Leaves out secrets. They are in files of their own, or in the comments of a bundle.
+//! This crate never handles secrets, only their paths. Secrets are stored in separate files, or
+//! embedded in the comments of a *bundle*, which is an mcomp.cfg that carries one machine's
+//! credentials.
 
 mod check;
 mod config;

@@ -1,4 +1,5 @@
-//! The steps from a [`Search`] to a [`Config`]: the file is found, read, parsed and checked.
+//! Loads a [`Config`]: finds the file that a [`Search`] describes, then reads, parses and validates
+//! it.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,11 +14,11 @@ use crate::ownership::{PassReason, PassedFile, check_file, check_owner};
 use crate::raw::{RawConfig, misspelled_variables};
 use crate::search::{Overrides, SYSTEM_FILE, Search};
 
-/// Maximum length of the file: enough for hundreds of servers with many comments.
+/// Maximum size of the file, which is enough for hundreds of servers with plenty of comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 impl Config {
-    /// Finds, reads and checks the file.
+    /// Finds, reads and validates the configuration file.
     pub fn load(search: &Search) -> Result<Self, ConfigError> {
         if let Some(base_dir) = &search.overrides.base_dir {
             check_folder(base_dir)?;
@@ -47,7 +48,8 @@ impl Config {
                 Err(error) => return Err(unreadable(path, error)),
             }
         }
-        // The variable with the path may be misspelled.
+        // Maybe we found no file because the user misspelled `MCOMP_CONFIG`. If so, report that
+        // instead.
         let problems = misspelled_variables(&search.overrides);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
@@ -55,10 +57,10 @@ impl Config {
         Err(ConfigError::NotFound { looked, passed })
     }
 
-    /// Checks `text`, the contents of the file at `path`, with `overrides` applied.
+    /// Parses and validates `text` with `overrides` applied.
     ///
-    /// Reads no file. `path` is used in messages, and relative paths in the file begin in its
-    /// folder.
+    /// This doesn't read any file. `path` is where the text came from: it appears in error
+    /// messages, and relative paths are resolved against its folder.
     pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
         let own_folder = folder(path, None)?;
         let folder = folder(path, overrides.base_dir.as_deref())?;
@@ -71,7 +73,8 @@ impl Config {
     }
 }
 
-/// Opens a file that the user has not named, or returns the reason to pass it over.
+/// Opens a file in one of the default search locations. The user didn't name this file, so we first
+/// check that no other user controls it. The inner `Err` says why it must be skipped.
 fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
     let entry = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -85,7 +88,7 @@ fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
     if let Err(reason) = check_owner(&entry) {
         return Ok(Err(reason));
     }
-    // A link may lead to the pipe of another user, which must not block this call.
+    // Open without blocking, because the path could be a symlink to another user's FIFO.
     let file = File::from(rustix::fs::open(
         path,
         OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
@@ -106,7 +109,8 @@ fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
     Ok(file.parent().unwrap_or(&file).to_path_buf())
 }
 
-/// A given folder must exist. Otherwise a typing error would look like a folder without snapshots.
+/// Checks that the `--base-dir` folder exists. Otherwise, a typo would look like a cluster without
+/// any snapshots.
 fn check_folder(path: &Path) -> Result<(), ConfigError> {
     let source = match path.metadata() {
         Ok(metadata) if metadata.is_dir() => return Ok(()),

@@ -1,17 +1,17 @@
-//! Origins of values, and the list of effective values.
+//! The effective configuration values and where they came from, as `mcomp config show` prints them.
 
 use std::fmt;
 
-/// Origin of a value. Later origins of this list have precedence.
+/// Where a value came from. Later variants take precedence over earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// Default value.
+    /// The built-in default.
     Default,
-    /// `mcomp.cfg`.
+    /// The configuration file.
     File,
-    /// An environment variable.
+    /// The environment variable with this name.
     Variable(String),
-    /// A command line flag.
+    /// A command-line flag.
     Flag,
 }
 
@@ -26,29 +26,29 @@ impl fmt::Display for Origin {
     }
 }
 
-/// An effective value for display.
+/// The value that is in effect for a key after all overrides, in a form for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EffectiveValue {
-    /// Key such as `cluster.k` or `server.0.address`.
+    /// The key, such as `cluster.k` or `server.0.address`.
     pub key: String,
-    /// The value.
+    /// The validated value.
     pub value: Value,
-    /// Its origin.
+    /// Where the value came from.
     pub origin: Origin,
 }
 
-/// A checked value for tables and JSON. `Display` prints it as in a table.
+/// A validated value, for output in a table or as JSON. `Display` produces the table form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Text, also for endpoints, paths and durations.
+    /// A string. Endpoints, paths and durations are also shown as strings.
     String(String),
-    /// A number.
+    /// An integer.
     Integer(i64),
-    /// Number of bytes: a number in JSON, with a unit in tables.
+    /// A size in bytes. JSON shows the plain number, while tables add a unit.
     Size(u64),
     /// A boolean.
     Boolean(bool),
-    /// A missing optional value.
+    /// An optional key that isn't set.
     Null,
 }
 

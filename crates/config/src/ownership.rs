@@ -1,11 +1,13 @@
-//! The rule for a file that the search finds by itself: no other user may control it.
+//! Decides whether to trust a configuration file that we found by searching: no other user must be
+//! able to control it.
 //!
-//! mcomp.cfg names the servers that get the data, and the folders that are written and purged. Any
-//! user can put such a file into /tmp. So a file in the working folder must belong to this user or
-//! to root, and so must a link to it.
+//! mcomp.cfg determines which servers receive the data, and which folders get written to and
+//! purged. Any user can plant such a file in a shared working directory like /tmp. So the file, and
+//! any symlink to it, must be owned by the current user or by root, and must not be writable by
+//! others.
 //!
-//! Leaves out the files of `--config` and `$MCOMP_CONFIG`, and that in /etc/mcomp, which the user
-//! or root has chosen.
+//! We don't check a file named by `--config` or `$MCOMP_CONFIG`, or the one in /etc/mcomp, because
+//! the user or root chose it deliberately.
 
 use std::fmt;
 use std::fs::Metadata;
@@ -16,28 +18,29 @@ use rustix::process::{getegid, geteuid};
 
 const ROOT: u32 = 0;
 
-/// A path that the search has passed over.
+/// A possible configuration file that the search skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PassedFile {
-    /// The path.
+    /// The skipped path.
     pub path: PathBuf,
-    /// The reason.
+    /// Why it was skipped.
     pub reason: PassReason,
 }
 
-/// Reason why the search does not use a path.
+/// Why the search skipped a possible configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PassReason {
-    /// This user may not enter the folder.
+    /// The current user has no permission to enter the file's folder.
     #[error("this user may not enter its folder")]
     ClosedFolder,
-    /// The file, or the link to it, belongs to this other user.
+    /// The file or its symlink is owned by another user, with this UID.
     #[error("it belongs to user {0}: name it with --config or $MCOMP_CONFIG if you trust it")]
     Foreign(u32),
-    /// Other users may write to the file, which has this mode.
+    /// Other users can write to the file. The value is its permission bits.
     #[error("it has mode {0:04o}, so other users can change it: run `chmod go-w` on it")]
     Writable(u32),
-    /// The file has a second name, and other users may write to the folder.
+    /// The file has several hard links, and other users can write to its folder, so one of them
+    /// could have linked it there.
     #[error(
         "another user may have created it as a hard link: name it with --config or $MCOMP_CONFIG \
          if you trust it"
@@ -56,7 +59,7 @@ impl fmt::Display for PassedFile {
     }
 }
 
-/// Checks the owner of a file or link.
+/// Checks that a file or symlink is owned by a user that we trust.
 pub(crate) fn check_owner(entry: &Metadata) -> Result<(), PassReason> {
     if is_trusted(entry.uid()) {
         Ok(())
@@ -65,7 +68,7 @@ pub(crate) fn check_owner(entry: &Metadata) -> Result<(), PassReason> {
     }
 }
 
-/// Checks the open file that was found at `path`.
+/// Checks that no other user can modify the opened file, or could have hard-linked it to `path`.
 pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), PassReason> {
     check_owner(file)?;
     if is_writable_for_others(file) {
@@ -79,7 +82,8 @@ pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), PassReason>
     Ok(())
 }
 
-/// Under sudo, root also trusts the user that has called it.
+/// Whether we trust files owned by this UID: root, the current user, and under sudo also the user
+/// who invoked it.
 fn is_trusted(user: u32) -> bool {
     if user == ROOT || user == geteuid().as_raw() {
         return true;
@@ -87,8 +91,9 @@ fn is_trusted(user: u32) -> bool {
     geteuid().is_root() && std::env::var("SUDO_UID").is_ok_and(|caller| caller.parse() == Ok(user))
 }
 
-/// The primary group does not count. Many systems give each user a group of its own, and the
-/// umask 002.
+/// Whether other users can write to the file or folder. Group write permission doesn't count if the
+/// group is root's or our own primary group, because many systems give each user a private group
+/// and a umask of 002.
 fn is_writable_for_others(entry: &Metadata) -> bool {
     let is_own_group = entry.gid() == ROOT || entry.gid() == getegid().as_raw();
     let others = if is_own_group { 0o002 } else { 0o022 };

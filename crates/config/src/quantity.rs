@@ -1,9 +1,9 @@
-//! Errors of sizes, addresses and durations. Each message contains the text, and an example of a
-//! valid one.
+//! Errors from parsing sizes, addresses and durations. Each message quotes the input and says what
+//! a valid value looks like.
 
 use std::fmt;
 
-/// Expected kind of a text.
+/// The kind of value that a string was expected to contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quantity {
     /// A size, such as `64MiB`.
@@ -49,54 +49,54 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// Reason why a text is not a valid quantity. The remedy is always to correct the text.
+/// Why a string is not a valid size, address or duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QuantityError {
-    /// The text does not begin with a valid number.
+    /// The input doesn't start with a valid number.
     #[error("{text:?} is not {quantity}: {}", .quantity.form())]
     Malformed {
-        /// The expected kind.
+        /// The kind of value that was expected.
         quantity: Quantity,
-        /// The text.
+        /// The rejected input.
         text: String,
     },
-    /// A size has decimals, and only whole units are accepted.
+    /// A size has a fractional part, but sizes must be whole numbers.
     #[error("{text:?} has a fraction: write a whole number of a smaller unit, such as 1536K")]
     Fraction {
-        /// The text.
+        /// The rejected input.
         text: String,
     },
     /// The unit is unknown.
     #[error("{text:?} ends in {unit:?}, which is not a unit of {quantity}: {}", .quantity.units())]
     Unit {
-        /// The expected kind.
+        /// The kind of value that was expected.
         quantity: Quantity,
-        /// The text.
+        /// The rejected input.
         text: String,
-        /// The part after the number.
+        /// The unrecognized text after the number.
         unit: String,
     },
     /// The unit is missing.
     #[error("{text:?} has no unit: {}", .quantity.units())]
     NoUnit {
-        /// The expected kind.
+        /// The kind of value that was expected.
         quantity: Quantity,
-        /// The text.
+        /// The rejected input.
         text: String,
     },
-    /// The number is too large.
+    /// The value doesn't fit in 64 bits.
     #[error("{text:?} is too large for {quantity}: {}", .quantity.limit())]
     TooLarge {
-        /// The expected kind.
+        /// The kind of value that was expected.
         quantity: Quantity,
-        /// The text.
+        /// The rejected input.
         text: String,
     },
     /// The duration is not a whole number of nanoseconds.
     #[error("{text:?} is finer than a nanosecond: write fewer decimals")]
     TooFine {
-        /// The text.
+        /// The rejected input.
         text: String,
     },
 }

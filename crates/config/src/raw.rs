@@ -1,5 +1,5 @@
-//! The unchecked configuration: the effective value of each key, with its origin. Only names are
-//! checked.
+//! Merges defaults, the file, environment variables and flags into one raw value per key. Unknown
+//! keys are reported here, but the values aren't validated yet.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -11,35 +11,36 @@ use crate::origin::Origin;
 use crate::scalar::Scalar;
 use crate::search::Overrides;
 
-/// Start of a bundle. `mcomp_net::bundle` has its format.
+/// How a bundle starts. A bundle is a configuration file with embedded credentials;
+/// `mcomp_net::bundle` defines the format.
 const BUNDLE_HEAD: &str = "# mcomp bundle 1:";
 
-/// Unchecked values.
+/// The merged configuration values, before validation.
 ///
-/// - `entries` has all keys with a value, by their names in [`KEYS`].
-/// - `servers` has the order of the file.
-/// - `problems` has all problems. With one of them, there is no configuration.
+/// - `entries` holds every key that has a value, under its name in [`KEYS`].
+/// - `servers` holds the `[[server]]` entries in file order.
+/// - `problems` collects all errors found so far. Loading fails unless it stays empty.
 #[derive(Default)]
 pub(crate) struct RawConfig {
     pub(crate) path: PathBuf,
     pub(crate) entries: BTreeMap<&'static str, RawEntry>,
     pub(crate) servers: Vec<RawServer>,
     pub(crate) problems: Vec<ConfigProblem>,
-    /// Values of the file itself, also those that are overridden.
+    /// The values as written in the file, even those that a variable or flag overrides.
     pub(crate) typed: BTreeMap<&'static str, Scalar>,
     pub(crate) is_bundle: bool,
 }
 
-/// A value with its origin.
+/// An unvalidated value, and where it came from.
 #[derive(Clone, Debug)]
 pub(crate) struct RawEntry {
     pub(crate) value: Scalar,
     pub(crate) origin: Origin,
-    /// Line in the file, counted from 1.
+    /// The 1-based line number, if the value came from the file.
     pub(crate) line: Option<usize>,
 }
 
-/// An unchecked `[[server]]` entry.
+/// An unvalidated `[[server]]` entry.
 #[derive(Default)]
 pub(crate) struct RawServer {
     pub(crate) line: Option<usize>,
@@ -51,8 +52,8 @@ pub(crate) struct RawServer {
 }
 
 impl RawConfig {
-    /// Collects all values. Flags have precedence over variables, variables over the file, and the
-    /// file over defaults. Fails if `text` is not TOML.
+    /// Merges all sources of values. Flags override environment variables, which override the file,
+    /// which overrides the defaults. Fails if `text` isn't valid TOML.
     pub(crate) fn new(
         text: &str,
         path: &Path,
@@ -73,13 +74,13 @@ impl RawConfig {
         Ok(raw)
     }
 
-    /// Adds a problem of a value.
+    /// Records a problem with a value, located wherever that value was set.
     pub(crate) fn reject(&mut self, key: &str, entry: &RawEntry, text: impl Into<String>) {
         let place = SourceLocation::new(self.path.clone(), entry.line, &entry.origin);
         self.reject_at(place, key, text);
     }
 
-    /// Adds a problem of the file, with its line if there is one.
+    /// Records a problem located in the file, at `line` if that is known.
     pub(crate) fn reject_in_file(
         &mut self,
         line: Option<usize>,
@@ -106,7 +107,8 @@ impl RawConfig {
         }
     }
 
-    /// Makes the file its own secret and its own TLS files, whatever its name is by now.
+    /// Points the secret and TLS keys at the configuration file itself, since a bundle embeds those
+    /// credentials. We use the file's current name, so a renamed bundle still works.
     fn apply_bundle(&mut self) {
         let name = self
             .path
@@ -164,7 +166,7 @@ impl RawConfig {
     }
 }
 
-/// Returns the problems of misspelled variables.
+/// Returns a problem for each environment variable that looks like a misspelling of one of ours.
 pub(crate) fn misspelled_variables(overrides: &Overrides) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     for (name, value) in &overrides.environment {

@@ -1,25 +1,27 @@
-//! The part of a changed mcomp.cfg that a running process can take over.
+//! Reloads the configuration in a running process, and separates the changes that can take effect
+//! from those that need a restart.
 
 use crate::config::Config;
 use crate::origin::EffectiveValue;
 
-/// Prefixes of the keys that describe the cluster, or the place of its state. A process keeps their
-/// first values.
+/// Prefixes of the keys that a reload can't change, because they define the cluster's layout or
+/// where its state is stored.
 const FIXED: [&str; 4] = ["cluster.", "server.", "snapshot.master", "metadata.dir"];
 
-/// Result of [`Config::reloaded`].
+/// The result of [`Config::reloaded`].
 #[derive(Clone, Debug)]
 pub struct Reloaded {
-    /// The configuration with which the process continues.
+    /// The configuration that the process should use from now on.
     pub config: Config,
-    /// Keys that have a new value in `config`.
+    /// The keys whose new values have taken effect in `config`.
     pub changed: Vec<String>,
-    /// Keys that have a new value in the file, and their old one in `config`.
+    /// The keys that changed in the file, but keep their old values until the process restarts.
     pub needs_restart: Vec<String>,
 }
 
 impl Config {
-    /// Takes over all values of `later` that can change while a process runs.
+    /// Applies `later`, a newer version of this configuration, except for the keys that can't
+    /// change while a process is running.
     #[must_use]
     pub fn reloaded(&self, mut later: Config) -> Reloaded {
         let is_fixed = |key: &str| FIXED.iter().any(|prefix| key.starts_with(prefix));

@@ -1,5 +1,5 @@
-//! An unchecked value, and its conversion to a number, word, size or duration. An error message
-//! contains the value and a remedy.
+//! Unvalidated configuration values, and their conversion to numbers, strings, sizes and durations.
+//! Conversion errors quote the value and say how to fix it.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -11,18 +11,20 @@ use crate::quantity::QuantityError;
 use crate::size::{BLOCK_BYTES, format_size, parse_size};
 use crate::store::StoreEndpointError;
 
-/// An unchecked value.
+/// A configuration value before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Scalar {
-    /// Text of a default, a variable or a flag.
+    /// Text from a default, an environment variable or a flag. Unlike a TOML string, it can also be
+    /// parsed as a number or a boolean.
     Untyped(String),
     /// A TOML string.
     Text(String),
-    /// A TOML integer. Too large ones are saturated, because no key accepts them.
+    /// A TOML integer. Overflowing values are saturated, which is harmless because no key accepts
+    /// numbers that large.
     Integer(i128),
     /// A TOML boolean.
     Boolean(bool),
-    /// Another TOML type, which no key accepts.
+    /// Any other TOML type, identified by its name. No key accepts these.
     Other(&'static str),
 }
 
@@ -70,7 +72,7 @@ pub(crate) enum ValueError {
     QuotedBoolean(Scalar),
     #[error("{0} is neither true nor false")]
     NotBoolean(Scalar),
-    /// The value is not what the key expects. `expected` completes "... is not".
+    /// The value is not what the key expects. The message reads "`value` is not `expected`".
     #[error("{value} is not {expected}")]
     Unexpected {
         value: Scalar,
@@ -83,7 +85,7 @@ pub(crate) enum ValueError {
          letter or digit first"
     )]
     ClusterName { value: Scalar, max_len: usize },
-    /// Does not quote the value, which might contain a password.
+    /// An invalid backup URL. The message doesn't quote it, because it might contain a password.
     #[error("is not a folder or \"s3://BUCKET/PREFIX\" without credentials")]
     BackupUrl,
     #[error("{0} is the same as snapshot.dir: name a folder on another disk")]
@@ -101,7 +103,8 @@ pub(crate) enum ValueError {
     StoreEndpoint(#[from] StoreEndpointError),
 }
 
-/// Formats the multiples of the block size next to `bytes`, such as "60 KiB or 64 KiB".
+/// Formats the nearest multiples of the block size below and above `bytes`, such as "60 KiB or 64
+/// KiB".
 fn nearest_multiples(bytes: u64) -> String {
     let below = bytes / BLOCK_BYTES * BLOCK_BYTES;
     let mut multiples = Vec::new();
@@ -130,7 +133,7 @@ impl Scalar {
         }
     }
 
-    /// Returns the text as a path: it is not empty and has no NUL byte.
+    /// Returns the value as a path, which must be non-empty and contain no NUL bytes.
     pub(crate) fn path(&self) -> Result<&str, ValueError> {
         let text = self.text()?;
         if text.is_empty() || text.contains('\0') {
@@ -164,7 +167,7 @@ impl Scalar {
         }
     }
 
-    /// Like [`Scalar::integer`]; `off` is `None`.
+    /// Like [`Scalar::integer`], but also accepts `"off"`, for which it returns `None`.
     pub(crate) fn integer_or_off(
         &self,
         range: RangeInclusive<i64>,
@@ -214,7 +217,7 @@ impl Scalar {
         Ok(duration)
     }
 
-    /// Like [`Scalar::duration`]; `off` is `None`.
+    /// Like [`Scalar::duration`], but also accepts `"off"`, for which it returns `None`.
     pub(crate) fn duration_or_off(
         &self,
         range: RangeInclusive<Duration>,

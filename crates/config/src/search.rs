@@ -1,29 +1,34 @@
-//! Search for the file, and the values that override it. The first file that exists, and that no
-//! other user controls, is used. If a given file is missing, this is an error.
+//! Describes where to look for the configuration file, and which values override it.
+//!
+//! We use the first file in the search path that exists and that no other user controls. If the
+//! user names a file explicitly, it must exist.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Variable with the path of the file.
+/// The environment variable that holds the configuration file's path.
 const CONFIG_VARIABLE: &str = "MCOMP_CONFIG";
 
-/// The file of an installation.
+/// The path of the system-wide configuration file.
 pub const SYSTEM_FILE: &str = "/etc/mcomp/mcomp.cfg";
 
-/// Values that override the file, and the folder of its relative paths.
+/// The environment variables and command-line flags that take precedence over the configuration
+/// file.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
-    /// Environment variables, from `std::env::vars_os`. An empty one counts as unset. Variables of
-    /// other programs are ignored.
+    /// The environment, as returned by `std::env::vars_os`. Empty variables count as unset, and
+    /// unrelated ones are ignored.
     pub environment: Vec<(OsString, OsString)>,
-    /// Keys and values, such as `("client.timeout", "3s")`. The last value of a key is used.
+    /// Key-value pairs from the command line, such as `("client.timeout", "3s")`. If a key is
+    /// repeated, the last value wins.
     pub flags: Vec<(String, String)>,
-    /// The folder of `--base-dir`, instead of that of the file.
+    /// The `--base-dir` flag. If set, relative data paths are resolved against this folder instead
+    /// of the one that contains the file.
     pub base_dir: Option<PathBuf>,
 }
 
 impl Overrides {
-    /// The environment of this process, without flags.
+    /// Captures this process's environment variables, with no flags set.
     pub fn of_process() -> Self {
         Self {
             environment: std::env::vars_os().collect(),
@@ -32,22 +37,23 @@ impl Overrides {
     }
 }
 
-/// Paths to search for the file.
+/// Where to look for the configuration file.
 #[derive(Clone, Debug)]
 pub struct Search {
-    /// The file of `--config`. If it is given, no other path is tried.
+    /// The path given with `--config`. If it is set, no other path is tried.
     pub explicit: Option<PathBuf>,
-    /// Paths that are tried in order, if neither `--config` nor `$MCOMP_CONFIG` is given.
+    /// The paths to try, in order, if neither `--config` nor `$MCOMP_CONFIG` is set.
     pub places: Vec<PathBuf>,
     /// Values that override the file.
     pub overrides: Overrides,
 }
 
 impl Search {
-    /// The normal search: `explicit`, `$MCOMP_CONFIG`, `./mcomp.cfg`, [`Search::user_file`],
-    /// [`SYSTEM_FILE`].
+    /// Returns the standard search order: `explicit`, `$MCOMP_CONFIG`, `./mcomp.cfg`,
+    /// [`Search::user_file`], and finally [`SYSTEM_FILE`].
     pub fn of_process(explicit: Option<PathBuf>) -> Self {
-        // Most users have no such file, and errors should not list it for them.
+        // Include the per-user file only if it exists. Most users don't have one, and it would just
+        // clutter their "not found" error.
         let of_user = Self::user_file().filter(|file| file.symlink_metadata().is_ok());
         let places = [Some("mcomp.cfg".into()), of_user, Some(SYSTEM_FILE.into())];
         Self {
@@ -57,8 +63,8 @@ impl Search {
         }
     }
 
-    /// The file that `mcomp join` writes without root: `mcomp/mcomp.cfg` in `$XDG_CONFIG_HOME`, or
-    /// else in `~/.config`.
+    /// Returns the path of the per-user file, which `mcomp join` writes when it isn't run as root.
+    /// It is `mcomp/mcomp.cfg` in `$XDG_CONFIG_HOME`, or else in `~/.config`.
     pub fn user_file() -> Option<PathBuf> {
         let folder = |variable| {
             std::env::var_os(variable)
@@ -70,7 +76,7 @@ impl Search {
         Some(configs.join("mcomp/mcomp.cfg"))
     }
 
-    /// The file that the user has named, if any.
+    /// Returns the file that the user named with `--config` or `$MCOMP_CONFIG`, if any.
     pub(crate) fn named(&self) -> Option<PathBuf> {
         self.explicit.clone().or_else(|| self.named_by_variable())
     }

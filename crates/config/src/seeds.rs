@@ -1,9 +1,10 @@
-//! Seeds: addresses of servers that replace mcomp.cfg for a client.
+//! Configures a client from *seeds*, which are server addresses given in place of an mcomp.cfg.
 //!
-//! A seed tells the name, the sizes and the servers of its cluster. All other keys have their
-//! defaults, or the values of their variables. So the secret and the certificates stay local.
+//! A seed server reports its cluster's name, memory size, replica count and server list. All other
+//! keys come from defaults, environment variables or an explicit `--config` file, so a seed never
+//! influences which secret or certificates we use.
 //!
-//! Leaves out asking the seeds, which the client library does.
+//! This module only prepares the configuration. The client library contacts the seeds.
 
 use std::path::Path;
 
@@ -14,17 +15,17 @@ use crate::error::{ConfigError, ConfigProblem, SourceLocation};
 use crate::search::Search;
 use crate::size::BLOCK_BYTES;
 
-/// Variable with seeds, separated by commas.
+/// The environment variable that holds a comma-separated list of seed server addresses.
 pub const SEEDS_VARIABLE: &str = "MCOMP_SEEDS";
 
-/// Parses addresses that are separated by commas.
+/// Parses a comma-separated list of `host:port` addresses.
 pub fn parse_seeds(text: &str) -> Result<Vec<HostPort>, HostPortError> {
     text.split(',').map(|seed| seed.trim().parse()).collect()
 }
 
 impl Search {
-    /// The seeds of a client: the given ones, or else those of `$MCOMP_SEEDS`, unless `--config`
-    /// names a file.
+    /// Returns the seed addresses that a client should contact. If `given` is empty and no
+    /// `--config` file was named, they come from `$MCOMP_SEEDS`.
     pub fn seeds(&self, given: Vec<HostPort>) -> Result<Vec<HostPort>, ConfigError> {
         if given.is_empty() && self.explicit.is_none() {
             seeds_of_variable(self)
@@ -35,10 +36,11 @@ impl Search {
 }
 
 impl Config {
-    /// The configuration of a client. Its cluster is that of the first of these: `seeds`, the file
-    /// of `--config`, `$MCOMP_SEEDS`, and the file that the search finds.
+    /// Loads a client's configuration. The cluster is determined by the first of these that is
+    /// available: `seeds`, the `--config` file, `$MCOMP_SEEDS`, or the file that the search finds.
     ///
-    /// If the result has [seeds](Config::seeds), `mcomp_client::ask_seeds` must complete it.
+    /// If the result has [seeds](Config::seeds), it is incomplete until `mcomp_client::ask_seeds`
+    /// has fetched the cluster's layout from one of them.
     pub fn of_client(seeds: Vec<HostPort>, search: &Search) -> Result<Config, ConfigError> {
         let seeds = search.seeds(seeds)?;
         if seeds.is_empty() {
@@ -48,7 +50,8 @@ impl Config {
         }
     }
 
-    /// The local settings for a cluster that is yet unknown. Only the file of `--config` is read.
+    /// Builds a provisional configuration with just the local settings, to use until a seed server
+    /// has described the cluster. We read a file only if `--config` names one.
     fn of_seeds(seeds: Vec<HostPort>, search: &Search) -> Result<Config, ConfigError> {
         let first = &seeds[0];
         let text = format!(
@@ -62,12 +65,14 @@ impl Config {
         Ok(Config { seeds, ..config })
     }
 
-    /// The seeds that replace the servers of a file. Empty if there are none.
+    /// The seed addresses to contact instead of the servers in the file. Empty if no seeds were
+    /// given.
     pub fn seeds(&self) -> &[HostPort] {
         &self.seeds
     }
 
-    /// The same with the values that a seed has sent. `None` if they are impossible.
+    /// Fills in the cluster name, memory per server and replica count that a seed server reported.
+    /// Returns `None` if they are invalid.
     #[must_use]
     pub fn with_cluster(self, name: &str, k: u64, replicas: u32) -> Option<Config> {
         let has_space =

@@ -1,21 +1,21 @@
-//! Sizes and addresses as text, in the file and on the command line.
+//! Parses and formats sizes and addresses, for both the configuration file and the command line.
 //!
-//! All units are powers of two, so `64M` and `64MiB` are equal. `KB` and similar units are
-//! rejected, because they can mean 1000 or 1024. [`format_size`] is exact, and [`parse_size`] reads
-//! its result.
+//! All units are powers of two, so `64M` equals `64MiB`. Units like `KB` are rejected, because they
+//! could mean either 1000 or 1024. [`format_size`] never rounds, so its output round-trips through
+//! [`parse_size`].
 
 use crate::quantity::{Quantity, QuantityError};
 
-/// Size of a block. Each server contributes a whole number of blocks.
+/// The size of a block. Each server contributes a whole number of blocks.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
-/// Units of [`format_size`] with their powers of two, largest first.
+/// The units that [`format_size`] uses, with their base-2 exponents, largest first.
 const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 /// Parses a size such as `4096`, `0x1000`, `64K`, `64 MiB` or `2gib`.
 ///
-/// Units are B, K, M, G, T, KiB, MiB, GiB and TiB in upper or lower case. `_` may separate digits.
-/// A hexadecimal number has no unit.
+/// The units are B, K, M, G, T, KiB, MiB, GiB and TiB, and are case-insensitive. Digits can be
+/// separated by `_`. A hexadecimal number can't have a unit.
 pub fn parse_size(text: &str) -> Result<u64, QuantityError> {
     let trimmed = text.trim();
     if hexadecimal(trimmed).is_some() {
@@ -39,12 +39,13 @@ pub fn parse_size(text: &str) -> Result<u64, QuantityError> {
         })
 }
 
-/// Parses an address in decimal or `0x` hexadecimal digits. `_` may separate them.
+/// Parses a decimal or `0x`-prefixed hexadecimal address. Digits can be separated by `_`.
 pub fn parse_address(text: &str) -> Result<u64, QuantityError> {
     parse_integer(Quantity::Address, text)
 }
 
-/// Formats a size in the largest unit that divides it: `64 MiB`, `16 KiB`, `12345 B`.
+/// Formats a size in the largest unit that divides it evenly, such as `64 MiB`, `16 KiB` or
+/// `12345 B`.
 pub fn format_size(bytes: u64) -> String {
     let whole = |shift: u32| bytes != 0 && bytes.trailing_zeros() >= shift;
     match UNITS.iter().find(|(_, shift)| whole(*shift)) {
@@ -65,7 +66,7 @@ fn hexadecimal(text: &str) -> Option<&str> {
     text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"))
 }
 
-/// Splits a text into its leading digits with separators, and the rest.
+/// Splits `text` after its leading digits and `_` separators.
 fn split_number(text: &str) -> (&str, &str) {
     let end = text
         .find(|c: char| !c.is_ascii_digit() && c != '_')
@@ -73,7 +74,8 @@ fn split_number(text: &str) -> (&str, &str) {
     text.split_at(end)
 }
 
-/// Parses digits. Each separator must be between two digits. `text` is for the error message.
+/// Parses `digits` as an integer. Each `_` separator must be between two digits. `text` is the full
+/// input, for error messages.
 fn parse_digits(
     quantity: Quantity,
     text: &str,
@@ -87,7 +89,7 @@ fn parse_digits(
             text: text.into(),
         });
     }
-    // Only digits remain, so only the size of the number can be wrong.
+    // We have checked the digits above, so overflow is the only possible error.
     u64::from_str_radix(&digits.replace('_', ""), radix).map_err(|_| QuantityError::TooLarge {
         quantity,
         text: text.into(),

@@ -1,10 +1,10 @@
-//! Names of an object store: its URL, and its buckets. They reach logs and process lists, so they
-//! can hold no credentials.
+//! Validates the URL and bucket name of an S3-compatible object store. Both end up in logs and
+//! process listings, so we reject anything that could contain credentials.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Address of an object store: `https://HOST[:PORT][/PATH]`, or the same with `http`.
+/// The URL of an object store: `http[s]://HOST[:PORT][/PATH]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreEndpoint {
     scheme: &'static str,
@@ -13,26 +13,27 @@ pub struct StoreEndpoint {
 }
 
 impl StoreEndpoint {
-    /// The URL without its path.
+    /// Returns the URL's scheme, host and port, without the path.
     pub fn origin(&self) -> String {
         format!("{}://{}", self.scheme, self.host)
     }
 
-    /// The host, with the port if the URL has one.
+    /// Returns the host, including the port if the URL has one.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The path before the buckets, without a slash at its end. It is usually empty.
+    /// Returns the path prefix that precedes the bucket name, without a trailing slash. It is
+    /// usually empty.
     pub fn path(&self) -> &str {
         &self.path
     }
 }
 
-/// Why a string is not the URL of an object store.
+/// Why a string is not a valid object store URL.
 ///
-/// The message continues a subject that the caller supplies, such as the name of a key. It never
-/// quotes the string, which might contain a password.
+/// The message has no subject, so the caller should prefix it with one, such as the key's name. It
+/// never quotes the string, which might contain a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreEndpointError {
     /// The string is not an HTTP or HTTPS URL.
@@ -88,12 +89,12 @@ impl fmt::Display for StoreEndpoint {
     }
 }
 
-/// Whether a bucket can have this name.
+/// Whether `name` is a valid bucket name.
 pub fn is_bucket_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric()) && is_plain(name, ".-_")
 }
 
-/// Whether a text has only letters, digits and the characters of `others`.
+/// Whether `text` contains only ASCII letters, digits and characters from `others`.
 pub(crate) fn is_plain(text: &str, others: &str) -> bool {
     text.chars()
         .all(|character| character.is_ascii_alphanumeric() || others.contains(character))

@@ -1,7 +1,7 @@
-//! Suggestions for misspelled words.
+//! "Did you mean" suggestions for misspelled keys and variables.
 
-/// Returns the most similar candidate, if at most a third of the letters differ. Two exchanged
-/// neighbours count as one difference.
+/// Returns the candidate with the smallest edit distance from `word`, provided that at most about a
+/// third of its letters differ. Swapping two adjacent letters counts as one edit.
 pub(crate) fn nearest<'c>(
     word: &str,
     candidates: impl IntoIterator<Item = &'c str>,

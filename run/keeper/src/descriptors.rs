@@ -121,7 +121,7 @@ impl Descriptors {
         }
     }
 
-    /// Releases all objects. Call this once all processes of the run have exited.
+    /// Releases all objects. Call this once all of the programs' processes have exited.
     pub(crate) fn clear(&self) {
         let objects = std::mem::take(&mut *self.objects.lock());
         drop(objects);

@@ -1,5 +1,5 @@
 //! The cluster heap behind `mcomp run --heap`: a single allocation, whose pages the keeper hands
-//! out to the processes of the run.
+//! out to the programs' processes.
 //!
 //! Each process maps the entire heap, and subdivides the pages that it was given. When it returns
 //! pages, we discard them from the pager's cache without writing them back. Before they are reused,

@@ -1,9 +1,9 @@
 //! The keeper's request loop, with one thread per connection, and the logic that decides when the
 //! keeper exits.
 //!
-//! The keeper exits one second after the last process of its run. The delay is for a process
-//! started with posix_spawn(3) whose parent exits immediately, and which needs a moment to connect
-//! and send `Hello`.
+//! The keeper exits one second after the last process that was started under its `mcomp run`. The
+//! delay is for a process started with posix_spawn(3) whose parent exits immediately, and which
+//! needs a moment to connect and send `Hello`.
 
 use std::collections::HashMap;
 use std::io;
@@ -70,7 +70,7 @@ pub struct Keeper {
     /// inotify(7) instances by default.
     descriptors: OnceLock<Descriptors>,
     heap_config: Option<HeapConfig>,
-    /// The run's cluster heap, once it has been allocated. We hold this lock during the allocation
+    /// The cluster heap, once it has been allocated. We hold this lock during the allocation
     /// request, which has a timeout.
     heap: Mutex<Option<Arc<Heap>>>,
     /// No other lock is acquired while this one is held.
@@ -132,7 +132,7 @@ impl Keeper {
         });
         // Zeroing the heap takes time, so we normally put off allocating it until a program asks
         // for its first large block. If the heap doesn't seem to fit, we try right away, so that
-        // the run fails at startup with the cluster's own error.
+        // `mcomp run` fails at startup with the cluster's own error.
         let largest_free = memories.cluster.space_report()?.largest_free;
         let heap = match &heap_config {
             Some(config) if config.size > largest_free => Some(Arc::new(Heap::new(config)?)),
@@ -159,7 +159,8 @@ impl Keeper {
         spawn("accept", move || keeper.accept(&listener))
     }
 
-    /// Blocks until all processes of the run have exited, and then releases their memory.
+    /// Blocks until all processes under this `mcomp run` have exited, and then releases their
+    /// memory.
     pub fn wait_for_end(&self) {
         let mut users = self.users.lock();
         while users.connections > 0 || !self.changed.wait_for(&mut users, IDLE_TIME).timed_out() {
@@ -208,7 +209,7 @@ impl Keeper {
         Ok(self.heap_config.as_ref().ok_or(Errno::INVAL)?)
     }
 
-    /// Returns the run's cluster heap, allocating it on the first call.
+    /// Returns the cluster heap, allocating it on the first call.
     fn heap(&self) -> Result<Arc<Heap>, KeeperError> {
         let mut slot = self.heap.lock();
         if let Some(heap) = &*slot {
@@ -223,7 +224,7 @@ impl Keeper {
         if self.descriptors.get().is_none() && self.descriptors.set(Descriptors::new()?).is_ok() {
             let keeper = Arc::clone(self);
             // If watching for closed descriptors fails, their objects simply stay alive until the
-            // run ends.
+            // keeper shuts down.
             spawn("descriptors", move || {
                 drop(keeper.descriptors.wait().follow())
             })?;
@@ -235,7 +236,7 @@ impl Keeper {
         ))
     }
 
-    /// Handles the exit of the main program. Releases the run's memory unless other processes are
+    /// Handles the exit of the main program. Releases all memory unless other processes are
     /// still running, and waits until the servers have received all stores.
     fn finish(&self) -> Result<Report, KeeperError> {
         // One of the connections belongs to `mcomp run` itself, so we wait for the count to drop
@@ -251,8 +252,8 @@ impl Keeper {
         self.memories.sync()
     }
 
-    /// Releases the resources that belong to the run as a whole: open objects, the heap, and the
-    /// metadata session.
+    /// Releases the resources that don't belong to any single process: open objects, the heap, and
+    /// the metadata session.
     fn release_all(&self) {
         if let Some(descriptors) = self.descriptors.get() {
             descriptors.clear();

@@ -15,8 +15,8 @@
 //! | created by `mcomp alloc` | none | the allocation's generation |
 //!
 //! An object that is unlinked while still empty leaves no trace in the cluster. Only the keeper
-//! that freed the placeholder can be sure that no other run has allocated pages for the object, so
-//! only that keeper can still set its size.
+//! that freed the placeholder can be sure that no other keeper has allocated pages for the object,
+//! so only that keeper can still set its size.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -33,7 +33,7 @@ use crate::message::{Creation, KeeperError, Opening};
 const SIZE_LABEL: &str = "size";
 const ID_LABEL: &str = "id";
 
-/// The shared objects that the processes of this run have opened or mapped.
+/// The shared objects that this keeper's programs have opened or mapped.
 #[derive(Debug)]
 pub(crate) struct Objects {
     memories: Arc<Memories>,
@@ -114,8 +114,9 @@ impl Objects {
                 .ok_or(Errno::NOENT)?;
             let object = self.get(id_of(&allocation)).ok();
             let mut state = object.as_ref().map(|object| object.state.lock());
-            // If this run has the object open, map its pages before we free them, even if another
-            // run allocated them. Open descriptors must keep working after the unlink.
+            // If one of our programs has the object open, map its pages before we free them, even
+            // if another keeper allocated them. Open descriptors must keep working after the
+            // unlink.
             let adopted = match (&object, &mut state) {
                 (Some(object), Some(state)) => self.adopt(object, state, &allocation),
                 _ => Ok(()),
@@ -315,7 +316,7 @@ impl Objects {
         object
     }
 
-    /// Updates `state` if another run has set the object's size in the meantime. If the object's
+    /// Updates `state` if another keeper has set the object's size in the meantime. If the object's
     /// name still refers to its empty placeholder allocation, returns that allocation's generation.
     fn refresh(
         &self,

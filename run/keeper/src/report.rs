@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of shared object names in a report, and likewise of local object names.
 const NAMES_MAX: usize = 1000;
 
-/// A summary of the memory used by all processes of a run.
+/// A summary of the memory used by all processes under one `mcomp run`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The names and sizes in bytes of the objects that were shared through the cluster, limited to
@@ -17,8 +17,8 @@ pub struct Report {
     /// The names of the objects that stayed local because no `--share` pattern matched, limited to
     /// the first 1000.
     pub local: BTreeSet<String>,
-    /// The peak number of bytes that processes had taken from the cluster heap. If forked children
-    /// got their own copies, this is the peak of the fullest copy or of the original.
+    /// The peak number of bytes in use in the cluster heap. If forked children got their own copies
+    /// of the heap, this is the highest peak of any one heap.
     pub heap_peak_bytes: u64,
     /// Bytes of page contents that the pager fetched from the servers.
     pub fetched_bytes: u64,

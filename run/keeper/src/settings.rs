@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The settings of a run, encoded as `KEEPER/FLAGS/PATTERN/PATTERN…`. The slash is a safe separator
-/// because shared object names can't contain one.
+/// The settings of one `mcomp run`, encoded as `KEEPER/FLAGS/PATTERN/PATTERN…`. The slash is a safe
+/// separator because shared object names can't contain one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// The name of the socket on which the keeper listens.

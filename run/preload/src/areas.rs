@@ -1,6 +1,7 @@
-//! mmap(2), munmap(2), mremap(2) and madvise(2).
+//! Intercepts mmap(2), munmap(2), mremap(2) and madvise(2), for both shared objects and the cluster
+//! heap. An *area* is an anonymous mapping that we serve from the heap.
 //!
-//! Each function returns `None` to leave the call to the kernel.
+//! The functions that return an `Option` use `None` to pass the call on to the kernel.
 
 use std::ffi::{c_int, c_void};
 use std::ops::Range;
@@ -16,10 +17,11 @@ use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::shared::Placement;
 use crate::{state, views};
 
-/// Flags of a mapping that the heap can have.
+/// An `mmap` call can be served from the cluster heap only if it has no flags other than these.
 const HEAP_FLAGS: c_int = MAP_PRIVATE | MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_POPULATE;
-/// Advice that changes no byte, and that the heap ignores. With `MADV_DOFORK`, a child could store
-/// without a fault.
+/// Advice that doesn't change any contents, and that we ignore for cluster memory. `MADV_DOFORK` in
+/// particular must not reach the kernel: a forked child would inherit the pages and could store to
+/// them without the pager noticing.
 const IGNORED_ADVICE: [c_int; 6] = [
     libc::MADV_DOFORK,
     libc::MADV_HUGEPAGE,
@@ -33,7 +35,7 @@ replace! {
     fn [mmap, mmap64](
         start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64
     ) -> *mut c_void = |real| {
-        // SAFETY: these are the arguments of the call.
+        // SAFETY: we forward the program's arguments, and the program upholds mmap's contract.
         unsafe { map(&MapCall { start, len, protection, flags, file, offset }, real) }
     };
     fn [munmap](start: *mut c_void, len: usize) -> c_int =
@@ -41,7 +43,7 @@ replace! {
     fn [mremap](
         start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void
     ) -> *mut c_void = |real| {
-        // SAFETY: these are the arguments of the call.
+        // SAFETY: we forward the program's arguments, and the program upholds mremap's contract.
         unsafe { remap(start, len, new_len, flags, target) }.unwrap_or_else(real)
     };
     fn [madvise](start: *mut c_void, len: usize, advice: c_int) -> c_int =
@@ -58,10 +60,11 @@ pub(crate) struct MapCall {
     pub(crate) offset: i64,
 }
 
-/// `real` makes the call without this library.
+/// Implements mmap(2). For mappings that don't involve cluster memory, it calls `real`, which
+/// performs the original call.
 ///
 /// # Safety
-/// That of mmap(2).
+/// The same requirements as for mmap(2).
 pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> *mut c_void {
     let MapCall {
         start,
@@ -81,8 +84,9 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
             return MAP_FAILED;
         }
     }
-    // A program that gives an address has a reason, and one that asks for other rights reserves
-    // more than it uses.
+    // Only plain read-write mappings go to the cluster heap. A program that passes an address
+    // presumably needs that address, and one that asks for another protection is usually reserving
+    // far more than it will use.
     let is_plain = is_private_memory
         && flags & !HEAP_FLAGS == 0
         && pages.start == 0
@@ -102,13 +106,15 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
         && errno() == libc::EBADF
         && let Some(descriptor) = ObjectDescriptor::of(file)
     {
-        // SAFETY: the caller's promise.
+        // SAFETY: our caller upholds mmap's contract.
         return or_failed(|| unsafe { map_object(call, descriptor) });
     }
     mapped
 }
 
-/// After the end of mappings of objects, the kernel must still remove their pages.
+/// Implements munmap(2) for cluster memory, and returns `None` if the kernel should run the call.
+/// That includes shared objects: we only tear down their mappings, and the kernel then releases the
+/// address range.
 pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
     if !is_valid(pages) {
         return None;
@@ -122,8 +128,11 @@ pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
     None
 }
 
+/// Implements mremap(2) for cluster memory, and returns `None` for any other memory. Only mappings
+/// in the cluster heap can be remapped.
+///
 /// # Safety
-/// That of mremap(2).
+/// The same requirements as for mremap(2).
 pub(crate) unsafe fn remap(
     start: *mut c_void,
     len: usize,
@@ -133,7 +142,8 @@ pub(crate) unsafe fn remap(
 ) -> Option<*mut c_void> {
     let is_in_cluster =
         |pages: &Range<usize>| heap::overlaps(pages) || views::overlapping(pages).is_some();
-    // With the length 0, the kernel would duplicate a shared mapping.
+    // A length of 0 asks the kernel to duplicate a shared mapping, so we always check at least one
+    // page.
     let pages = covering(start, len.max(1));
     let is_fixed_in_cluster =
         flags & libc::MREMAP_FIXED != 0 && is_in_cluster(&covering(target, new_len));
@@ -150,7 +160,7 @@ pub(crate) unsafe fn remap(
         if len == 0 || new_len == 0 || !is_valid(&pages) {
             return Err(Errno::INVAL.into());
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: our caller upholds mremap's contract.
         unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) }
     }))
 }
@@ -173,7 +183,8 @@ pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
     }
 }
 
-/// The kernel rejects all other ranges.
+/// Whether the range is non-empty and page-aligned. We can leave other ranges to the kernel, which
+/// rejects them.
 fn is_valid(pages: &Range<usize>) -> bool {
     pages.start.is_multiple_of(PAGE) && pages.end.is_multiple_of(PAGE) && !pages.is_empty()
 }
@@ -182,8 +193,10 @@ fn or_failed(work: impl FnOnce() -> Result<usize, KeeperError>) -> *mut c_void {
     attempt(work).map_or(MAP_FAILED, pointer)
 }
 
+/// Handles an `mmap` call on a shared object's descriptor, and returns the mapped address.
+///
 /// # Safety
-/// That of mmap(2).
+/// The same requirements as for mmap(2).
 unsafe fn map_object(call: &MapCall, descriptor: ObjectDescriptor) -> Result<usize, KeeperError> {
     let ObjectDescriptor {
         object,
@@ -218,7 +231,8 @@ unsafe fn map_object(call: &MapCall, descriptor: ObjectDescriptor) -> Result<usi
         & (MapFlags::FIXED | MapFlags::FIXED_NOREPLACE);
     let mut state = state::lock()?;
     let (shared, link) = state.shared()?;
-    // SAFETY: the caller's promise.
+    // SAFETY: with `MAP_FIXED`, the program has given up these pages, and `map` has already removed
+    // any cluster memory from them.
     unsafe {
         shared.map(
             link,
@@ -268,13 +282,17 @@ fn zero(pages: &Range<usize>) -> Result<(), KeeperError> {
     match state::lock()?.mapped_heap() {
         Some((heap, link)) if heap.is_taken(pages) => heap.zero(link, pages),
         Some(_) => Err(Errno::NOMEM.into()),
-        // The child of a fork cannot read the old bytes.
+        // This is a forked child without a copy of the heap. It can't read the old contents anyway,
+        // so there is nothing to zero.
         None => Ok(()),
     }
 }
 
+/// Resizes an anonymous mapping in the cluster heap to `len` bytes, and returns its address. If it
+/// can't grow in place and `may_move` is set, we copy it.
+///
 /// # Safety
-/// That of mremap(2).
+/// The same requirements as for mremap(2).
 unsafe fn remap_in_heap(
     pages: &Range<usize>,
     len: usize,
@@ -304,7 +322,8 @@ unsafe fn remap_in_heap(
     let taken = state::take_from_heap(len, |heap, link| heap.map_area(link, len));
     let moved = taken.ok_or(Errno::NOMEM)??;
     pages::protect(pages, READ_WRITE)?;
-    // SAFETY: both areas belong to the caller, which gives up the old one.
+    // SAFETY: the old and the new mapping both belong to the caller and don't overlap, and the
+    // caller is giving up the old one.
     unsafe { pointer(moved).copy_from_nonoverlapping(pointer(pages.start), pages.len()) };
     unmap_in_heap(pages).map(|()| moved)
 }

@@ -1,11 +1,11 @@
-//! The start of another program by a process of the run.
+//! Intercepts exec, posix_spawn and related calls, so that child programs also get cluster memory.
 //!
-//! - An environment of the caller's own would drop this library. So the child gets both variables
-//!   back.
-//! - A child that the library cannot reach gets a sentence. It still starts, because most children
-//!   use no shared memory.
+//! - If the caller passes a custom environment, the child might not load this library. So we add
+//!   back `LD_PRELOAD` and the variable that holds the settings of `mcomp run`.
+//! - If this library can't work in the child, for example because it is statically linked, we print
+//!   a warning. We still start it, because most children don't use shared memory.
 //!
-//! The child of vfork(2) runs this code, so it does not allocate.
+//! This code runs in the child of vfork(2), so it must not allocate.
 
 use std::arch::naked_asm;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -20,53 +20,57 @@ use crate::failure::{Failure, errno, fail, reject, say_parts};
 use crate::real::Text;
 use crate::settings;
 
-/// Limits for an environment that is completed. It lies on the stack.
+/// Size limits for a child environment to which we add our variables. We build the copy on the
+/// stack.
 const VARIABLES_MAX: usize = 1024;
 const PRELOAD_BYTES_MAX: usize = 4096;
 const PRELOAD: &[u8] = b"LD_PRELOAD=";
-/// Longest path in `PATH` that is checked.
+/// Buffer size for the candidate paths that we build while searching `PATH` for a program.
 const PATH_BYTES_MAX: usize = 512;
 
-/// The variable with the settings, and the path of this library.
+/// What we add to a child's environment: the `NAME=value` entry with the settings of `mcomp run`,
+/// and this library's path for `LD_PRELOAD`.
 static OWN: OnceLock<(CString, Vec<u8>)> = OnceLock::new();
 
 unsafe extern "C" {
     static mut environ: *const *const c_char;
 }
 
-/// A list of the program: null, or C strings that end with a null pointer.
+/// An `argv` or `envp` pointer from the program: either null, or a null-terminated array of C
+/// strings.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 struct List(*const *const c_char);
 
-// Each second call reaches the replacement again, with a complete environment.
+// If the environment lacks our variables, a replacement calls itself again with a completed copy.
+// That second call then goes on to the real function.
 replace! {
     fn [execve](path: Text, words: List, variables: List) -> c_int = |real| {
-        // SAFETY: the arguments of the caller, with another list.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         let again = |all| unsafe { execve(path, words, all) };
         variables.complete(again).unwrap_or_else(|| run(path, check, real))
     };
     fn [execv](path: Text, words: List) -> c_int = |_| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, and add the process's environment.
         unsafe { libc::execve(path.0, words.0, List::of_process().0) }
     };
     fn [execvpe](file: Text, words: List, variables: List) -> c_int = |real| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         let again = |all| unsafe { execvpe(file, words, all) };
         variables.complete(again).unwrap_or_else(|| run(file, search, real))
     };
     fn [execvp](file: Text, words: List) -> c_int = |_| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, and add the process's environment.
         unsafe { libc::execvpe(file.0, words.0, List::of_process().0) }
     };
     fn [fexecve](file: c_int, words: List, variables: List) -> c_int = |real| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         variables.complete(|all| unsafe { fexecve(file, words, all) }).unwrap_or_else(real)
     };
     fn [execveat](
         folder: c_int, path: Text, words: List, variables: List, flags: c_int
     ) -> c_int = |real| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         let again = |all| unsafe { execveat(folder, path, words, all, flags) };
         variables.complete(again).unwrap_or_else(real)
     };
@@ -74,7 +78,7 @@ replace! {
         pid: *mut c_int, path: Text, actions: Actions, options: Options, words: List,
         variables: List
     ) -> c_int = |real| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         let again = |all| unsafe { posix_spawn(pid, path, actions, options, words, all) };
         variables.complete(again).map_or_else(|| run(path, check, real), code_of_spawn)
     };
@@ -82,22 +86,24 @@ replace! {
         pid: *mut c_int, file: Text, actions: Actions, options: Options, words: List,
         variables: List
     ) -> c_int = |real| {
-        // SAFETY: as above.
+        // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
         let again = |all| unsafe { posix_spawnp(pid, file, actions, options, words, all) };
         variables.complete(again).map_or_else(|| run(file, search, real), code_of_spawn)
     };
-    // These take the environment of the process, which other threads may read.
+    // These two always use the process's own environment, which we can't patch because other
+    // threads might be reading it. So they fail if our variables are missing.
     fn [system](command: Text) -> c_int = |real| reject_shell().unwrap_or_else(real);
     fn [popen](command: Text, mode: Text) -> *mut c_void =
         |real| reject_shell().unwrap_or_else(real);
 }
 
-/// Defines execl(3) and its relatives. Rust has no variadic functions, so each one stores the
-/// arguments in registers below those on the stack. They are a list then.
+/// Defines execl(3) and its relatives. Stable Rust can't define variadic functions, so each one is
+/// an assembly stub. The stub pushes the register arguments directly below the stack arguments,
+/// which turns them into one `argv` array, and then calls `$target`.
 macro_rules! with_list {
     ($($name:ident => $target:path),+) => {$(
-        // SAFETY: the function has the name and the contract of the one that it hides. It restores
-        // the stack.
+        // SAFETY: the stub has the same name and contract as the C function that it replaces, and
+        // it restores the stack before returning.
         #[unsafe(no_mangle)]
         #[unsafe(naked)]
         unsafe extern "C" fn $name(path: *const c_char, first_word: *const c_char) -> c_int {
@@ -125,17 +131,18 @@ macro_rules! with_list {
 with_list!(execl => run_path, execlp => run_file, execle => run_with_variables);
 
 unsafe extern "C" fn run_path(path: Text, words: List) -> c_int {
-    // SAFETY: the arguments of the caller.
+    // SAFETY: these are the arguments that the program passed to `execl`.
     unsafe { libc::execv(path.0, words.0) }
 }
 
 unsafe extern "C" fn run_file(file: Text, words: List) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: these are the arguments that the program passed to `execlp`.
     unsafe { libc::execvp(file.0, words.0) }
 }
 
 unsafe extern "C" fn run_with_variables(path: Text, words: List) -> c_int {
-    // SAFETY: as above. The environment follows the null pointer of the words.
+    // SAFETY: these are the arguments that the program passed to `execle`, where the environment
+    // pointer follows the null pointer that terminates the argument list.
     unsafe {
         libc::execve(
             path.0,
@@ -154,6 +161,7 @@ fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
     real()
 }
 
+/// Prints a warning if this library can't intercept the calls of the program at `path`.
 fn check(path: &CStr) {
     if let Some(Blocker { kind, remedy }) = Blocker::of(path) {
         say_parts([
@@ -166,7 +174,8 @@ fn check(path: &CStr) {
     }
 }
 
-/// Checks the file that execvp(3) finds.
+/// Finds `file` in `PATH` as execvp(3) would, and warns if this library can't intercept that
+/// program's calls.
 fn search(file: &CStr) {
     if file.to_bytes().contains(&b'/') {
         return check(file);
@@ -210,12 +219,13 @@ pub(crate) fn start(settings: &Settings, library: &CStr) {
 
 impl List {
     fn of_process() -> List {
-        // SAFETY: the contract of setenv(3) forbids a change meanwhile.
+        // SAFETY: setenv(3) forbids changing the environment while another thread reads it.
         List(unsafe { environ })
     }
 
     fn entries<'a>(self) -> impl Iterator<Item = &'a CStr> {
-        // SAFETY: see the type. The callers keep no entry beyond the call of the program.
+        // SAFETY: a `List` is null or a null-terminated array of C strings, and we stop at the
+        // terminator. No entry is kept after the program's call returns.
         let entry = move |at| unsafe {
             self.0
                 .as_ref()
@@ -225,15 +235,18 @@ impl List {
         (0..).map_while(entry)
     }
 
-    /// The text after `prefix` in the last entry that begins with it.
+    /// Returns what follows `prefix` in the last entry that starts with it.
     fn value<'a>(self, prefix: &[u8]) -> Option<&'a [u8]> {
         self.entries()
             .filter_map(|entry| entry.to_bytes().strip_prefix(prefix))
             .last()
     }
 
-    /// Calls `start` with a complete copy, unless this environment is complete. Empty settings take
-    /// a child out of the run.
+    /// If this environment doesn't preload this library or lacks our settings variable, calls
+    /// `start` with a copy that has both. Otherwise returns `None`.
+    ///
+    /// An empty settings variable is how a user opts a child out of `mcomp run`, so we leave such
+    /// an environment alone.
     fn complete(self, start: impl FnOnce(List) -> c_int) -> Option<c_int> {
         let (settings, library) = OWN.get()?;
         let found = self.value(&settings.to_bytes()[..=Settings::VARIABLE.len()]);
@@ -252,7 +265,8 @@ impl List {
         Some(self.start_with(parts, found.is_none().then_some(settings), start))
     }
 
-    /// The large arrays are in a frame of their own, because some threads have small stacks.
+    /// Builds the completed environment and passes it to `start`. This is never inlined, so that
+    /// the large arrays take up stack space only when needed; some threads have small stacks.
     #[inline(never)]
     fn start_with(
         self,

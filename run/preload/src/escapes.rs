@@ -1,9 +1,10 @@
-//! Ways by which code of the run could reach the C library directly, and use local objects in
-//! silence.
+//! Intercepts dlopen(3) and dlsym(3), through which a program could bypass this library and
+//! silently use local objects instead of shared ones.
 //!
-//! - A library that is loaded with `RTLD_DEEPBIND` would call it directly. So that flag is refused.
-//! - A program can look up a function in the C library itself, as with Python's `ctypes`. It gets
-//!   the replacement.
+//! - A library loaded with `RTLD_DEEPBIND` would bind directly to the C library, so we reject that
+//!   flag.
+//! - A program can look up a function in the C library's handle, as Python's `ctypes` does. We
+//!   return our replacement instead.
 
 use std::arch::naked_asm;
 use std::ffi::{CStr, c_int, c_void};
@@ -14,20 +15,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::failure::say_parts;
 use crate::real::{self, Next, Text};
 
-/// The handle of this library, once it has started in a run. Relaxed: the dynamic linker has a lock
-/// for all that it leads to.
+/// This library's own `dlopen` handle, or null until it has been initialized under `mcomp run`.
+/// Relaxed ordering suffices, because the dynamic linker's lock protects the data behind the
+/// handle.
 static OWN: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
-/// The two arguments of a call, which its check may change.
+/// The two arguments of a `dlopen` or `dlsym` call, saved on the stack so that the check function
+/// can modify them.
 #[repr(C)]
 struct Arguments<A, B>(A, B);
 
-/// Defines functions of the dynamic linker. That finds the search path by the return address. So
-/// each function calls its check, and then jumps to the hidden definition, which the check returns.
+/// Defines replacements for `dlopen` and `dlsym`. The dynamic linker uses the return address to
+/// decide where to search, so an ordinary wrapper would change the result. Instead, each assembly
+/// stub calls `$check`, which returns the real function's address, and then jumps there with the
+/// original return address.
 macro_rules! after_check {
     ($($name:ident => $check:path),+) => {$(
-        // SAFETY: the function has the name and the contract of the one that it hides. It restores
-        // the stack.
+        // SAFETY: the stub has the same name and contract as the C function that it replaces, and
+        // it restores the stack before it jumps.
         #[unsafe(no_mangle)]
         #[unsafe(naked)]
         unsafe extern "C" fn $name(first: usize, second: usize) -> *mut c_void {
@@ -52,7 +57,7 @@ macro_rules! after_check {
 after_check!(dlopen => check_loading, dlsym => check_lookup);
 
 pub(crate) fn start(library: &CStr) {
-    // SAFETY: the path is a C string, and the library is loaded already.
+    // SAFETY: `library` is a valid C string, and with `RTLD_NOLOAD` nothing new is loaded.
     OWN.store(
         unsafe { libc::dlopen(library.as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD) },
         Relaxed,
@@ -66,7 +71,7 @@ extern "C" fn check_loading(Arguments(_path, flags): &mut Arguments<Text, c_int>
             "a library with RTLD_DEEPBIND would not see the memory of the cluster: load it \
              without that flag",
         ]);
-        // Without any flag, the call fails with a message for dlerror(3).
+        // Zero flags are invalid, so the real `dlopen` fails and sets a message for dlerror(3).
         *flags = 0;
     }
     NEXT.get()
@@ -78,11 +83,13 @@ extern "C" fn check_lookup(
     static NEXT: Next = Next::new("dlsym\0");
     type Lookup = unsafe extern "C" fn(*mut c_void, Text) -> *mut c_void;
     let own = OWN.load(Relaxed);
-    // SAFETY: the address is that of dlsym(3). It gets the name of the caller, and valid handles.
+    // SAFETY: `NEXT` is the address of dlsym(3). We pass it valid handles and the symbol name that
+    // the program supplied.
     let find =
         |library| unsafe { std::mem::transmute::<*mut c_void, Lookup>(NEXT.get())(library, *name) };
-    // A further preloaded library may lie between this one and the C library. The replacement would
-    // lead back to it.
+    // Redirect the lookup to this library only if it would find the very function that our
+    // replacement forwards to. Otherwise the caller might be another preloaded library that sits
+    // between us and the C library, and our replacement would call back into it.
     if !own.is_null()
         && ![libc::RTLD_DEFAULT, libc::RTLD_NEXT].contains(library)
         && real::is_own(find(own))

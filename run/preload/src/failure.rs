@@ -1,4 +1,5 @@
-//! Results as a C program expects them.
+//! Reports errors the way a C program expects: with a special return value and `errno`, plus an
+//! explanation on stderr.
 
 use std::ffi::{c_int, c_long};
 use std::fmt::Display;
@@ -9,14 +10,15 @@ use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
-/// Most parts of a line.
+/// Maximum number of pieces in a line that [`say_parts`] writes, including the prefix and the
+/// newline.
 const PARTS_MAX: usize = 8;
 
 unsafe extern "C" {
     fn pthread_setcancelstate(state: c_int, earlier: *mut c_int) -> c_int;
 }
 
-/// A type of result, with its value for a failure.
+/// A C return type, with the value that signals failure.
 pub(crate) trait Failure {
     const FAILED: Self;
 }
@@ -45,8 +47,8 @@ impl<T> Failure for *mut T {
     const FAILED: *mut T = ptr::null_mut();
 }
 
-/// The time in which a thread of the program does work of this library. It cannot be cancelled, and
-/// `errno` keeps its value.
+/// A guard for the time during which one of the program's threads runs our code. It disables thread
+/// cancellation, and restores `errno` when it is dropped.
 pub(crate) struct OwnCall {
     errno: c_int,
     cancel_state: c_int,
@@ -58,7 +60,7 @@ impl OwnCall {
             errno: errno(),
             cancel_state: 0,
         };
-        // SAFETY: the call writes only the earlier state.
+        // SAFETY: the call writes only to `call.cancel_state`.
         unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut call.cancel_state) };
         call
     }
@@ -66,18 +68,19 @@ impl OwnCall {
 
 impl Drop for OwnCall {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: the call writes only to `self.cancel_state`.
         unsafe { pthread_setcancelstate(self.cancel_state, &raw mut self.cancel_state) };
         set_errno(self.errno);
     }
 }
 
-/// Does the work of a call, and reports its failure.
+/// Runs the body of an intercepted call. On failure, prints the error's message if it has one, sets
+/// `errno`, and returns the C failure value.
 pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, KeeperError>) -> T {
     attempt(work).unwrap_or(T::FAILED)
 }
 
-/// Like [`answer`], with `None` for a failure.
+/// Like [`answer`], but returns `None` on failure.
 pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Option<T> {
     let mut call = OwnCall::begin();
     match work() {
@@ -92,23 +95,23 @@ pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Optio
     }
 }
 
-/// Fails with a sentence.
+/// Prints `message` on stderr, sets `errno`, and returns the C failure value.
 pub(crate) fn reject<T: Failure>(errno: Errno, message: impl Display) -> T {
     answer(|| Err(KeeperError::new(errno, message)))
 }
 
-/// Fails without a sentence.
+/// Sets `errno` and returns the C failure value, without printing anything.
 pub(crate) fn fail<T: Failure>(errno: Errno) -> T {
     set_errno(errno.raw_os_error());
     T::FAILED
 }
 
-/// Writes a line to stderr. It takes no lock of the program.
+/// Writes a line to stderr. It bypasses stdio, so it takes none of the program's locks.
 pub(crate) fn say(message: impl Display) {
     say_parts([&message.to_string().replace(char::is_control, " ")]);
 }
 
-/// Like [`say`], without an allocation. A signal handler may call this.
+/// Like [`say`], but doesn't allocate, and is async-signal-safe.
 pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
     let mut line = [IoSlice::new(b""); PARTS_MAX];
     const { assert!(N + 2 <= PARTS_MAX) };
@@ -116,16 +119,16 @@ pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
     for (slot, text) in line.iter_mut().zip(texts) {
         *slot = IoSlice::new(text.as_bytes());
     }
-    // A program may have no stderr.
+    // The program might have closed its stderr, so we ignore errors.
     let _ = rustix::io::writev(std::io::stderr(), &line);
 }
 
 pub(crate) fn errno() -> c_int {
-    // SAFETY: each thread has this word.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() }
 }
 
 pub(crate) fn set_errno(errno: c_int) {
-    // SAFETY: as above.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = errno };
 }

@@ -1,8 +1,9 @@
-//! Calls that take the descriptor of an object, and reads into cluster memory.
+//! Intercepts calls on a shared object's file descriptor, and reads into cluster memory.
 //!
-//! The kernel rejects most calls for such a descriptor with `EBADF`, and reports an empty file in
-//! fstat(2). So each replacement makes the real call first, and looks at the descriptor only after
-//! such a result.
+//! Such a descriptor is an `O_PATH` descriptor for an empty memfd, so the kernel rejects most calls
+//! with `EBADF`, and fstat(2) reports an empty, deleted file. Each replacement makes the real call
+//! first, and examines the descriptor only after one of those results. Calls on ordinary files
+//! therefore need no extra system call.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::os::fd::BorrowedFd;
@@ -33,8 +34,8 @@ replace! {
         }
         code
     };
-    // The cluster has no owners and no modes. So these change only what fstat reports for this
-    // descriptor.
+    // Cluster memory has no owners or permission bits, so these two only change what `fstat`
+    // reports for this descriptor.
     fn [fchmod](file: c_int, mode: c_uint) -> c_int =
         |real| if_object(file, real(), |_| change_mode(file, mode));
     fn [fchown](file: c_int, user: uid_t, group: gid_t) -> c_int =
@@ -66,7 +67,7 @@ replace! {
     fn [readv, preadv, preadv64, preadv2, preadv64v2](
         file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int
     ) -> isize = |real| {
-        // SAFETY: the caller has passed that many buffers.
+        // SAFETY: readv(2) requires `buffers` to point to `count` iovecs.
         read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
     };
     fn [write, pwrite, pwrite64, writev](
@@ -80,12 +81,12 @@ replace! {
         |real| explain(file, real(), "this fcntl");
 }
 
-/// The place of the caller for the status of a file.
+/// The caller's output buffer in a call to `fstat` or one of its relatives.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 struct Status<T>(*mut T);
 
-/// The fields of a status that differ for an object.
+/// Access to the fields of `stat` and `statx` that we have to correct for a shared object.
 trait Fields {
     fn is_empty_and_deleted(&self) -> bool;
     fn set(&mut self, inode: u64, size: u64);
@@ -116,12 +117,13 @@ impl Fields for statx {
 }
 
 impl<T: Fields> Status<T> {
-    /// Adds the size of an object to the `result` of the real call.
+    /// Post-processes the real call's `result`. If `file` is a shared object's descriptor, we fill
+    /// in the object's actual size, and use its ID as the inode number.
     fn complete(self, file: c_int, result: c_int) -> c_int {
         if result != 0 {
             return result;
         }
-        // SAFETY: the kernel has just filled the status.
+        // SAFETY: the call succeeded, so the kernel has just initialized the buffer.
         let status = unsafe { &mut *self.0 };
         if !status.is_empty_and_deleted() {
             return result;
@@ -137,7 +139,8 @@ impl<T: Fields> Status<T> {
     }
 }
 
-/// Does `work` instead, if the real call has failed because `file` is the descriptor of an object.
+/// Returns the real call's `result`, unless that call failed because `file` is a shared object's
+/// descriptor. In that case, runs `work` instead.
 #[inline]
 fn if_object<T: Failure + PartialEq>(
     file: c_int,
@@ -153,6 +156,8 @@ fn if_object<T: Failure + PartialEq>(
     result
 }
 
+/// Returns the real call's `result`. If it failed because `file` is a shared object's descriptor,
+/// also tells the user that `call` isn't supported there.
 #[inline]
 fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
     if_object(file, result, |_| {
@@ -184,7 +189,7 @@ fn change_mode(file: c_int, mode: c_uint) -> Result<c_int, KeeperError> {
 }
 
 fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, KeeperError> {
-    // SAFETY: the path is a C string.
+    // SAFETY: the empty path is a valid C string.
     match unsafe { libc::fchownat(file, c"".as_ptr(), user, group, libc::AT_EMPTY_PATH) } {
         0 => Ok(0),
         _ => Err(Errno::from_raw_os_error(errno()).into()),
@@ -197,26 +202,29 @@ fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
     heap::overlaps(&addresses) || views::overlapping(&addresses).is_some()
 }
 
+/// Whether any of the buffers overlaps cluster memory.
+///
 /// # Safety
-/// There are `count` buffers.
+/// `buffers` must be null or point to `count` iovecs.
 unsafe fn is_any_in_cluster(buffers: *const iovec, count: c_int) -> bool {
     if buffers.is_null() || !(0..=libc::UIO_MAXIOV).contains(&count) {
         return false;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `buffers` points to `count` iovecs.
     (0..count as usize)
         .map(|at| unsafe { buffers.add(at).read() })
         .any(|one| is_in_cluster(one.iov_base, one.iov_len))
 }
 
-/// With `O_DIRECT`, a device stores to the pages without a fault. The pager may have taken them by
-/// then.
+/// Performs a read, but rejects an `O_DIRECT` read into cluster memory. The device would write to
+/// the pages without a page fault, possibly after the pager has revoked them, and the data would be
+/// lost.
 #[inline]
 fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> isize {
-    // SAFETY: the number is not -1, and a closed one only gives an error.
+    // SAFETY: we call this only if `file` isn't negative. A closed descriptor just causes an error.
     let flags = || rustix::fs::fcntl_getfl(unsafe { BorrowedFd::borrow_raw(file) });
-    // For a pipe, the flag means something else.
-    // SAFETY: as above.
+    // On a pipe, `O_DIRECT` selects packet mode, which is harmless.
+    // SAFETY: we call this only if `file` isn't negative. A closed descriptor just causes an error.
     let is_pipe = || rustix::fs::tell(unsafe { BorrowedFd::borrow_raw(file) }) == Err(Errno::SPIPE);
     if is_in_cluster
         && file >= 0

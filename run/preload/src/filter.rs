@@ -1,9 +1,10 @@
-//! The refusal of io_uring(7) and of io_setup(2).
+//! Disables io_uring(7) and Linux AIO (io_setup(2)) with a seccomp(2) filter.
 //!
-//! Both let the kernel store to pages without a fault, and at any later time. The pager may have
-//! taken the pages by then, so the bytes would be lost in silence. Their libraries bypass the C
-//! library, so a filter of seccomp(2) makes the calls fail with `ENOSYS`. Most programs continue as
-//! on an older kernel. All descendants inherit the filter.
+//! Both let the kernel write to a buffer at any later time, without a page fault. If the pager has
+//! revoked the page by then, the data is silently lost. We can't intercept these calls, because
+//! liburing and libaio bypass the C library. The filter makes them fail with `ENOSYS`, so most
+//! programs fall back to what they do on an older kernel. All descendant processes inherit the
+//! filter.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::sync::atomic::AtomicBool;
@@ -14,22 +15,24 @@ use rustix::io::Errno;
 
 use crate::failure::{Failure, errno, reject, say};
 
-/// The calls that fail. Without the first two, a program gets no ring of its own.
+/// The system calls that the filter rejects. The first two create a ring or an AIO context; the
+/// others could still use an inherited ring.
 const FORBIDDEN: [c_long; 4] = [
     libc::SYS_io_uring_setup,
     libc::SYS_io_setup,
     libc::SYS_io_uring_enter,
     libc::SYS_io_uring_register,
 ];
-/// `AUDIT_ARCH_*` of linux/audit.h.
+/// This architecture's `AUDIT_ARCH_*` value from linux/audit.h.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 const ARCHITECTURE: u32 = 0xc000_00b7;
-/// Exit code for a wrong configuration, as that of `mcomp run`.
+/// The exit code for a configuration error, the same that `mcomp run` uses.
 const EXIT_CONFIG: c_int = 78;
 
-/// Relaxed: the filter itself refuses the calls.
+/// Whether the seccomp filter is active. Relaxed ordering suffices: the flag only decides whether
+/// we print an explanation, and the filter rejects the calls in any case.
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 replace! {
@@ -38,7 +41,8 @@ replace! {
     ) -> c_int = |real| explain::<c_int>().map_or_else(real, |_| -libc::ENOSYS);
 }
 
-/// Fails as the filter would, and says why.
+/// If the seccomp filter is active, prints why io_uring is unavailable and fails with `ENOSYS`, as
+/// the filter would.
 pub(crate) fn explain<T: Failure>() -> Option<T> {
     let message = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: \
                    use read and write";
@@ -47,14 +51,16 @@ pub(crate) fn explain<T: Failure>() -> Option<T> {
         .then(|| reject(Errno::NOSYS, message))
 }
 
-/// Installs the filter, unless an ancestor has. Ends the program if that fails.
+/// Installs the seccomp filter against io_uring and AIO, unless we have inherited it. Terminates
+/// the program if that fails.
 pub(crate) fn forbid_pinning_calls() {
-    // SAFETY: the arguments are invalid, so the calls have no effect.
+    // SAFETY: we only probe with invalid arguments, so the calls have no effect.
     let is_forbidden =
         |call: &c_long| unsafe { libc::syscall(*call, 0, 0) } == -1 && errno() == libc::ENOSYS;
     let mut is_filtered = FORBIDDEN[..2].iter().all(is_forbidden) || install();
     if !is_filtered {
-        // Only an administrator may install a filter and keep the effect of setuid bits.
+        // Without `CAP_SYS_ADMIN`, a process can install a filter only after it has set
+        // `no_new_privs`. We try that second, because it disables setuid programs such as sudo.
         is_filtered = rustix::thread::set_no_new_privs(true).is_ok() && install();
     }
     if !is_filtered {
@@ -62,7 +68,7 @@ pub(crate) fn forbid_pinning_calls() {
             "cannot forbid io_uring ({}): allow the system call seccomp",
             std::io::Error::last_os_error()
         ));
-        // SAFETY: it has no preconditions.
+        // SAFETY: `_exit` has no preconditions.
         unsafe { libc::_exit(EXIT_CONFIG) };
     }
     IS_INSTALLED.store(true, Relaxed);
@@ -105,9 +111,10 @@ fn install() -> bool {
         len: steps.len() as u16,
         filter: steps.as_mut_ptr(),
     };
-    // Without the second flag, older kernels slow the program down against Spectre.
+    // Without `SPEC_ALLOW`, older kernels enable Spectre mitigations for any process with a filter,
+    // which would slow the program down.
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    // SAFETY: the kernel copies the program.
+    // SAFETY: `program` points to valid BPF instructions, which the kernel copies during the call.
     unsafe {
         libc::syscall(
             libc::SYS_seccomp,

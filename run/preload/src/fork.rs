@@ -1,17 +1,22 @@
-//! fork(2). The kernel gives the child no cluster memory, because it would not report the child's
-//! faults.
+//! Carries cluster memory across fork(2).
 //!
-//! 1. Before the fork, the parent opens a connection to the keeper. Its user gets the objects of
-//!    the parent. With `--heap-fork copy`, it also gets a copy of the heap, unless another thread
-//!    could store meanwhile.
-//! 2. Both processes have that connection. So the parent may end at once, and the child still finds
-//!    the objects.
-//! 3. The child reserves the addresses, takes over the user, and maps everything again. If it has
-//!    no copy of the heap, its first access ends it with a sentence.
+//! A child doesn't inherit our mappings, because the kernel wouldn't report its page faults to the
+//! pager. We recreate them in fork handlers:
 //!
-//! The handlers are the first ones of the process. So they run last before the fork, and first
-//! after it. But the child starts threads, which needs the allocator. If the program has one of its
-//! own, step 3 ends in a second handler, after that of the allocator.
+//! 1. Before the fork, the parent opens a new connection to the keeper, and has the keeper attach
+//!    the parent's shared objects to it. With `--heap-fork copy`, the keeper also copies the heap,
+//!    unless another thread could modify it during the copy.
+//! 2. After the fork, both processes have that connection open. So the objects stay alive for the
+//!    child even if the parent exits immediately.
+//! 3. The child reserves the address ranges, takes over the memory attached to that connection, and
+//!    maps everything again.
+//!
+//! The child gets either an exact copy of the heap or no heap at all. In the latter case, its first
+//! access to the heap prints an explanation and kills it.
+//!
+//! We register our handlers before any others, so they run last before the fork and first after it.
+//! However, step 3 starts threads, which needs a working `malloc`. If the program has its own
+//! allocator, we finish that step in a second handler, which runs after the allocator's.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -39,7 +44,7 @@ const NO_MEMORY: &str =
 const NO_STACK: &str = "the child of this fork may crash, because a stack lies in the heap: map \
                         stacks with MAP_STACK, or spawn the child";
 
-// The lock for the list of all streams.
+// glibc's internal lock for its list of all stdio streams.
 unsafe extern "C" {
     fn _IO_list_lock();
     fn _IO_list_unlock();
@@ -48,35 +53,40 @@ unsafe extern "C" {
 
 type Handler = Option<unsafe extern "C" fn()>;
 
-/// Relaxed: only the first thread of the process sets it.
+/// Whether our fork handlers are registered. Relaxed ordering suffices, because only the main
+/// thread sets this.
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-/// The action for SIGSEGV before the child lost the heap. A signal handler reads it, so it is only
-/// tried.
+/// The program's SIGSEGV action from before we installed our own handler in a child without cluster
+/// memory. A signal handler reads this, so we only ever use `try_lock`.
 static EARLIER_ACTION: Mutex<Option<libc::sigaction>> = Mutex::new(None);
 
 thread_local! {
-    /// A thread-local value with a destructor could call the allocator of the program, whose locks
-    /// are held.
+    /// Passes state from the pre-fork handler to the post-fork handlers. It is `ManuallyDrop`
+    /// because registering a thread-local destructor could call the program's allocator, which is
+    /// locked during a fork.
     static FORK: Cell<Option<ManuallyDrop<Fork>>> = const { Cell::new(None) };
 }
 
-/// A fork in progress.
+/// The locks and data that we hold from just before a fork until just after it.
 struct Fork {
     state: MutexGuard<'static, State>,
-    /// The connection of step 1, and the number of its user if the parent has memory.
+    /// The keeper connection that holds the child's memory across the fork. If there is memory to
+    /// inherit, it comes with the ID under which the child can claim it from the keeper.
     child_connection: Result<(Channel, Option<u64>), KeeperError>,
     has_copy: bool,
-    /// Pages that do not allow both loads and stores, with their protection.
+    /// The ranges of cluster memory whose protection isn't read-write, so that the child can
+    /// restore it.
     protections: Vec<(Range<usize>, c_int)>,
     _signals: Option<BlockedSignals>,
     _call: OwnCall,
 }
 
-/// Restores the earlier mask when it is dropped.
+/// Blocks all signals except SIGSEGV, and restores the previous signal mask when dropped.
 struct BlockedSignals(libc::sigset_t);
 
 replace! {
-    // pthread_atfork(3) calls this.
+    // pthread_atfork(3) calls this glibc function. We intercept it so that our own handlers are
+    // always registered first.
     fn [__register_atfork](
         prepare: Handler, parent: Handler, child: Handler, library: *mut c_void
     ) -> c_int = |real| {
@@ -94,8 +104,8 @@ replace! {
         }
         real()
     };
-    // Its child may call only functions that are safe in a signal handler. So it gets no cluster
-    // memory.
+    // `_Fork` runs no fork handlers, and its child is limited to async-signal-safe functions, so we
+    // can't map cluster memory there.
     fn [_Fork]() -> c_int = |real| {
         let pid = real();
         if pid == 0 {
@@ -103,7 +113,8 @@ replace! {
         }
         pid
     };
-    // It runs no handlers either.
+    // `clone` runs no fork handlers, so its child gets no cluster memory. We wrap the child's entry
+    // point to reserve the missing address ranges.
     fn [clone](
         main: Main, stack: *mut c_void, flags: c_int, argument: *mut c_void,
         a: usize, b: usize, c: usize
@@ -119,8 +130,8 @@ replace! {
         if heap::contains(stack.wrapping_byte_sub(1)) || heap::contains(&raw const work) {
             say_parts([NO_STACK]);
         }
-        // SAFETY: the function has this type, and gets the arguments of the caller. The child has a
-        // copy of `work`.
+        // SAFETY: `Function` is the signature of `clone`, and we forward the caller's arguments.
+        // Without `CLONE_VM`, the child has its own copy of `work`.
         unsafe {
             let hidden = std::mem::transmute::<*mut c_void, Function>(HIDDEN.get());
             hidden(Some(begin_clone), stack, flags, (&raw mut work).cast(), a, b, c)
@@ -132,14 +143,15 @@ type Main = Option<unsafe extern "C" fn(*mut c_void) -> c_int>;
 
 unsafe extern "C" fn begin_clone(work: *mut c_void) -> c_int {
     begin_without_handlers();
-    // SAFETY: these are the function and the argument of the program.
+    // SAFETY: `work` points to the entry point and argument that the program passed to `clone`.
     unsafe {
         let (main, argument) = work.cast::<(Main, *mut c_void)>().read();
         main.map_or(0, |main| main(argument))
     }
 }
 
-/// Makes each access to cluster memory end this child with a sentence.
+/// Sets up a child that was created without running fork handlers, and so has no cluster memory.
+/// Any access to that memory will print an explanation and kill the child.
 pub(crate) fn begin_without_handlers() {
     fill_holes();
     if views::overlapping(&(0..usize::MAX)).is_some() {
@@ -149,8 +161,8 @@ pub(crate) fn begin_without_handlers() {
 
 pub(crate) fn register() {
     register_first();
-    // SAFETY: the calls have no preconditions. An allocator registers its handlers at its first
-    // use.
+    // SAFETY: these calls have no preconditions. The `malloc` makes a custom allocator register its
+    // fork handlers now, so that `end_in_child` runs after them.
     unsafe {
         libc::free(std::hint::black_box(libc::malloc(1)));
         libc::pthread_atfork(None, None, Some(end_in_child));
@@ -159,11 +171,13 @@ pub(crate) fn register() {
 
 fn register_first() {
     if !IS_REGISTERED.swap(true, Relaxed) {
-        // SAFETY: the library is never unloaded.
+        // SAFETY: the handlers stay valid, because this library is never unloaded.
         unsafe { libc::pthread_atfork(Some(prepare), Some(end_in_parent), Some(begin_in_child)) };
     }
 }
 
+/// Runs in the parent before a fork. Locks our state, and asks the keeper to hold the memory that
+/// the child will inherit.
 extern "C" fn prepare() {
     let Some(settings) = settings::get() else {
         return;
@@ -172,12 +186,14 @@ extern "C" fn prepare() {
         return;
     }
     let call = OwnCall::begin();
-    // The C library takes this lock next. Its holder may wait for a stream whose thread allocates a
-    // large block.
-    // SAFETY: it is recursive, and both later handlers release it.
+    // glibc's `fork` takes the stdio list lock after this handler, but we must take it before our
+    // state lock. Its current holder might be waiting for a stream whose thread is in a large
+    // `malloc`, which needs our state lock.
+    // SAFETY: the lock is recursive, and both the parent and the child handler release it.
     unsafe { _IO_list_lock() };
     let mut state = state::lock().expect("the state is that of this process");
-    // The C library visits the stacks of all threads in the child, before any handler.
+    // In the child, glibc touches every thread's stack before any fork handler runs. It crashes if
+    // one of them is in the cluster heap, which isn't mapped at that point.
     let loses_stack =
         heap::contains(&raw const call) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
     if loses_stack {
@@ -187,8 +203,8 @@ extern "C" fn prepare() {
         && state.mapped_heap().is_some()
         && !loses_stack
         && threads::count() == Some(1);
-    // A handler would store between the copy and the fork, or use the memory of the child too
-    // early.
+    // Block signals. A signal handler could otherwise modify the heap between the copy and the
+    // fork, or access cluster memory in the child before we have mapped it again.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
     let mut has_copy = false;
     let parent = match &state.link {
@@ -225,18 +241,21 @@ extern "C" fn prepare() {
 }
 
 extern "C" fn end_in_parent() {
-    // `errno` has the result of the fork by now.
+    // Preserve the `errno` that `fork` has just set. Dropping the `Fork` below would reset it to
+    // its value from before the fork.
     let _call = OwnCall::begin();
     if FORK.take().map(ManuallyDrop::into_inner).is_some() {
-        // SAFETY: `prepare` has taken the lock.
+        // SAFETY: `prepare` acquired this lock on the same thread.
         unsafe { _IO_list_unlock() };
     }
 }
 
+/// The first handler to run in a forked child. Discards the state that belonged to the parent's
+/// threads, and reserves the addresses of the missing cluster memory.
 extern "C" fn begin_in_child() {
     let Some(mut fork) = FORK.take() else { return };
     state::note_process();
-    // SAFETY: there is no other thread.
+    // SAFETY: the child has only this thread, so nobody else is using the lock.
     unsafe { _IO_list_resetlock() };
     wait::forget_thread();
     views::forget_visitors();
@@ -252,8 +271,8 @@ extern "C" fn begin_in_child() {
     }
 }
 
-/// Keeps other memory away from the addresses at which the parent has cluster memory. It takes no
-/// lock.
+/// Reserves the address ranges where the parent had cluster memory, so that the kernel doesn't
+/// place other mappings there in the child. Takes no locks.
 fn fill_holes() {
     let mut start = 0;
     while let Some(view) = views::overlapping(&(start..usize::MAX)) {
@@ -266,6 +285,8 @@ fn fill_holes() {
     }
 }
 
+/// Maps the inherited cluster memory again in a forked child. This starts threads, so the program's
+/// allocator must be usable by now.
 extern "C" fn end_in_child() {
     let Some(mut fork) = FORK.take().map(ManuallyDrop::into_inner) else {
         return;
@@ -282,13 +303,13 @@ extern "C" fn end_in_child() {
         .as_ref()
         .map_err(KeeperError::clone)
         .and_then(|(_, user)| Link::open(*user));
-    // SAFETY: the first handler has reserved the pages.
+    // SAFETY: `begin_in_child` has reserved the pages of all shared mappings.
     unsafe { shared.renew(opened.as_ref()) };
     if fork.has_copy
         && let Some(heap) = heap.as_mut()
         && let Ok(link) = &opened
     {
-        // SAFETY: as above.
+        // SAFETY: `begin_in_child` has reserved the heap's pages.
         match unsafe { heap.renew(link) } {
             Ok(()) => stop_explaining_faults(),
             Err(error) => explain_copy(error),
@@ -307,7 +328,8 @@ extern "C" fn end_in_child() {
         .iter()
         .filter(|(pages, _)| is_mapped(pages))
     {
-        // The parent had the same areas, so the kernel has room for them.
+        // `mprotect` can fail at the kernel's limit on the number of mappings, but the parent had
+        // the same layout, so we ignore errors.
         let _ = pages::protect(pages, *protection);
     }
     *link = opened.ok();
@@ -319,7 +341,8 @@ fn explain_copy(error: KeeperError) {
     ));
 }
 
-/// Reads the effects of mprotect(2) from proc_pid_maps(5).
+/// Returns the ranges of cluster memory that aren't read-write, with their protection. We don't
+/// intercept mprotect(2), so we read this from proc_pid_maps(5).
 fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
     let parse = |line: &str| {
         let (addresses, rest) = line.split_once(' ')?;
@@ -350,11 +373,12 @@ fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
         .collect()
 }
 
-/// Makes the first access to lost memory print a sentence.
+/// Installs a SIGSEGV handler that prints an explanation when a child process accesses cluster
+/// memory that it didn't inherit.
 fn explain_faults() {
     extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
-        // SAFETY: the kernel has passed the information. The access is repeated after the return,
-        // with the new action.
+        // SAFETY: the kernel passes a valid `siginfo_t`. When we return, the faulting instruction
+        // runs again, this time with the signal action that we set here.
         unsafe {
             let address = (*info).si_addr();
             let is_raw = !state::is_own();
@@ -371,7 +395,7 @@ fn explain_faults() {
             }
         }
     }
-    // SAFETY: zeros are a valid action, and the handler makes only system calls.
+    // SAFETY: an all-zero `sigaction` is valid, and `on_fault` is async-signal-safe.
     unsafe {
         let [mut action, mut earlier] = [MaybeUninit::<libc::sigaction>::zeroed().assume_init(); 2];
         action.sa_sigaction = (on_fault as *const ()).addr();
@@ -387,7 +411,7 @@ fn explain_faults() {
 
 fn stop_explaining_faults() {
     if let Ok(Some(earlier)) = EARLIER_ACTION.try_lock().as_deref() {
-        // SAFETY: the program has had this action.
+        // SAFETY: we restore an action that the program had installed before.
         unsafe { libc::sigaction(libc::SIGSEGV, earlier, ptr::null_mut()) };
     }
 }
@@ -395,7 +419,7 @@ fn stop_explaining_faults() {
 impl BlockedSignals {
     fn new() -> BlockedSignals {
         let mut all = MaybeUninit::uninit();
-        // SAFETY: the first call initializes the set.
+        // SAFETY: `sigfillset` initializes the set.
         let all = unsafe {
             libc::sigfillset(all.as_mut_ptr());
             libc::sigdelset(all.as_mut_ptr(), libc::SIGSEGV);

@@ -1,8 +1,9 @@
-//! The pages that this process has in the heap.
+//! This process's allocator for the cluster heap (`--heap`), which all processes under one
+//! `mcomp run` share.
 //!
-//! The process maps the whole heap, and takes pages of it from the keeper. It keeps some free ones,
-//! so most calls need no message. All bookkeeping is in local memory. So a call never waits for a
-//! page of the heap.
+//! Each process maps the entire heap, but uses only the pages that it has obtained from the keeper.
+//! It keeps some free pages in reserve, so that most allocations need no message. All bookkeeping
+//! is in local memory, so the allocator itself never faults on a heap page.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -19,11 +20,13 @@ use rustix::mm::MapFlags;
 use crate::link::Link;
 use crate::pages::{self, PAGE, READ_WRITE, Target};
 
-/// Smallest block that lies in the heap.
+/// Allocations of at least this size are served from the cluster heap. Smaller ones stay local.
 pub(crate) const BLOCK_BYTES_MIN: usize = 256 << 10;
-/// Bytes that are taken from the keeper at once, if the heap has room.
+/// How many bytes we prefer to request from the keeper at once, so that later allocations need no
+/// message.
 const BATCH_BYTES: usize = 4 << 20;
-/// A process keeps at most this many free bytes, and at most this part of the heap.
+/// A process keeps at most `KEPT_BYTES_MAX` of free pages, and at most `1 / KEPT_DIVISOR` of the
+/// heap. It returns the rest to the keeper.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_DIVISOR: usize = 64;
 const TARGET: Target = Target {
@@ -32,7 +35,8 @@ const TARGET: Target = Target {
     tag: 0,
 };
 
-/// Addresses of the heap. They are set once, the end last.
+/// The heap's address range, readable without a lock. Both are set once, `END` last, so a nonzero
+/// `END` means that `START` is valid.
 static START: AtomicUsize = AtomicUsize::new(0);
 static END: AtomicUsize = AtomicUsize::new(0);
 
@@ -41,7 +45,7 @@ pub(crate) fn addresses() -> Option<Range<usize>> {
     (end != 0).then(|| START.load(Relaxed)..end)
 }
 
-/// Whether one of these addresses belongs to the heap.
+/// Whether the address range overlaps the cluster heap.
 #[inline]
 pub(crate) fn overlaps(addresses: &Range<usize>) -> bool {
     addresses.start < END.load(Acquire) && START.load(Relaxed) < addresses.end
@@ -52,33 +56,39 @@ pub(crate) fn contains<T>(pointer: *const T) -> bool {
     overlaps(&(pointer.addr()..pointer.addr().saturating_add(1)))
 }
 
-/// All ranges are addresses of whole pages.
+/// This process's share of the cluster heap. All ranges are page-aligned virtual addresses.
 pub(crate) struct Heap {
     pub(crate) pages: Range<usize>,
-    /// `None` in the child of a fork that has no copy.
+    /// The heap's mapping, or `None` in a forked child that didn't get a copy of the heap.
     memory: Option<MappedMemory>,
+    /// Pages that the keeper has assigned to this process, but that the program isn't using.
     free: RangeSet<usize>,
-    /// Free pages that were not used since the keeper has zeroed them.
+    /// The subset of `free` that is still all zeros, because it hasn't been used since the keeper
+    /// zeroed it.
     clean: RangeSet<usize>,
-    /// Length of each block of malloc(3), by its address.
+    /// The length of each live malloc(3) block, by start address.
     blocks: BTreeMap<usize, usize>,
-    /// Pages of mmap(2), of which a program may unmap any part.
+    /// The pages handed out by mmap(2). We don't track individual mappings, because a program can
+    /// unmap any part of one.
     areas: RangeSet<usize>,
-    /// Taken pages that the program has named as the stack of a thread.
+    /// Allocated pages that the program has passed to pthread_attr_setstack(3). A forked child is
+    /// likely to crash while there are any.
     stacks: RangeSet<usize>,
 }
 
 impl Heap {
     pub(crate) fn map(link: &Link) -> Result<Heap, KeeperError> {
-        // An allocator joins areas that touch. So a page on each side keeps local ones away.
-        // SAFETY: there is no `MAP_FIXED`.
+        // Allocators merge adjacent mappings, so we put a guard page on each side to keep local
+        // mappings from touching the heap.
+        // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
         let guarded =
             unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
         let guarded = guarded.map_err(|errno| {
             KeeperError::new(errno, "not enough address space: see `ulimit -v`")
         })?;
         let pages = guarded.start + PAGE..guarded.end - PAGE;
-        // SAFETY: the pages were just reserved for it, and the program has not got them.
+        // SAFETY: we just reserved these pages for the heap, and the program can't know about them
+        // yet.
         let memory = unsafe {
             TARGET
                 .map(link, &pages)
@@ -111,22 +121,23 @@ impl Heap {
         !self.stacks.is_empty()
     }
 
-    /// Notes a fork. The child can still free its blocks.
+    /// Marks the heap as unmapped in a forked child. We keep the bookkeeping, so that the child can
+    /// still free its blocks.
     pub(crate) fn lose(&mut self) {
         self.memory = None;
     }
 
-    /// Maps the copy that the keeper has made for the child of a fork.
+    /// In a forked child, maps the copy of the heap that the keeper has made.
     ///
     /// # Safety
-    /// The pages of the heap are reserved.
+    /// The heap's address range must be reserved and otherwise unused.
     pub(crate) unsafe fn renew(&mut self, link: &Link) -> Result<(), KeeperError> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that the heap's address range is reserved.
         self.memory = Some(unsafe { TARGET.map(link, &self.pages) }?);
         Ok(())
     }
 
-    /// A block of malloc(3). `None` if the heap is full.
+    /// Allocates a block for malloc(3) and returns its address, or `None` if the heap is full.
     pub(crate) fn allocate(
         &mut self,
         link: &Link,
@@ -145,7 +156,7 @@ impl Heap {
         self.blocks.get(&start).copied()
     }
 
-    /// Returns whether there was such a block.
+    /// Frees the `malloc` block at `start`. Returns `false` if there is no such block.
     pub(crate) fn free_block(&mut self, link: Option<&Link>, start: usize) -> bool {
         let Some(len) = self.blocks.remove(&start) else {
             return false;
@@ -154,7 +165,7 @@ impl Heap {
         true
     }
 
-    /// Changes the length of a block without a move, and returns whether that was possible.
+    /// Resizes a `malloc` block in place. Returns `false` if the pages after it aren't available.
     pub(crate) fn resize_block(
         &mut self,
         link: &Link,
@@ -171,7 +182,7 @@ impl Heap {
         Ok(true)
     }
 
-    /// An area of mmap(2). `None` if the heap is full.
+    /// Allocates zeroed pages for mmap(2) and returns their address, or `None` if the heap is full.
     pub(crate) fn map_area(
         &mut self,
         link: &Link,
@@ -184,7 +195,8 @@ impl Heap {
         Ok(Some(area.start))
     }
 
-    /// Adds these pages to the areas, and returns whether they were free.
+    /// Allocates exactly these pages, zeroed, to grow an `mmap` mapping in place. Returns `false`
+    /// if they aren't available.
     pub(crate) fn extend_area(
         &mut self,
         link: &Link,
@@ -204,7 +216,8 @@ impl Heap {
         }
     }
 
-    /// Whether the program has all of these pages, in areas or in one block.
+    /// Whether all these pages are allocated to the program, either by `mmap` or within a single
+    /// `malloc` block.
     pub(crate) fn is_taken(&self, pages: &Range<usize>) -> bool {
         let in_block = self
             .blocks
@@ -218,7 +231,8 @@ impl Heap {
         self.areas.gaps(pages).next().is_none()
     }
 
-    /// Replaces pages of the program by zeros with this protection, as `MAP_FIXED` does.
+    /// Emulates an anonymous `MAP_FIXED` mapping over allocated pages, by zeroing them and setting
+    /// their protection.
     pub(crate) fn replace(
         &self,
         link: &Link,
@@ -255,7 +269,8 @@ impl Heap {
         if self.free.iter().find_map(place).is_none() {
             let batch = room.max(BATCH_BYTES.min(self.kept_bytes()));
             if !self.fetch(link, batch, None, false)? {
-                // The keeper joins the free pages of all processes.
+                // Return all our free pages first, so that the keeper can merge them with adjacent
+                // free ranges, and then ask for just what we need.
                 self.trim(link, 0);
                 self.fetch(link, room, None, true)?;
             }
@@ -298,7 +313,8 @@ impl Heap {
         Ok(())
     }
 
-    /// Gets free pages from the keeper, and returns whether it had them.
+    /// Requests pages from the keeper and adds them to our free list. Returns `false` if the keeper
+    /// has no suitable range.
     fn fetch(
         &mut self,
         link: &Link,
@@ -326,7 +342,8 @@ impl Heap {
             return;
         }
         self.stacks.remove(pages.clone());
-        // The program may have protected the pages. They are lost if that cannot be undone.
+        // The program might have changed the pages' protection. If we can't make them read-write
+        // again, we leak them rather than reuse them.
         if let Some(link) = link
             && self.is_mapped()
             && pages::protect(&pages, READ_WRITE).is_ok()
@@ -340,7 +357,7 @@ impl Heap {
         KEPT_BYTES_MAX.min(self.pages.len() / KEPT_DIVISOR / PAGE * PAGE)
     }
 
-    /// Returns the longest free ranges to the keeper, until at most `kept_bytes` are left.
+    /// Returns free ranges to the keeper, longest first, until at most `kept_bytes` remain.
     fn trim(&mut self, link: &Link, kept_bytes: usize) {
         while self.free.iter().map(Range::len).sum::<usize>() > kept_bytes {
             let longest = self
@@ -349,7 +366,7 @@ impl Heap {
                 .max_by_key(|free| free.len())
                 .expect("some bytes are free")
                 .clone();
-            // After a failure, the pages are lost until the end of the process.
+            // If this fails, the pages are leaked until the process exits.
             let _ = link.call::<()>(Request::Return(self.offsets(&longest)));
             self.clean.remove(longest.clone());
             self.free.remove(longest);

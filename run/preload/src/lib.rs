@@ -1,28 +1,44 @@
-//! The library that `mcomp run` preloads. It replaces functions of the C library, so that an
-//! unmodified program uses the memory of the cluster.
+//! The library that `mcomp run` injects with `LD_PRELOAD`. It replaces C library functions so that
+//! an unmodified program uses cluster memory.
 //!
-//! Each replacement looks at its arguments first. If they have nothing to do with the cluster, it
-//! calls the function of the C library, and takes no lock. Otherwise it asks the keeper of the run
-//! (crate `keeper`), and maps memory through the pager.
+//! There are two kinds of cluster memory. *Shared objects* are the shm_open(3) and sem_open(3)
+//! objects whose names match `--share`. The *heap* (`--heap`) serves large `malloc` and anonymous
+//! `mmap` calls.
 //!
-//! **A call works, or fails with one sentence on stderr.** It never works on a local copy.
+//! This library is not a cluster client, because its process can fork, close descriptors or be
+//! stopped at any time. It asks the run's *keeper* process (see the `keeper` crate) to manage the
+//! allocations, and then maps them through the pager.
 //!
-//! | module | content |
+//! # Rules
+//!
+//! 1. A replaced function either works on cluster memory, or fails and prints a one-line
+//!    explanation on stderr. It never silently works on a local copy.
+//! 2. A call that doesn't involve cluster memory goes straight to the C library, and takes none of
+//!    our locks.
+//! 3. We keep no descriptors in the program's descriptor table, except during a call.
+//! 4. A forked child gets an exact copy of the heap, or no heap at all (see `fork`).
+//! 5. A robust mutex's owner in another process counts as dead only once the server that stores the
+//!    mutex confirms that the owner's mapping is gone (see `sync::mutex`).
+//!
+//! # Modules
+//!
+//! | modules | purpose |
 //! |---|---|
-//! | `start`, `settings` | the start before `main`, and the environment |
-//! | `real`, `own_allocator`, `failure`, `threads` | the functions of the C library, errors, and the threads of the program |
-//! | `link`, `pages`, `state`, `fork` | the connection to the keeper, mappings of its memory, the one lock of this library, and the child of a fork |
-//! | `views`, `shared`, `names`, `files` | `--share`: mappings of objects, their names, and their descriptors |
-//! | `heap`, `malloc` | `--heap` |
-//! | `areas` | mmap(2) and its relatives, for both |
-//! | `wait`, `mutex`, `condition`, `rwlock`, `barrier`, `semaphore`, `syscall` | locks and futexes in shared memory |
-//! | `children`, `filter`, `escapes` | other programs, io_uring, and other ways around this library |
+//! | `start`, `settings` | initialization before `main`, and the run's settings |
+//! | `real`, `own_allocator`, `failure`, `threads` | calling the real C library, reporting errors, and tracking the program's threads |
+//! | `link`, `pages`, `state`, `fork` | the connection to the keeper, mapping its memory, the global lock, and forks |
+//! | `views`, `shared`, `names`, `files` | shared objects: their mappings, names and descriptors |
+//! | `heap`, `malloc` | the heap |
+//! | `areas` | mmap(2) and related calls, for both kinds of memory |
+//! | `sync`, `syscall` | locks and futexes that work across machines |
+//! | `children`, `filter`, `escapes` | child programs, io_uring, and other ways to bypass this library |
 //!
-//! `docs/run.md` describes what programs can rely on. The library needs glibc on a 64-bit machine.
+//! `docs/run.md` describes what programs can rely on. The library requires glibc on a 64-bit
+//! machine.
 #![expect(unsafe_code)]
-// UNSAFETY: the library defines functions of the C library, and works on the raw pointers of their
-// callers. Each replacement has the contract of its manual page, which the caller keeps. Shared
-// memory is accessed through atomics only.
+// UNSAFETY: this library defines C library functions and works with their callers' raw pointers.
+// Each replacement relies on the program to uphold the contract in the function's man page. We
+// access locks in shared memory only through atomics.
 
 #[macro_use]
 mod real;

@@ -1,8 +1,8 @@
 //! Connections to the keeper.
 //!
-//! The keeper holds the memory of a process while its [`Link`] is open. So that socket belongs to a
-//! thread with a table of descriptors of its own, where the program cannot close it. All other
-//! calls open a connection, and close it again.
+//! The keeper holds a process's memory for as long as the process's [`Link`] is open. That socket
+//! therefore belongs to a thread with a private descriptor table, where the program can't close it.
+//! Requests that don't concern the process's mappings use a short-lived connection instead.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -15,16 +15,17 @@ use crate::settings;
 
 type Job = Box<dyn FnOnce(&Result<Channel, KeeperError>) + Send>;
 
-/// The lasting connection of a process.
+/// A process's long-lived connection to the keeper. The keeper holds the process's cluster memory
+/// until this connection closes.
 pub(crate) struct Link {
-    /// Number of the process at the keeper.
+    /// The ID under which the keeper records this process's memory.
     pub(crate) user: u64,
-    /// `None` ends the thread.
+    /// Passes requests to the thread that owns the socket. Sending `None` makes that thread exit.
     jobs: Arc<Slot<Option<Job>>>,
 }
 
-/// A place for one value. A channel of the standard library would call the allocator of the
-/// program.
+/// A channel that holds a single value. We can't use the standard library's channels, because they
+/// would call the program's allocator.
 struct Slot<T>(Mutex<Option<T>>, Condvar);
 
 pub(crate) fn connect() -> Result<Channel, KeeperError> {
@@ -35,8 +36,8 @@ pub(crate) fn call<T: DeserializeOwned>(request: &Request) -> Result<T, KeeperEr
     connect()?.call(request)
 }
 
-/// Sends a request that has no reply. A failure is reported by the first call that needs the
-/// keeper.
+/// Sends a request that has no reply. Errors are ignored here; the first call that really needs the
+/// keeper will report them.
 pub(crate) fn tell(request: &Request) {
     if let Ok(channel) = connect() {
         channel.tell(request);
@@ -44,7 +45,8 @@ pub(crate) fn tell(request: &Request) {
 }
 
 impl Link {
-    /// Connects as a new user, or as the one with this number.
+    /// Connects to the keeper. If `user` is given, this process takes over the memory that the
+    /// keeper holds under that ID, as a forked child does. Otherwise it starts with none.
     pub(crate) fn open(user: Option<u64>) -> Result<Link, KeeperError> {
         let jobs = Slot::<Option<Job>>::new();
         let own = Arc::clone(&jobs);
@@ -85,7 +87,8 @@ impl<T> Slot<T> {
         Arc::new(Slot(Mutex::new(None), Condvar::new()))
     }
 
-    /// The slot is empty, because each caller has the lock of the state until its reply.
+    /// Stores a value and wakes the receiver. This never overwrites a value, because each caller
+    /// holds the global state lock until it has received its reply.
     fn put(&self, value: T) {
         *self.lock() = Some(value);
         self.1.notify_one();

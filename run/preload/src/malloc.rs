@@ -1,7 +1,9 @@
-//! malloc(3) and its relatives. Large blocks lie in the heap, and the C library keeps all others.
+//! Intercepts malloc(3) and its relatives. Large blocks go to the cluster heap, and all others to
+//! glibc's allocator.
 //!
-//! Another allocator has further functions that take its blocks. So it keeps all blocks, and only
-//! its mmap(2) is caught.
+//! We do this only if the program uses glibc's allocator. Others, such as jemalloc, have additional
+//! functions that would be handed our blocks. So we leave all `malloc` calls to such an allocator,
+//! and intercept its mmap(2) calls instead.
 
 use std::ffi::{c_int, c_void};
 use std::ptr;
@@ -15,7 +17,8 @@ use crate::pages::{PAGE, pointer};
 use crate::real::{Next, is_first};
 use crate::state;
 
-/// Relaxed: it is set once, at the start.
+/// Whether the program uses glibc's allocator. Relaxed ordering suffices, because this is set once
+/// at startup.
 static IS_OF_GLIBC: AtomicBool = AtomicBool::new(false);
 
 replace! {
@@ -31,7 +34,7 @@ replace! {
             None => real(),
             Some(block) if block.is_null() => libc::ENOMEM,
             Some(block) => {
-                // SAFETY: the caller has passed the place for the result.
+                // SAFETY: `posix_memalign` requires `result` to be valid for writes.
                 unsafe { result.write(block) };
                 0
             }
@@ -42,18 +45,20 @@ replace! {
     fn [malloc_usable_size](block: *mut c_void) -> usize =
         |real| if is_ours(block) { block_len(block) } else { real() };
     fn [realloc](block: *mut c_void, len: usize) -> *mut c_void = |real| {
-        // SAFETY: the caller has passed null or a block.
+        // SAFETY: `realloc` requires `block` to be null or a live allocation.
         unsafe { reallocate(block, len) }.unwrap_or_else(real)
     };
 }
 
-/// Finds out which allocator the program has. With a heap, it begins to catch large blocks.
+/// Detects which allocator the program uses. With `mcomp run --heap`, starts to serve large
+/// allocations from the cluster heap.
 pub(crate) fn start(has_heap: bool) {
     let is_of_glibc = is_malloc_of_glibc(Next::new("malloc\0").get()) && is_first(c"malloc");
     IS_OF_GLIBC.store(is_of_glibc, Relaxed);
     if has_heap {
-        // The threads of the library cannot start from inside another allocator, because
-        // pthread_create(3) calls that.
+        // With a third-party allocator, we map the heap now instead of on first use. Mapping it
+        // starts threads, and pthread_create(3) calls the allocator, so we can't do it from inside
+        // the allocator's own `mmap` call.
         if !is_of_glibc && let Ok(mut state) = state::lock() {
             state.map_heap();
         }
@@ -61,19 +66,21 @@ pub(crate) fn start(has_heap: bool) {
     }
 }
 
-/// Whether the program uses the allocator of glibc.
+/// Whether the program uses glibc's allocator.
 #[inline]
 pub(crate) fn is_of_glibc() -> bool {
     IS_OF_GLIBC.load(Relaxed)
 }
 
-/// The blocks of another allocator lie in the heap too, inside its areas.
+/// Whether our `malloc` returned this block. Being in the cluster heap isn't enough, because a
+/// third-party allocator carves its own blocks out of heap pages that it got from `mmap`.
 #[inline]
 fn is_ours(block: *mut c_void) -> bool {
     heap::contains(block) && is_of_glibc()
 }
 
-/// `None` leaves the call to the hidden function.
+/// Allocates a large block from the cluster heap. Returns `None` if the real allocator should
+/// handle the call instead, and a null pointer on failure.
 #[inline]
 fn allocate(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
     let is_caught =
@@ -96,7 +103,8 @@ fn allocate_block(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void>
 #[inline(never)]
 fn free_block(block: *mut c_void) {
     let _call = OwnCall::begin();
-    // The child of vfork(2) leaves the block to its parent.
+    // Locking fails in a child that skipped our fork handlers, such as after vfork(2). We then
+    // leave the block to the parent.
     let Ok(mut state) = state::lock() else { return };
     let state::State { heap, link, .. } = &mut *state;
     let was_allocated = match heap {
@@ -115,8 +123,11 @@ fn block_len(block: *mut c_void) -> usize {
     len.unwrap_or_else(|| invalid_pointer(block))
 }
 
+/// Implements realloc(3) if the old or the new block is in the cluster heap. Returns `None` if the
+/// real allocator should handle the call.
+///
 /// # Safety
-/// `block` is null, or comes from one of these functions.
+/// `block` must be null or a live allocation from `malloc` or one of its relatives.
 #[inline]
 unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
     let moved = if !is_ours(block) {
@@ -127,11 +138,12 @@ unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
     } else if resize_in_place(block, len) {
         return Some(block);
     } else {
-        // SAFETY: it has no preconditions.
+        // SAFETY: `malloc` has no preconditions.
         unsafe { libc::malloc(len) }
     };
     if !block.is_null() && !moved.is_null() {
-        // SAFETY: both are blocks with at least this length, and the caller gives up the old one.
+        // SAFETY: we copy no more than the smaller block holds, and the caller of `realloc` is
+        // giving up the old block.
         unsafe {
             moved.copy_from_nonoverlapping(block, len.min(libc::malloc_usable_size(block)));
             libc::free(block);
@@ -150,7 +162,7 @@ fn resize_in_place(block: *mut c_void, len: usize) -> bool {
         .is_some_and(|(heap, link)| heap.resize_block(link, block.addr(), len) == Ok(true))
 }
 
-/// Ends the program, as the C library does.
+/// Reports an invalid pointer and aborts, as glibc does.
 fn invalid_pointer(block: *mut c_void) -> ! {
     say(format_args!(
         "invalid pointer {block:p} into the heap: the program has already freed it, or never \

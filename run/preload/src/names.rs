@@ -1,4 +1,8 @@
-//! shm_open(3) and sem_open(3), and the files in /dev/shm that have the same names.
+//! Intercepts the calls that refer to shared objects by name: shm_open(3), sem_open(3) and their
+//! relatives.
+//!
+//! We also intercept file operations such as open(2), to reject paths in /dev/shm that match a
+//! `--share` pattern. Those would create a local file instead of a shared object.
 
 use std::ffi::{CStr, c_int, c_uint, c_void};
 use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
@@ -14,11 +18,11 @@ use crate::real::Text;
 use crate::start::start;
 use crate::{link, settings, state, views};
 
-/// Prefixes of the names of allocations.
+/// The prefixes that turn an object's name into the name of its cluster allocation.
 const MEMORY: &str = "shm/";
 const SEMAPHORE: &str = "sem/";
 const NAME_MAX: usize = 255;
-/// The working directory, as the folder of a path.
+/// The directory descriptor for paths that are relative to the working directory.
 const HERE: c_int = libc::AT_FDCWD;
 
 replace! {
@@ -66,8 +70,9 @@ replace! {
         |real| reject_path(HERE, path).unwrap_or_else(real);
 }
 
-/// The name of the allocation, if a pattern matches. The C library rejects a name with a further
-/// slash.
+/// If the object's name matches a `--share` pattern, returns the name of its cluster allocation.
+/// Returns `None` if the C library should handle the call, which includes invalid names, such as
+/// those with a slash in the middle.
 fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> {
     start();
     let _call = OwnCall::begin();
@@ -89,7 +94,8 @@ fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> 
     })
 }
 
-/// The text after the first slashes, unless it is empty or has another one.
+/// Strips the leading slashes from an object name. Returns `None` if the rest is empty or contains
+/// another slash.
 fn without_slashes(name: &CStr) -> Option<&CStr> {
     let slashes = name
         .to_bytes()
@@ -101,7 +107,7 @@ fn without_slashes(name: &CStr) -> Option<&CStr> {
     is_valid.then_some(rest)
 }
 
-/// Returns the id of the object, and a descriptor.
+/// Asks the keeper to open a shared object, and returns the object's ID and a descriptor for it.
 fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), KeeperError> {
     let creation = (flags & libc::O_CREAT != 0).then_some(Creation {
         is_exclusive: flags & libc::O_EXCL != 0,
@@ -116,7 +122,8 @@ fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd),
         truncates,
         is_writable,
     }))?;
-    // The descriptor gets the lowest free number, as POSIX demands.
+    // POSIX requires the lowest free descriptor number, so we close our socket first and then
+    // duplicate the descriptor.
     drop(channel);
     Ok((
         object,
@@ -129,7 +136,8 @@ fn remove_object(name: Result<String, KeeperError>) -> c_int {
 }
 
 fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, KeeperError> {
-    // Without the flag, the caller has passed no value.
+    // `sem_open` is variadic. Without `O_CREAT`, the caller didn't pass `value`, and it contains
+    // garbage.
     let value = c_int::try_from(if flags & libc::O_CREAT == 0 { 0 } else { value })
         .map_err(|_| Errno::INVAL)?;
     let mut contents = value.to_le_bytes().to_vec();
@@ -148,7 +156,9 @@ fn close_semaphore(semaphore: *mut sem_t) -> c_int {
     })
 }
 
-/// A file with the name of a shared object would be another memory on each machine.
+/// Fails the call if `path` names a file in /dev/shm that matches a `--share` pattern. Such a file
+/// would be local to each machine, although the user expects it to be shared. Returns `None` for
+/// all other paths.
 fn reject_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     const SEMAPHORE_FILE: &[u8] = b"sem.";
     let path = path.get()?;
@@ -169,7 +179,7 @@ fn reject_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
         .starts_with(SEMAPHORE_FILE)
         .then(|| &name[SEMAPHORE_FILE.len()..]);
     let matches = |test: fn(&CStr) -> bool| test(name) || semaphore.is_some_and(test);
-    // Most calls end at the first test, which costs no system call.
+    // The first test makes no system call, and already rules out most paths.
     let is_shared = matches(settings::may_be_shared)
         && is_dev_shm(folder, &path.to_bytes()[..name_at])
         && matches(settings::is_shared);
@@ -184,8 +194,8 @@ fn reject_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     })
 }
 
-/// Whether a path from `folder` leads to /dev/shm. A longer one than a name would need an
-/// allocation.
+/// Whether `path`, relative to the directory descriptor `folder`, is /dev/shm. We return `false`
+/// for paths longer than `NAME_MAX`, because checking them would require allocating memory.
 fn is_dev_shm(folder: c_int, path: &[u8]) -> bool {
     let identity = |folder, path| {
         statat(folder, path, AtFlags::EMPTY_PATH)
@@ -195,7 +205,7 @@ fn is_dev_shm(folder: c_int, path: &[u8]) -> bool {
     let folder = if folder < 0 {
         CWD
     } else {
-        // SAFETY: the kernel checks the number, and nothing keeps it.
+        // SAFETY: the kernel validates the descriptor, and we don't keep it beyond this call.
         unsafe { BorrowedFd::borrow_raw(folder) }
     };
     path.len() <= NAME_MAX

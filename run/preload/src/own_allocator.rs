@@ -1,8 +1,8 @@
-//! The memory of this library itself. It comes from the allocator of glibc, also if the program has
-//! another one.
+//! The global allocator for this library's own Rust code. It calls glibc's allocator directly, even
+//! if the program uses a different one.
 //!
-//! So it never lies in the heap, and an allocator of the program is not called from inside its own
-//! mmap(2).
+//! This keeps our own data out of the cluster heap. It also means that we never re-enter the
+//! program's allocator while handling one of its mmap(2) calls.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{CStr, c_void};
@@ -21,10 +21,10 @@ struct Glibc {
     free: unsafe extern "C" fn(*mut u8),
 }
 
-/// Finds the functions. The constructor of another library may need them before the start of this
-/// one.
+/// Returns glibc's allocation functions, looking them up on first use. Another library's
+/// constructor can call into us before our own constructor has run.
 fn glibc() -> &'static Glibc {
-    // SAFETY: the library is loaded already, and each function has the type of its manual page.
+    // SAFETY: glibc is already loaded, and we cast each symbol to the signature in its man page.
     GLIBC.get_or_init(|| unsafe {
         let library = libc::dlopen(c"libc.so.6".as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD);
         let find = |name: &CStr| {
@@ -44,20 +44,20 @@ fn glibc() -> &'static Glibc {
     })
 }
 
-/// Whether this is the address of glibc's malloc(3).
+/// Whether `address` is the address of glibc's malloc(3).
 pub(crate) fn is_malloc_of_glibc(address: *mut c_void) -> bool {
     glibc().malloc == address.addr()
 }
 
-// SAFETY: memalign(3) and free(3) keep the contract.
+// SAFETY: memalign(3) and free(3) satisfy the `GlobalAlloc` contract.
 unsafe impl GlobalAlloc for OwnAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the alignment is a power of two.
+        // SAFETY: a `Layout`'s alignment is a power of two, as `memalign` requires.
         unsafe { (glibc().memalign)(layout.align(), layout.size()) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
-        // SAFETY: the block is from `alloc`.
+        // SAFETY: `block` was returned by `alloc`, and therefore by glibc's `memalign`.
         unsafe { (glibc().free)(block) };
     }
 }

@@ -1,4 +1,4 @@
-//! Pages of the program, and mappings of the keeper's memory over them.
+//! Reserves address ranges in the program, and maps cluster memory over them.
 
 use std::ffi::{c_int, c_void};
 use std::ops::Range;
@@ -16,13 +16,14 @@ use crate::link::Link;
 
 pub(crate) const PAGE: usize = 4096;
 pub(crate) const READ_WRITE: c_int = libc::PROT_READ | libc::PROT_WRITE;
-/// Times after which a new mapping says that it waits for its server, and gives up.
+/// While its pager is unreachable, a new mapping prints a notice after `NOTICE_TIME`, and fails
+/// after `WAIT_MAX`.
 const NOTICE_TIME: Duration = Duration::from_secs(5);
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Delay between its attempts.
+/// Delay between attempts to create a mapping.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The addresses of `len` bytes from `start` on, up to the end of a page.
+/// Returns the address range of `len` bytes at `start`, with its end rounded up to a page boundary.
 pub(crate) fn covering(start: *const c_void, len: usize) -> Range<usize> {
     start.addr()
         ..start
@@ -36,16 +37,16 @@ pub(crate) fn pointer(address: usize) -> *mut c_void {
     ptr::with_exposed_provenance_mut(address)
 }
 
-/// Reserves inaccessible pages. `start` and `flags` are those of mmap(2).
+/// Reserves an address range with `PROT_NONE` pages. `start` and `flags` are passed to mmap(2).
 ///
 /// # Safety
-/// With `MAP_FIXED`, the program has given up the pages.
+/// With `MAP_FIXED`, the program must no longer be using the pages in that range.
 pub(crate) unsafe fn reserve(
     start: usize,
     len: usize,
     flags: MapFlags,
 ) -> Result<Range<usize>, Errno> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `MAP_FIXED` replaces no pages that are in use.
     let start = unsafe {
         mm::mmap_anonymous(
             pointer(start),
@@ -58,11 +59,13 @@ pub(crate) unsafe fn reserve(
     Ok(start..start + len)
 }
 
-/// Reserves pages that the child of a fork lacks. They are those of an empty file, so mprotect(2)
-/// does not turn them into zeros.
+/// In a forked child, reserves an address range where the parent had cluster memory. We map an
+/// empty file rather than anonymous memory, so that accesses still fault after an mprotect(2),
+/// instead of silently reading zeros.
 pub(crate) fn fill_hole(pages: &Range<usize>) {
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED_NOREPLACE;
-    // SAFETY: the calls replace nothing. They fail for a heap that the parent did not have either.
+    // SAFETY: with `FIXED_NOREPLACE`, no existing mapping is replaced. The call fails harmlessly if
+    // the parent had no heap either, because we have then inherited its reservation.
     let _ = unsafe {
         match memfd_create(c"mcomp-hole", MemfdFlags::CLOEXEC) {
             Ok(empty) => mm::mmap(
@@ -79,16 +82,18 @@ pub(crate) fn fill_hole(pages: &Range<usize>) {
     };
 }
 
+/// Unmaps a reserved address range.
+///
 /// # Safety
-/// The pages are no longer in use.
+/// The pages must no longer be in use.
 pub(crate) unsafe fn release(pages: &Range<usize>) {
-    // SAFETY: the caller's promise. After an error, only addresses are lost.
+    // SAFETY: the caller guarantees that the pages are unused. An error only leaks address space.
     let _ = unsafe { mm::munmap(pointer(pages.start), pages.len()) };
 }
 
-/// Sets the protection of pages that this library has given to the program.
+/// Changes the protection of cluster memory that we have mapped for the program.
 pub(crate) fn protect(pages: &Range<usize>, protection: c_int) -> Result<(), Errno> {
-    // SAFETY: no Rust reference covers such pages.
+    // SAFETY: these pages hold the program's data, and our own Rust values never live in them.
     unsafe {
         mm::mprotect(
             pointer(pages.start),
@@ -98,18 +103,19 @@ pub(crate) fn protect(pages: &Range<usize>, protection: c_int) -> Result<(), Err
     }
 }
 
-/// Memory of the keeper as a process maps it.
+/// Describes the cluster memory to map: the heap, or a byte range of a shared object.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) id: MemoryId,
-    /// `None` for all bytes.
+    /// The byte range to map, or `None` for all of the memory.
     pub(crate) bytes: Option<Range<u64>>,
-    /// See `MappingSpec::tag`.
+    /// An ID by which other processes can ask the server whether this mapping still exists, or 0
+    /// for none.
     pub(crate) tag: u64,
 }
 
 impl Target {
-    /// Checks the target, and returns its number of bytes.
+    /// Asks the keeper whether this memory can be mapped, and returns its size in bytes.
     pub(crate) fn measure(&self, link: &Link) -> Result<usize, KeeperError> {
         Ok(self
             .sources(link)?
@@ -118,10 +124,12 @@ impl Target {
             .sum())
     }
 
-    /// Maps the target for loads and stores. It waits through an outage.
+    /// Maps the memory read-write over `pages`. If the pager is unreachable, this retries for up to
+    /// [`WAIT_MAX`].
     ///
     /// # Safety
-    /// The pages are reserved for this mapping until its drop, and have the size of the target.
+    /// `pages` must have the same size as the memory, and stay reserved for this mapping until the
+    /// result is dropped.
     pub(crate) unsafe fn map(
         &self,
         link: &Link,
@@ -131,11 +139,12 @@ impl Target {
         let began = Instant::now();
         let mut has_said = false;
         loop {
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller guarantees that `pages` is reserved and has the right size.
             match unsafe { MappedMemory::over(start, &self.sources(link)?, MapOptions::default()) }
             {
                 Ok(memory) => return link.call(Request::Confirm(self.id)).map(|()| memory),
-                // A process that has changed its user has no pager, and no new connection.
+                // Retry only while we can still connect to the keeper. A process that has changed
+                // its user ID can't reach the keeper or the pager, so waiting wouldn't help.
                 Err(error @ MapError::NoPager(_))
                     if began.elapsed() < WAIT_MAX && crate::link::connect().is_ok() =>
                 {

@@ -1,5 +1,6 @@
-//! The definitions that this library hides: those of the C library, or of the next preloaded
-//! library.
+//! The `replace!` macro for overriding C functions, and the lookup of the real functions behind our
+//! replacements. The real function is the next definition in symbol lookup order, either in the C
+//! library or in another preloaded library.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
@@ -7,12 +8,12 @@ use std::ptr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicPtr};
 
-/// Defines functions of the C library, one for each name in the brackets. The expression gets a
-/// closure, which calls the hidden definition with the arguments of the caller.
+/// Overrides C library functions, defining one for each name in the brackets. The body receives a
+/// closure, usually named `real`, that calls the original function with the caller's arguments.
 ///
-/// A variadic function is declared with the most arguments that it can have. The 64-bit ABIs of
-/// Linux pass both kinds of integers in the same way. The functions may unwind, because
-/// pthread_cancel(3) does that.
+/// Declare a variadic function with the maximum number of arguments that it can take. That works
+/// because Linux's 64-bit ABIs pass variadic and fixed integer arguments in the same way. The
+/// functions are `C-unwind`, because pthread_cancel(3) unwinds through them.
 macro_rules! replace {
     ($(fn [$($name:ident),+] $arguments:tt -> $result:ty = |$real:pat_param| $body:expr;)+) => {
         $($(replace!(@one $name $arguments $result, $real, $body);)+)+
@@ -22,11 +23,11 @@ macro_rules! replace {
             static NEXT: $crate::real::Next =
                 $crate::real::Next::new(concat!(stringify!($name), "\0"));
 
-            // A later lookup could wait for the lock of the dynamic linker, or run in a signal
-            // handler.
+            // Look up the real function at load time. A lookup on first use could block on the
+            // dynamic linker's lock, or happen inside a signal handler.
             #[used]
-            // SAFETY: the section is a list of pointers to functions of this type. The number puts
-            // this one before `START`.
+            // SAFETY: `.init_array` holds pointers to functions of this type. The priority 1000
+            // makes this one run before the library's main constructor, `START`.
             #[unsafe(link_section = ".init_array.1000")]
             static LOOK_UP: extern "C" fn() = {
                 extern "C" fn look_up() {
@@ -35,17 +36,19 @@ macro_rules! replace {
                 look_up
             };
 
-            // SAFETY: the function has the name and the contract of the one that it hides.
+            // SAFETY: this function has the same name and contract as the one that it overrides.
             #[unsafe(no_mangle)]
             unsafe extern "C-unwind" fn $name($($argument: $type),*) -> $result {
                 let $real = || {
                     type Function = unsafe extern "C-unwind" fn($($type),*) -> $result;
-                    // SAFETY: the address is null, or that of a function of this type.
+                    // SAFETY: the address is either null or that of the real function, which has
+                    // this signature.
                     let next = unsafe {
                         std::mem::transmute::<*mut std::ffi::c_void, Option<Function>>(NEXT.get())
                     };
                     match next {
-                        // SAFETY: the caller keeps its contract.
+                        // SAFETY: we forward the arguments, and the program upholds the function's
+                        // contract.
                         Some(next) => unsafe { next($($argument),*) },
                         None => $crate::failure::fail(rustix::io::Errno::NOSYS),
                     }
@@ -56,45 +59,49 @@ macro_rules! replace {
     };
 }
 
-/// Versions for which dlsym(3) is not enough. Before glibc 2.36, it finds the condition variables
-/// of 2002.
+/// The symbol version of the current condition variable functions. Before glibc 2.36, a plain
+/// dlsym(3) returns the obsolete implementation from 2002 instead.
 const CONDITION_VERSION: &CStr = c"GLIBC_2.3.2";
-/// Since glibc 2.33, it does not find `__fxstat` and its relatives, which older programs call.
+/// The symbol versions of `__fxstat` and its relatives, which older programs still call. Since
+/// glibc 2.33, a plain dlsym(3) no longer finds them.
 const STAT_VERSIONS: [&CStr; 3] = [c"GLIBC_2.2.5", c"GLIBC_2.4", c"GLIBC_2.17"];
 
-/// This library hides dlsym itself, which is in the first version of each processor.
+/// The symbol version of `dlsym`, which is glibc's oldest version on this architecture. We override
+/// `dlsym` itself, so we have to find the real one with dlvsym(3).
 const FIRST_VERSION: &CStr = if cfg!(target_arch = "x86_64") {
     c"GLIBC_2.2.5"
 } else {
     c"GLIBC_2.17"
 };
 
-/// Before glibc 2.34, shm_open(3) is in librt, which a program may load late. Another function of
-/// it makes this library load it.
+/// Forces a dependency on librt by referencing one of its functions. Before glibc 2.34, shm_open(3)
+/// is in librt, which the program might not load until after we have looked up the real function.
 #[used]
 static OF_LIBRT: unsafe extern "C" fn(*const c_char) -> c_int = libc::mq_unlink;
 
-/// Definitions that are found together with `malloc`. After a failure, dlsym and dlerror call that
-/// first, and then these. A lookup from there would free the message that they work on.
+/// The real functions that we look up together with `malloc`, ahead of their first use. After a
+/// failed lookup, `dlsym` and `dlerror` call `malloc` and then these functions. If we called
+/// `dlsym` at that point, it would free the error message that they are still working on.
 static EARLY: [(&CStr, AtomicPtr<c_void>); 3] = [
     (c"calloc", AtomicPtr::new(ptr::null_mut())),
     (c"realloc", AtomicPtr::new(ptr::null_mut())),
     (c"free", AtomicPtr::new(ptr::null_mut())),
 ];
 
-/// A path or a name of the program: null, or a C string that stays during the call.
+/// A string argument from the program: either null, or a C string that is valid during the call.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 pub(crate) struct Text(pub(crate) *const c_char);
 
 impl Text {
     pub(crate) fn get(&self) -> Option<&CStr> {
-        // SAFETY: see the type.
+        // SAFETY: a non-null `Text` points to a C string that is valid during the program's call.
         (!self.0.is_null()).then(|| unsafe { CStr::from_ptr(self.0) })
     }
 }
 
-/// The next definition of a name. The atomics are relaxed, because each lookup has the same result.
+/// The cached address of a real function that we override. Relaxed ordering suffices, because
+/// concurrent lookups all find the same address.
 pub(crate) struct Next {
     name: &'static CStr,
     address: AtomicPtr<c_void>,
@@ -113,7 +120,7 @@ impl Next {
         }
     }
 
-    /// Null if there is none.
+    /// Returns the real function's address, or null if no other library defines it.
     #[inline]
     pub(crate) fn get(&self) -> *mut c_void {
         let address = self.address.load(Relaxed);
@@ -126,7 +133,8 @@ impl Next {
 
     #[cold]
     fn look_up(&self) -> *mut c_void {
-        // Before glibc 2.34, dlsym calls calloc, and continues if that fails.
+        // Before glibc 2.34, `dlsym` calls `calloc`, which would recurse into this lookup. We fail
+        // the inner call, which `dlsym` tolerates.
         if self.has_begun.swap(true, Relaxed) && self.name == c"calloc" {
             return ptr::null_mut();
         }
@@ -154,8 +162,8 @@ fn find(name: &CStr) -> *mut c_void {
         b"dlsym" => &[FIRST_VERSION],
         _ => &[],
     };
-    // SAFETY: the arguments are C strings. The last call takes the message of a failure, which the
-    // program must not see.
+    // SAFETY: all names and versions are valid C strings. After a failed lookup, we call `dlerror`
+    // to clear the message, so that the program doesn't see it.
     unsafe {
         let mut found = versions
             .iter()
@@ -169,34 +177,37 @@ fn find(name: &CStr) -> *mut c_void {
     }
 }
 
-/// Path of this library.
+/// Returns the path from which this library was loaded.
 pub(crate) fn own_library() -> Option<&'static CStr> {
     describe((&raw const EARLY).cast()).map(|(library, _)| library)
 }
 
-/// Whether the program calls this library's definition of a name.
+/// Whether our definition of `name` comes first in symbol lookup order, so that the program's calls
+/// reach it.
 pub(crate) fn is_first(name: &CStr) -> bool {
-    // SAFETY: the name is a C string.
+    // SAFETY: `name` is a valid C string.
     let found = describe(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) });
-    // A program at a fixed address has a stub for each function whose address it takes. The stub's
-    // symbol has no section.
+    // A non-PIE executable has a PLT stub for each function whose address it takes, and `dlsym`
+    // returns that stub. Its symbol is undefined (section index 0), so it doesn't count as a
+    // competing definition.
     found.is_some_and(|(library, symbol)| {
         Some(library) == own_library() || symbol.is_some_and(|symbol| symbol.st_shndx == 0)
     })
 }
 
-/// Whether an address belongs to this library.
+/// Whether the address is inside this library.
 pub(crate) fn is_own(address: *const c_void) -> bool {
     describe(address).is_some_and(|(library, _)| Some(library) == own_library())
 }
 
-/// The library and the symbol that contain an address.
+/// Returns the path of the library that contains `address`, and the symbol at that address if there
+/// is one.
 fn describe(address: *const c_void) -> Option<(&'static CStr, Option<&'static libc::Elf64_Sym>)> {
     const RTLD_DL_SYMENT: c_int = 1;
     let mut found = MaybeUninit::uninit();
     let mut symbol = ptr::null_mut();
-    // SAFETY: the call fills both results if it succeeds. The libraries of the start are never
-    // unloaded.
+    // SAFETY: on success, `dladdr1` fills in both outputs. They point into libraries that were
+    // loaded at startup, which are never unloaded.
     unsafe {
         let is_found =
             libc::dladdr1(address, found.as_mut_ptr(), &raw mut symbol, RTLD_DL_SYMENT) != 0;

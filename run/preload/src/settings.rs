@@ -1,16 +1,18 @@
-//! The settings of the run. They are read once, because a program may change its environment.
+//! The settings that `mcomp run` passed in the environment. We read them once at startup, because
+//! the program might change its environment later.
 
 use std::ffi::{CStr, CString, c_int};
 use std::sync::OnceLock;
 
 use mcomp_keeper::Settings;
 
-/// Flag of fnmatch(3) for patterns such as `@(a|b)`.
+/// The fnmatch(3) flag that enables extended patterns such as `@(a|b)`.
 const FNM_EXTMATCH: c_int = 1 << 5;
 
 static SETTINGS: OnceLock<(Settings, Vec<CString>)> = OnceLock::new();
 
-/// Reads the settings at the start. Without them, the library catches nothing.
+/// Reads the settings from the environment at startup. If there are none, the library stays
+/// inactive and passes all calls through.
 pub(crate) fn load() -> Option<&'static Settings> {
     let settings = Settings::parse(&std::env::var(Settings::VARIABLE).ok()?)?;
     let patterns = settings
@@ -25,13 +27,13 @@ pub(crate) fn get() -> Option<&'static Settings> {
     SETTINGS.get().map(|(settings, _)| settings)
 }
 
-/// Whether the run has a pattern.
+/// Whether `mcomp run` was given at least one `--share` pattern.
 pub(crate) fn shares() -> bool {
     get().is_some_and(|settings| !settings.patterns.is_empty())
 }
 
-/// Whether a name begins with the plain start of a pattern. Unlike [`is_shared`], it is safe in a
-/// signal handler.
+/// A conservative pre-check for [`is_shared`]: whether the name starts with the literal prefix of
+/// some `--share` pattern. Unlike that function, it is async-signal-safe.
 pub(crate) fn may_be_shared(name: &CStr) -> bool {
     let fits = |pattern: &String| {
         let plain = pattern
@@ -43,10 +45,10 @@ pub(crate) fn may_be_shared(name: &CStr) -> bool {
     get().is_some_and(|settings| settings.patterns.iter().any(fits))
 }
 
-/// Whether a pattern matches this name, which has no slash.
+/// Whether an object name, without its leading slash, matches a `--share` pattern.
 pub(crate) fn is_shared(name: &CStr) -> bool {
     let matches = |pattern: &CString| {
-        // SAFETY: both are C strings.
+        // SAFETY: both arguments are valid C strings.
         unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), FNM_EXTMATCH) == 0 }
     };
     SETTINGS

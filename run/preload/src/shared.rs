@@ -1,4 +1,5 @@
-//! The mappings of shared objects in this process.
+//! Creates and removes this process's mappings of shared objects. Every change is also published to
+//! `views`, where other threads can look it up without a lock.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -14,20 +15,22 @@ use crate::link::Link;
 use crate::pages::{self, PAGE, Target};
 use crate::views::{self, VIEWS_MAX, View};
 
-/// Bits of a tag. A thread id has 22, and one bit is left for a flag.
+/// The width of a mapping's tag, the random ID that identifies this process as a lock owner. A
+/// 64-bit lock word holds the tag, a 22-bit thread ID and one flag bit.
 pub(crate) const TAG_BITS: u32 = 41;
 
-/// Mappings by their first address.
+/// This process's mappings of shared objects, by start address.
 pub(crate) struct Shared(BTreeMap<usize, Mapped>);
 
 struct Mapped {
     view: View,
     memory: MappedMemory,
-    /// Calls of sem_open(3) that have returned this mapping, and were not closed.
+    /// The number of sem_open(3) calls that returned this mapping and haven't been matched by a
+    /// sem_close(3) yet.
     semaphore_count: usize,
 }
 
-/// The arguments of mmap(2) for an object.
+/// The arguments of an mmap(2) call on a shared object.
 pub(crate) struct Placement {
     pub(crate) object: u64,
     pub(crate) offset: u64,
@@ -50,16 +53,17 @@ impl Shared {
         self.0.values().map(|mapped| &mapped.view.pages)
     }
 
-    /// Maps an object, and returns the address.
+    /// Maps a shared object and returns the mapping's address.
     ///
     /// # Safety
-    /// With `MAP_FIXED`, the program has given up the pages, and they contain no cluster memory.
+    /// With `MAP_FIXED`, the program must no longer be using the pages, and they must not contain
+    /// cluster memory.
     pub(crate) unsafe fn map(
         &mut self,
         link: &Link,
         placement: &Placement,
     ) -> Result<usize, KeeperError> {
-        // SAFETY: the caller's promise.
+        // SAFETY: our caller guarantees that `MAP_FIXED` replaces only unused pages.
         unsafe { self.try_map(link, placement) }
             .inspect_err(|_| self.release_unless_mapped(link, placement.object))
     }
@@ -85,14 +89,14 @@ impl Shared {
             tag: self.tag_for(object)?,
         };
         target_of(&view).measure(link)?;
-        // SAFETY: the caller's promise.
+        // SAFETY: our caller guarantees that `MAP_FIXED` replaces only unused pages.
         let pages = unsafe { pages::reserve(pages.start, pages.len(), flags) }?;
         let view = View { pages, ..view };
-        // SAFETY: the pages were just reserved for it.
+        // SAFETY: we just reserved these pages for this mapping.
         let memory = unsafe { target_of(&view).map(link, &view.pages) };
         let memory =
             memory.and_then(|memory| Ok(pages::protect(&view.pages, protection).map(|()| memory)?));
-        // SAFETY: the program has not got the pages.
+        // SAFETY: we haven't returned the address to the program, so the pages are unused.
         let memory = memory.inspect_err(|_| unsafe { pages::release(&view.pages) })?;
         let start = view.pages.start;
         self.insert(Mapped {
@@ -103,8 +107,8 @@ impl Shared {
         Ok(start)
     }
 
-    /// Ends the mappings in these pages, and leaves the pages reserved. It waits until the servers
-    /// have their stores.
+    /// Removes all shared mappings within `pages`, and waits until their stores have reached the
+    /// servers. The address range stays reserved. Fails if it covers only part of a mapping.
     pub(crate) fn remove(&mut self, link: &Link, pages: &Range<usize>) -> Result<(), KeeperError> {
         let is_cut = |border: usize| {
             views::at(pages::pointer(border)).is_some_and(|view| view.pages.start < border)
@@ -127,7 +131,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Maps a semaphore, unless this process has it already. POSIX demands the same address then.
+    /// Maps a named semaphore and returns its address. If this process already has it mapped, we
+    /// return the same address again, as POSIX requires.
     pub(crate) fn open_semaphore(
         &mut self,
         link: &Link,
@@ -147,7 +152,7 @@ impl Shared {
         };
         let start = match known {
             Some(start) => start,
-            // SAFETY: there is no `MAP_FIXED`.
+            // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
             None => unsafe { self.map(link, &anywhere) }?,
         };
         if let Some(mapped) = self.0.get_mut(&start) {
@@ -164,17 +169,18 @@ impl Shared {
         mapped.semaphore_count -= 1;
         if mapped.semaphore_count == 0 {
             self.remove(link, &(start..start + PAGE))?;
-            // SAFETY: the program has closed the semaphore.
+            // SAFETY: the program has closed its last reference to the semaphore.
             unsafe { pages::release(&(start..start + PAGE)) };
         }
         Ok(())
     }
 
-    /// Maps everything again in the child of a fork, with new tags. Pages that fail stay
-    /// inaccessible.
+    /// In a forked child, maps all inherited objects again at the same addresses. They get new
+    /// tags, so that the child is a different lock owner than its parent. If a mapping fails, its
+    /// pages stay inaccessible.
     ///
     /// # Safety
-    /// The pages of all mappings are reserved.
+    /// The address ranges of all mappings must be reserved.
     pub(crate) unsafe fn renew(&mut self, link: Result<&Link, &KeeperError>) {
         let inherited = std::mem::take(&mut self.0);
         self.publish();
@@ -189,7 +195,7 @@ impl Shared {
                     tag: self.tag_for(view.object)?,
                     ..view
                 };
-                // SAFETY: the caller's promise.
+                // SAFETY: the caller guarantees that the mapping's address range is reserved.
                 let memory = unsafe { target_of(&view).map(link, &view.pages) }?;
                 Ok(Mapped {
                     memory,
@@ -215,8 +221,12 @@ impl Shared {
         views::publish(self.0.values().map(|mapped| &mapped.view));
     }
 
-    /// All mappings of an object have one tag, so a lock may be taken through one and released
-    /// through another. A tag that has ended never returns, so an owner that is dead stays dead.
+    /// Returns the tag for a new mapping of `object`. The tag is a random ID that identifies this
+    /// process as the owner of locks in the object.
+    ///
+    /// All our current mappings of an object share one tag, so a lock can be acquired through one
+    /// mapping and released through another. Once the last of them is gone, we draw a new tag, so
+    /// an owner that was declared dead never comes back.
     fn tag_for(&self, object: u64) -> Result<u64, KeeperError> {
         if let Some(mapped) = self.0.values().find(|mapped| mapped.view.object == object) {
             return Ok(mapped.view.tag);
@@ -227,7 +237,7 @@ impl Shared {
 
     fn release_unless_mapped(&self, link: &Link, object: u64) {
         if self.0.values().all(|mapped| mapped.view.object != object) {
-            // Without the keeper, nothing is held.
+            // If this fails, the keeper is gone and holds nothing for us anyway.
             let _ = link.call::<()>(Request::Release(object));
         }
     }

@@ -1,4 +1,5 @@
-//! The start of this library. Until then, nothing is caught.
+//! Initializes the library before `main`. Until then, all calls are passed through to the C
+//! library.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,15 +9,18 @@ use mcomp_keeper::Request;
 use crate::failure::OwnCall;
 use crate::{children, escapes, filter, fork, link, malloc, real, settings, state, threads};
 
-/// The dynamic linker calls this before `main`, but after the constructors of most other libraries.
+/// The library's constructor. The dynamic linker runs it before `main`, but after the constructors
+/// of most other libraries.
 #[used]
-// SAFETY: the section is a list of pointers to functions of this type.
+// SAFETY: `.init_array` holds pointers to functions of this type.
 #[unsafe(link_section = ".init_array")]
 static START: extern "C" fn() = start;
-/// Relaxed: the constructors run in one thread.
+/// Whether `start` has been called. Relaxed ordering suffices, because all constructors run on one
+/// thread.
 static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 
-/// Only the first call has an effect. A constructor that opens an object makes it early.
+/// Initializes the library; later calls do nothing. This runs ahead of our own constructor if
+/// another library's constructor opens a shared object.
 pub(crate) extern "C" fn start() {
     if HAS_BEGUN.swap(true, Relaxed) {
         return;
@@ -26,7 +30,8 @@ pub(crate) extern "C" fn start() {
         return;
     };
     mcomp_pager::hide_from_program();
-    // Its first call needs the lock of the dynamic linker, see build.rs.
+    // The first `getrandom` call takes the dynamic linker's lock, so we make it now. Later, on one
+    // of our own threads, it could deadlock (see build.rs).
     let _ = getrandom::u32();
     state::note_process();
     threads::note_first();

@@ -1,7 +1,8 @@
-//! All mappings of this process, behind the one lock of this library.
+//! This process's cluster mappings, protected by the library's single global lock.
 //!
-//! The lock is held during calls to the keeper and the pager, so an outage delays all threads that
-//! need it. Those would wait for the same memory anyway. Calls for other memory do not take it.
+//! We hold the lock during calls to the keeper and the pager, so a server outage blocks every
+//! thread that needs it. That is acceptable, because those threads would have to wait for the same
+//! memory anyway. Apart from `fork`, calls that don't involve cluster memory never take the lock.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
@@ -23,30 +24,32 @@ static STATE: Mutex<State> = Mutex::new(State {
     has_failed: false,
     last_errno: None,
 });
-/// The process that has the threads of the state. The atomics are relaxed, because the lock guards
-/// all else.
+/// The PID of the process that owns `STATE` and runs its background threads. This and `USES_HEAP`
+/// use relaxed ordering, because the mutex protects all other data.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 static USES_HEAP: AtomicBool = AtomicBool::new(false);
 
 pub(crate) struct State {
-    /// Opened for the first mapping.
+    /// The connection to the keeper, opened when the first mapping is created.
     pub(crate) link: Option<Link>,
     pub(crate) shared: Shared,
-    /// Mapped for the first large block.
+    /// The cluster heap, usually mapped on the first large allocation.
     pub(crate) heap: Option<Heap>,
-    /// Whether the heap could not be mapped.
+    /// Whether mapping the heap has failed, in which case we don't try again.
     has_failed: bool,
-    /// Cause of the last failure to take a block.
+    /// The errno of the most recent failed heap allocation, so that we don't print the same error
+    /// over and over.
     last_errno: Option<i32>,
 }
 
-/// Makes the state that of this process, at its start and after fork(2).
+/// Records the current process as the owner of the global state. Called at startup and in the child
+/// after fork(2).
 pub(crate) fn note_process() {
     PROCESS.store(std::process::id(), Relaxed);
 }
 
-/// `false` in a child that has skipped the handlers of a fork: that of vfork(2), clone(2) or
-/// `_Fork`.
+/// Whether the global state belongs to the current process. This is `false` in a child that skipped
+/// our fork handlers, as after vfork(2), clone(2) or `_Fork`.
 pub(crate) fn is_own() -> bool {
     PROCESS.load(Relaxed) == std::process::id()
 }
@@ -61,7 +64,8 @@ pub(crate) fn lock() -> Result<MutexGuard<'static, State>, KeeperError> {
     Ok(STATE.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Whether the run has a heap, and the library has started.
+/// Whether large allocations should go to the cluster heap: `--heap` was given, and the library is
+/// initialized.
 #[inline]
 pub(crate) fn uses_heap() -> bool {
     USES_HEAP.load(Relaxed)
@@ -71,13 +75,14 @@ pub(crate) fn begin_to_use_heap() {
     USES_HEAP.store(true, Relaxed);
 }
 
-/// Gets `len` bytes of the heap through `take`. `None` means that the block stays local.
+/// Allocates `len` bytes from the cluster heap by calling `take`, mapping the heap first if
+/// necessary. Returns `None` if the caller should use local memory instead.
 pub(crate) fn take_from_heap(
     len: usize,
     take: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, KeeperError>,
 ) -> Option<Result<usize, KeeperError>> {
-    // A thread of the library may call an allocator of the program while another thread waits for
-    // it.
+    // Our own threads can end up here through the program's allocator. They must use local memory,
+    // because the holder of the state lock might be waiting for them.
     if threads::is_own() {
         return None;
     }
@@ -96,7 +101,8 @@ pub(crate) fn take_from_heap(
     let taken = take(heap, link)
         .map_err(|error| error.during("use the heap"))
         .and_then(|start| start.ok_or_else(full));
-    // Programs repeat a call that has failed, so each sentence comes once in a row.
+    // Programs tend to retry failed allocations, so we print the message only if the error differs
+    // from the previous one.
     Some(taken.map_err(|KeeperError { errno, message }| {
         let is_new = state.last_errno.replace(errno) != Some(errno);
         KeeperError {
@@ -111,7 +117,7 @@ impl State {
         Ok((&mut self.shared, open(&mut self.link)?))
     }
 
-    /// The heap, if this process maps it.
+    /// Returns the cluster heap and the keeper connection, if the heap is mapped in this process.
     pub(crate) fn mapped_heap(&mut self) -> Option<(&mut Heap, &Link)> {
         self.heap
             .as_mut()
@@ -119,7 +125,8 @@ impl State {
             .zip(self.link.as_ref())
     }
 
-    /// Maps the heap, unless that was tried before.
+    /// Maps the cluster heap on the first call. If that fails, we print a warning, and the process
+    /// uses local memory from then on.
     pub(crate) fn map_heap(&mut self) {
         if self.heap.is_some() || self.has_failed {
             return;

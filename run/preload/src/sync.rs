@@ -1,5 +1,9 @@
-//! Replacements for the mutexes, condition variables, read-write locks, barriers and semaphores of
-//! the C library, which also work in shared memory.
+//! Replacements for the C library's mutexes, condition variables, read-write locks, barriers and
+//! semaphores that work across machines.
+//!
+//! They take effect for locks that are located in a shared object; all others are passed on to the
+//! C library. Waiters poll instead of sleeping on a futex, because one machine's kernel can't wake
+//! threads on another (see `wait`).
 
 pub(crate) mod barrier;
 pub(crate) mod condition;

@@ -1,8 +1,10 @@
-//! syscall(2): futexes in shared memory, and the calls that programs make without their wrappers.
+//! Intercepts syscall(2), through which programs use futexes or bypass the C library's wrappers for
+//! calls such as `mmap` and `clone`.
 //!
-//! `FUTEX_WAIT` returns when the word differs. That is a right futex, because the waiter might have
-//! been that late anyway. So `FUTEX_WAKE` has nothing to do. Some programs wake without a change,
-//! so a wait without a limit also ends spuriously.
+//! For a futex in a shared object, `FUTEX_WAIT` polls and returns once the word has changed. That
+//! is valid futex behaviour, because the waiter might just as well have arrived after the change.
+//! `FUTEX_WAKE` therefore has nothing to do. Some programs wake a futex without changing the word,
+//! so a wait without a timeout also returns spuriously after 100 ms.
 
 use std::ffi::{c_int, c_long};
 use std::sync::atomic::AtomicU32;
@@ -17,15 +19,15 @@ use crate::pages::{covering, pointer};
 use crate::sync::wait::{Object, Time, Wait};
 use crate::{filter, fork, views};
 
-/// futex_wake(2), futex_wait(2) and futex_requeue(2), which have the same numbers on all
-/// architectures.
+/// The system call numbers of futex_wake(2), futex_wait(2) and futex_requeue(2), which are the same
+/// on all architectures.
 const SYS_FUTEX_WAKE: c_long = 454;
 const SYS_FUTEX_WAIT: c_long = 455;
 const SYS_FUTEX_REQUEUE: c_long = 456;
 const SPURIOUS_WAKE_TIME: Duration = Duration::from_millis(100);
-/// Most entries of futex_waitv(2).
+/// Maximum number of futexes in one futex_waitv(2) call.
 const WAITV_MAX: usize = 128;
-/// Operations of futex(2) whose fifth argument is a further word.
+/// The futex(2) operations whose fifth argument is the address of a second futex word.
 const WITH_SECOND_WORD: [c_int; 5] = [
     libc::FUTEX_REQUEUE,
     libc::FUTEX_CMP_REQUEUE,
@@ -34,7 +36,7 @@ const WITH_SECOND_WORD: [c_int; 5] = [
     libc::FUTEX_CMP_REQUEUE_PI,
 ];
 
-/// `struct futex_waitv`.
+/// The kernel's `struct futex_waitv`.
 #[repr(C)]
 struct Waiter {
     _value: u64,
@@ -46,15 +48,17 @@ replace! {
     fn [syscall](
         number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize
     ) -> c_long = |real| {
-        // SAFETY: these are the arguments of the call.
+        // SAFETY: we forward the program's arguments, and the program upholds the system call's
+        // contract.
         unsafe { catch(number, [a, b, c, d, e, f], real) }.unwrap_or_else(real)
     };
 }
 
-/// `None` leaves the call to the kernel.
+/// Handles the system calls that can affect cluster memory. Returns `None` if the call should go to
+/// the kernel unchanged.
 ///
 /// # Safety
-/// That of the system call.
+/// The arguments must be valid for system call `number`.
 #[inline]
 unsafe fn catch(
     number: c_long,
@@ -66,10 +70,10 @@ unsafe fn catch(
         libc::SYS_futex => futex(a, b as c_int, c as u32, Time(pointer(d).cast()), e),
         SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(reject_futex),
         libc::SYS_futex_waitv => {
-            // SAFETY: the caller's promise.
+            // SAFETY: futex_waitv(2) requires `a` to point to `b` waiters.
             unsafe { has_shared_waiter(a, b as u32 as usize) }.then(reject_futex)
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: futex_requeue(2) requires `a` to point to two waiters.
         SYS_FUTEX_REQUEUE => unsafe { has_shared_waiter(a, 2) }.then(reject_futex),
         libc::SYS_mmap => {
             let call = MapCall {
@@ -80,14 +84,14 @@ unsafe fn catch(
                 file: e as c_int,
                 offset: f as i64,
             };
-            // SAFETY: the caller's promise.
+            // SAFETY: the program upholds the contract of mmap(2).
             Some(address(unsafe {
                 areas::map(&call, || pointer(real() as usize))
             }))
         }
         libc::SYS_munmap => areas::unmap(&covering(pointer(a), b)).map(c_long::from),
         libc::SYS_mremap => {
-            // SAFETY: the caller's promise.
+            // SAFETY: the program upholds the contract of mremap(2).
             unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address)
         }
         libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
@@ -95,7 +99,8 @@ unsafe fn catch(
         libc::SYS_fork => start_child(0, real),
         libc::SYS_clone => start_child(a as u64, real),
         libc::SYS_clone3 if a != 0 && b >= size_of::<u64>() => {
-            // SAFETY: the caller's promise. The flags are the first field.
+            // SAFETY: clone3(2) requires `a` to point to a `clone_args` struct, whose first field
+            // holds the flags.
             start_child(unsafe { pointer(a).cast::<u64>().read() }, real)
         }
         libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::explain(),
@@ -114,16 +119,19 @@ fn start_child(flags: u64, real: impl FnOnce() -> c_long) -> Option<c_long> {
     Some(pid)
 }
 
-/// A private futex concerns one process, so its kernel is right.
+/// Whether this futex is in a shared object and could have waiters on other machines. A private
+/// futex is used by a single process, so the local kernel handles it correctly.
 #[inline]
 fn is_shared(word: usize, flags: c_int) -> bool {
     flags & libc::FUTEX_PRIVATE_FLAG == 0 && views::at(pointer(word)).is_some()
 }
 
+/// Whether any futex in the `futex_waitv` array at address `waiters` is shared between machines.
+///
 /// # Safety
-/// There are `count` waiters at this address, unless it is 0.
+/// `waiters` must be 0 or point to `count` entries.
 unsafe fn has_shared_waiter(waiters: usize, count: usize) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that there are `count` entries, and we read only those.
     let waiter = |at| unsafe { pointer(waiters).cast::<Waiter>().add(at).read() };
     waiters != 0
         && count <= WAITV_MAX

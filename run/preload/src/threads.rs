@@ -1,4 +1,5 @@
-//! The threads of the program, apart from those of this library.
+//! Tracks the program's threads: tells them apart from this library's own, counts them, and runs
+//! code when they exit.
 
 use std::ffi::{CStr, c_void};
 use std::ptr;
@@ -12,11 +13,11 @@ use crate::failure::OwnCall;
 
 const LAST: &CStr = c"mcomp-last";
 const OWN_NAMES: [&CStr; 4] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", LAST];
-/// Interval in which [`LAST`] looks for other threads.
+/// How often the [`LAST`] thread checks whether all of the program's threads have exited.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Work for the end of a thread. It runs after the destructors of the program's own keys, see
-/// pthread_key_create(3).
+/// A function to run when a thread exits. It runs after the destructors of the program's own
+/// pthread_key_create(3) keys.
 pub(crate) struct AtEnd {
     key: OnceLock<Option<libc::pthread_key_t>>,
     work: fn(),
@@ -30,15 +31,18 @@ impl AtEnd {
         }
     }
 
-    /// Makes the calling thread do the work, unless it ends together with its process.
+    /// Arranges for `self.work` to run when the calling thread exits. It doesn't run if the whole
+    /// process exits.
     pub(crate) fn arm(&'static self) {
         self.set(ptr::from_ref(self).cast());
     }
 
     fn set(&self, value: *const c_void) {
-        /// The first call sets the lowest bit of the value, and so asks for a second round.
+        /// The destructor for our pthread key. On its first call, it sets the key again with the
+        /// pointer's lowest bit as a marker. That triggers a second round of destructors, by which
+        /// time the program's own destructors have run.
         extern "C" fn run(value: *mut c_void) {
-            // SAFETY: the value is from `arm`.
+            // SAFETY: apart from the marker bit, `value` is the `&'static AtEnd` that `arm` stored.
             let at_end = unsafe { &*value.map_addr(|address| address & !1).cast::<AtEnd>() };
             if value.addr() & 1 == 0 {
                 at_end.set(value.wrapping_byte_add(1))
@@ -47,7 +51,8 @@ impl AtEnd {
             }
         }
         let mut key = 0;
-        // SAFETY: the first call writes only the key. The library is never unloaded.
+        // SAFETY: `pthread_key_create` writes only to `key`. The destructor stays valid, because
+        // this library is never unloaded.
         unsafe {
             let create = || (libc::pthread_key_create(&raw mut key, Some(run)) == 0).then_some(key);
             if let Some(key) = self.key.get_or_init(create) {
@@ -57,18 +62,19 @@ impl AtEnd {
     }
 }
 
-/// Notes the first thread of the process, at its start and after fork(2).
+/// Registers the calling thread as the main thread, so that we notice if it exits before the
+/// others. Called at startup and in the child after fork(2).
 pub(crate) fn note_first() {
     static END: AtEnd = AtEnd::new(exit_after_last_thread);
     END.arm();
 }
 
-/// Whether the calling thread belongs to this library.
+/// Whether the calling thread is one of this library's background threads.
 pub(crate) fn is_own() -> bool {
     rustix::thread::name().is_ok_and(|name| OWN_NAMES.contains(&name.as_c_str()))
 }
 
-/// Number of living threads of the program. `None` if /proc does not tell.
+/// Counts the program's live threads, excluding our own. Returns `None` if /proc can't be read.
 pub(crate) fn count() -> Option<usize> {
     let tasks = rustix::fs::open(
         c"/proc/self/task",
@@ -95,18 +101,20 @@ pub(crate) fn count() -> Option<usize> {
     )
 }
 
-/// A process ends with its last thread, if its first one has ended alone. The threads of this
-/// library never end.
+/// Runs when the main thread calls pthread_exit(3). The process should then exit with its last
+/// thread, but our background threads would keep it alive forever. So we start a watcher that calls
+/// `exit` once the program has no threads left.
 fn exit_after_last_thread() {
     let _call = OwnCall::begin();
     let watch = || {
-        // One look can miss a thread that an ending one has just started.
+        // Check twice, because one scan can miss a thread that was just started by an exiting
+        // thread.
         while count() != Some(0) || count() != Some(0) {
             std::thread::sleep(INTERVAL);
         }
-        // SAFETY: the C library would make this call too.
+        // SAFETY: the C library also calls `exit(0)` when the last thread exits.
         unsafe { libc::exit(0) }
     };
-    // Without a thread, only a signal ends the process.
+    // If we can't start the watcher, the process lingers until a signal kills it.
     let _ = thread::spawn(LAST, watch);
 }

@@ -1,8 +1,9 @@
-//! The addresses of shared objects, in a table that any thread can search without a lock.
+//! A lock-free table of this process's mappings of shared objects, called *views*.
 //!
-//! Each call for a mutex of the program searches it, and sem_post(3) may run in a signal handler.
-//! There are two copies. The writer fills the one that is not in use, and then raises the version.
-//! A reader repeats its search if the version has changed.
+//! Every mutex operation in the program searches this table, and so does sem_post(3), which can run
+//! in a signal handler. So readers must never block. We use a seqlock with two copies of the table:
+//! the writer fills the inactive copy and then increments the version, and a reader retries if the
+//! version changed during its search.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -10,13 +11,15 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize, fence};
 use std::time::Duration;
 
-/// Most mappings of objects in a process.
+/// Maximum number of shared object mappings in one process.
 pub(crate) const VIEWS_MAX: usize = 4096;
 
-/// 0 until the first mapping.
+/// Incremented after each update; the current table is `TABLES[VERSION % 2]`. Zero means that no
+/// object was ever mapped.
 static VERSION: AtomicUsize = AtomicUsize::new(0);
-/// Threads in [`while_mapped`]. Its fence and that of [`await_visitors`] let one of the two see the
-/// other.
+/// The number of threads inside [`while_mapped`]. That function and [`await_visitors`] each have a
+/// `SeqCst` fence, so either the reader sees that a mapping was removed, or the unmapping thread
+/// sees the reader and waits.
 static VISITORS: AtomicUsize = AtomicUsize::new(0);
 static TABLES: [Table; 2] = [const {
     Table {
@@ -26,36 +29,37 @@ static TABLES: [Table; 2] = [const {
 }; 2];
 
 thread_local! {
-    /// The part of [`VISITORS`] that is this thread. A signal handler that unmaps must not wait for
-    /// it.
+    /// This thread's own share of [`VISITORS`]. If a signal handler unmaps an object, it must not
+    /// wait for the code that it interrupted.
     static OWN_VISITS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The fields of each [`View`], in the order of addresses.
+/// One copy of the table. Each row holds the fields of a [`View`], and the rows are sorted by
+/// address.
 struct Table {
     len: AtomicUsize,
     rows: [[AtomicU64; 5]; VIEWS_MAX],
 }
 
-/// One mapping of an object.
+/// One of this process's mappings of a shared object.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     pub(crate) pages: Range<usize>,
     pub(crate) object: u64,
-    /// Offset of the first page in the object.
+    /// The byte offset in the object at which the mapping starts.
     pub(crate) offset: u64,
-    /// Number of this process as the owner of locks in the object. Its servers know whether a
-    /// mapping with this tag exists.
+    /// A random ID that identifies this process as the owner of locks in the object. Other
+    /// processes can ask the servers whether a mapping with this tag still exists.
     pub(crate) tag: u64,
 }
 
-/// The view that contains the byte at `pointer`.
+/// Returns the shared object mapping that contains `pointer`, if any.
 #[inline]
 pub(crate) fn at<T>(pointer: *const T) -> Option<View> {
     overlapping(&(pointer.addr()..pointer.addr().saturating_add(1)))
 }
 
-/// The first view that contains one of these addresses.
+/// Returns the lowest shared object mapping that overlaps the address range, if any.
 #[inline]
 pub(crate) fn overlapping(addresses: &Range<usize>) -> Option<View> {
     if VERSION.load(Relaxed) == 0 {
@@ -90,7 +94,8 @@ fn search(addresses: &Range<usize>) -> Option<View> {
     }
 }
 
-/// Replaces all views, which come in the order of addresses. The caller has the lock of the state.
+/// Replaces the table's contents with `views`, which must be sorted by address. The caller must
+/// hold the global state lock, so there is only one writer.
 pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
     let version = VERSION.load(Relaxed) + 1;
     let table = &TABLES[version % 2];
@@ -110,7 +115,8 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
     VERSION.store(version, Release);
 }
 
-/// Does short work, during which a view that it finds stays mapped.
+/// Runs `work`, and guarantees that any mapping that it looks up stays mapped until it returns.
+/// Keep the work short, because it holds up `munmap` in other threads.
 pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
     OWN_VISITS.set(OWN_VISITS.get() + 1);
     VISITORS.fetch_add(1, SeqCst);
@@ -121,8 +127,9 @@ pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`]. An outage
-/// delays that.
+/// Waits until no other thread is inside [`while_mapped`], so that none can still be using a
+/// mapping that [`publish`] has removed. This can take long if such a thread is stuck in a page
+/// fault during a server outage.
 pub(crate) fn await_visitors() {
     fence(SeqCst);
     while VISITORS.load(Acquire) > OWN_VISITS.get() {
@@ -130,7 +137,8 @@ pub(crate) fn await_visitors() {
     }
 }
 
-/// The child of a fork has no other threads.
+/// Stops counting other threads as being inside [`while_mapped`]. Call this in a forked child,
+/// where those threads don't exist.
 pub(crate) fn forget_visitors() {
     VISITORS.store(OWN_VISITS.get(), Relaxed);
 }

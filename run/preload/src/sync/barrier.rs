@@ -1,4 +1,4 @@
-//! Barriers in shared memory.
+//! pthread barriers that work across machines, for barriers located in a shared object.
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::sync::atomic::AtomicU64;
@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use crate::sync::wait::{Limit, Object, Wait};
 
-/// A `pthread_barrier_t`. The counts include all rounds.
+/// Our layout for a `pthread_barrier_t`. `arrived` and `left` are never reset, but keep counting
+/// across all rounds.
 #[repr(C)]
 struct Barrier {
     parties: AtomicU64,
@@ -37,7 +38,8 @@ impl Barrier {
     }
 
     fn wait(&self) -> c_int {
-        // The store comes first, so the page moves once.
+        // Write before we read. That way we fetch the page once, with write access, instead of
+        // fetching it read-only and then upgrading.
         let number = self.arrived.fetch_add(1, SeqCst) + 1;
         let Some(full) = number.checked_next_multiple_of(self.parties.load(SeqCst)) else {
             return libc::EINVAL;
@@ -51,8 +53,8 @@ impl Barrier {
         }
     }
 
-    /// The program may reuse the memory after this call. So it waits until the last round has seen
-    /// its end, as glibc does.
+    /// Destroys the barrier. The program can reuse the memory afterwards, so like glibc, we first
+    /// wait until all threads of the last round have left.
     fn destroy(&self) -> c_int {
         let arrived = self.arrived.load(SeqCst);
         if !arrived.is_multiple_of(self.parties.load(SeqCst)) {

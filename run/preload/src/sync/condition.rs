@@ -1,9 +1,10 @@
-//! Condition variables that lie in shared memory, or whose mutex does.
+//! Condition variables that work across machines. We take over if the variable or its mutex is
+//! located in a shared object.
 //!
-//! The first waiter stores a random *round* in the variable, and all waiters wait until it is gone.
-//! A signal clears it, so it wakes all waiters, which POSIX allows. A woken waiter stores nothing.
-//! So the program may reuse or unmap the variable right after a broadcast, also while a waiter is
-//! stopped.
+//! The first waiter stores a random *round* ID in the variable, and all waiters poll until that ID
+//! is gone. Signalling clears it and therefore wakes all waiters, which POSIX allows. A waiter that
+//! was woken doesn't write to the variable. So the program can reuse or unmap the variable right
+//! after a broadcast, even if some waiter is paused and hasn't noticed yet.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
@@ -16,16 +17,19 @@ use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation, owner};
 use crate::views::{self, View};
 
 const BYTES: usize = size_of::<pthread_cond_t>();
-/// The low bits of [`Condition::state`], which count the waiters.
+/// Mask for the low bits of [`Condition::state`], which count the waiters.
 const WAITERS: u64 = (1 << 20) - 1;
-/// Time for which the waiter of a local variable sleeps. It cannot see signals, so each of its
-/// wakes is spurious.
+/// How long a thread waits on a process-local condition variable whose mutex is in a shared object.
+/// We can't observe signals on such a variable, so the wait always ends with a spurious wakeup
+/// after this time.
 const LOCAL_WAIT: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// A `pthread_cond_t`. glibc initializes it, and the first field begins as 0.
+/// Our layout for a `pthread_cond_t`. glibc still initializes the variable, which sets `state`
+/// to 0.
 #[repr(C)]
 struct Condition {
-    /// The round and its waiters, or 0.
+    /// The random ID of the current round of waiters in the high bits, and their count in the low
+    /// bits. Signalling resets it to 0.
     state: AtomicU64,
     attributes: [AtomicU8; BYTES - 8],
 }
@@ -56,12 +60,15 @@ impl Object<Condition> {
         if views::at(self.0).is_none() && views::at(mutex).is_none() {
             return None;
         }
-        // SAFETY: the caller has passed a variable and its mutex.
+        // SAFETY: the program passed valid pointers to a condition variable and its mutex.
         Some(unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) })
     }
 
+    /// Unlocks the mutex, polls until the variable is signalled or the wait times out, and locks
+    /// the mutex again.
+    ///
     /// # Safety
-    /// `mutex` leads to a mutex.
+    /// `mutex` must point to a valid mutex.
     unsafe fn wait_shared(self, mutex: *mut pthread_mutex_t, mut wait: Wait) -> c_int {
         if wait.left() == Err(libc::EINVAL) {
             return libc::EINVAL;
@@ -72,7 +79,7 @@ impl Object<Condition> {
                 self.if_still_shared(|condition| condition.leave(round));
             }
         };
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that `mutex` is valid.
         let unlocked = unsafe { libc::pthread_mutex_unlock(mutex) };
         if unlocked != 0 {
             leave();
@@ -80,7 +87,7 @@ impl Object<Condition> {
         }
         let resume = || {
             leave();
-            // SAFETY: as above.
+            // SAFETY: the caller guarantees that `mutex` is valid.
             unsafe { libc::pthread_mutex_lock(mutex) }
         };
         let is_over = |round| self.if_still_shared(|condition| condition.has(round)) != Some(true);
@@ -105,13 +112,16 @@ impl Object<Condition> {
         }
     }
 
+    /// Runs `work` unless the condition variable has been unmapped, and keeps it mapped in the
+    /// meantime.
     fn if_still_shared<R>(self, work: impl FnOnce(&Condition) -> R) -> Option<R> {
         views::while_mapped(|| self.if_shared(|condition, _| work(condition)))
     }
 }
 
 impl Condition {
-    /// Counts a waiter, and returns its round.
+    /// Registers a waiter, and returns the round ID that it must watch. The first waiter picks a
+    /// new random ID, which stays until the next signal.
     fn enter(&self, view: &View) -> u64 {
         let random = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits());
         let new_round = (random & !WAITERS) | (WAITERS + 1);
@@ -132,14 +142,16 @@ impl Condition {
         self.state.load(SeqCst) & !WAITERS == round
     }
 
-    /// Uncounts a waiter that has got no signal.
+    /// Unregisters a waiter that stops waiting without having been signalled. Does nothing if a
+    /// signal has already ended its round.
     fn leave(&self, round: u64) {
         let _ = self.state.fetch_update(SeqCst, SeqCst, |state| {
             (state & !WAITERS == round).then(|| state - 1)
         });
     }
 
-    /// Without waiters there is no store, so the page does not move.
+    /// Wakes all waiters. If there are none, we skip the store, so that the page isn't invalidated
+    /// on other machines.
     fn signal(&self) -> c_int {
         if self.state.load(SeqCst) & WAITERS != 0 {
             self.state.store(0, SeqCst);
@@ -147,12 +159,14 @@ impl Condition {
         0
     }
 
-    /// The place of the clock differs between versions of glibc. So this compares with a new
-    /// variable that has the monotonic one.
+    /// Returns the clock that this condition variable was initialized with. The bit that records it
+    /// differs between glibc versions, so we locate it by initializing a scratch variable with
+    /// `CLOCK_MONOTONIC`.
     fn clock(&self) -> clockid_t {
         let mut attributes = MaybeUninit::uninit();
         let mut monotonic = MaybeUninit::<pthread_cond_t>::zeroed();
-        // SAFETY: each call initializes its first argument, and any bytes are valid as bytes.
+        // SAFETY: `attributes` and `monotonic` are initialized before they are read, and any bit
+        // pattern is a valid byte array.
         let monotonic = unsafe {
             libc::pthread_condattr_init(attributes.as_mut_ptr());
             libc::pthread_condattr_setclock(attributes.as_mut_ptr(), CLOCK_MONOTONIC);

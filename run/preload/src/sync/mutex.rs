@@ -1,11 +1,13 @@
-//! Mutexes in shared memory.
+//! pthread mutexes that work across machines, for mutexes located in a shared object.
 //!
-//! glibc stores the id of the owning thread, which a thread of another machine may have too. So
-//! these functions store an [`owner`] in a word of their own. glibc still initializes the mutex.
+//! glibc identifies the owner by its thread ID, which isn't unique across machines. We store an
+//! [`owner`] value in a separate word instead, which also contains the tag (a random ID) of the
+//! owner's mapping. glibc still initializes the mutex.
 //!
-//! The owner of a robust mutex is dead when its mapping has ended, as the home server of the mutex
-//! confirms. A program that is only stopped or cut off keeps its mapping, and may store again. A
-//! thread that ends with a robust mutex marks it itself.
+//! A waiter considers the owner of a robust mutex dead only when the server that stores the mutex
+//! confirms that no mapping with that tag is left. A program that is merely paused or disconnected
+//! still has its mapping and could store again, so it keeps the mutex. If just a thread exits while
+//! holding a robust mutex, it marks the mutex as abandoned itself.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -24,26 +26,29 @@ use crate::threads::AtEnd;
 use crate::views::View;
 use crate::{heap, link};
 
-/// Values of [`Mutex::owner`] that no thread has.
+/// Special values of [`Mutex::owner`], which can't collide with a real owner.
 const FREE: u64 = 0;
 const DIED: u64 = 1;
 const NOT_RECOVERABLE: u64 = 2;
-/// Bits of [`Mutex::kind`], from pthreadP.h of glibc.
+/// Bit masks for [`Mutex::kind`], from glibc's pthreadP.h.
 const TYPE: u32 = 3;
 const ROBUST: u32 = 16;
 const PRIORITY: u32 = 32 | 64;
-/// Time of a wait at which a waiter first asks whether the owner is dead, and the interval of its
-/// further questions.
+/// A thread that waits for a robust mutex first asks the server whether the owner is dead after
+/// `FIRST_QUESTION`, and then every `QUESTION_INTERVAL`.
 const FIRST_QUESTION: Duration = Duration::from_millis(20);
 const QUESTION_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A `pthread_mutex_t`. All fields except `kind` begin as zeros.
+/// Our layout for a `pthread_mutex_t`. glibc's initialization sets `kind` and zeroes all other
+/// fields.
 #[repr(C)]
 pub(crate) struct Mutex {
     _futex: AtomicU32,
-    /// Locks of a recursive mutex after the first one. Only the owner uses it.
+    /// How many additional times the owner has locked a recursive mutex. Only the owner accesses
+    /// this.
     depth: AtomicU32,
-    /// 1 from `EOWNERDEAD` until pthread_mutex_consistent(3). Only the owner uses it.
+    /// 1 from the moment that locking returns `EOWNERDEAD` until the new owner calls
+    /// pthread_mutex_consistent(3). Only the owner accesses this.
     is_inconsistent: AtomicU32,
     _users: AtomicU32,
     kind: AtomicU32,
@@ -51,8 +56,8 @@ pub(crate) struct Mutex {
 }
 
 thread_local! {
-    /// The robust mutexes that this thread holds. Destructors of the program may still change the
-    /// list, so it has none itself.
+    /// The robust mutexes that this thread holds. The list has no destructor, because the program's
+    /// own thread-exit destructors might still lock or unlock mutexes.
     static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> =
         const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
@@ -81,11 +86,14 @@ replace! {
 }
 
 impl Object<Mutex> {
-    /// glibc keeps the mutexes in the heap. The kernel marks robust ones at the end of a thread,
-    /// and cannot wait for a page then.
+    /// Rejects a newly initialized mutex if we can't support its attributes.
+    ///
+    /// Mutexes in the cluster heap are left to glibc, and must not be robust. The kernel marks
+    /// robust mutexes when their owner exits, and it can't wait for the pager to fetch a page at
+    /// that point.
     #[inline]
     fn check_new(self) -> c_int {
-        // SAFETY: glibc has just initialized it.
+        // SAFETY: glibc has just initialized the mutex, so the pointer is valid.
         if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
             say(
                 "a robust mutex in the heap would miss the end of its owner: put it into a small \
@@ -105,7 +113,8 @@ impl Object<Mutex> {
 }
 
 impl Mutex {
-    /// Returns 0 or `EOWNERDEAD` with the lock.
+    /// Locks the mutex. `Ok` means that we hold it, and contains the return code, either 0 or
+    /// `EOWNERDEAD`.
     fn lock(&self, view: &View, limit: Limit) -> Result<c_int, c_int> {
         let kind = self.check_kind()?;
         let me = owner(view);
@@ -188,7 +197,7 @@ impl Mutex {
 
     fn check_kind(&self) -> Result<u32, c_int> {
         let kind = self.kind.load(Relaxed);
-        // pthread_mutex_destroy(3) sets all bits.
+        // pthread_mutex_destroy(3) sets `kind` to -1, so this mutex has been destroyed.
         if kind == u32::MAX {
             return Err(libc::EINVAL);
         }
@@ -216,7 +225,8 @@ impl Mutex {
         libc::EOWNERDEAD
     }
 
-    /// Whether the mapping of this owner has ended for certain. It has not if the question fails.
+    /// Whether the mutex's owner is definitely dead, because the server confirms that the owner's
+    /// mapping no longer exists. If we can't find out, we assume that it is alive.
     fn has_ended(&self, view: &View, owner: u64) -> bool {
         let _call = OwnCall::begin();
         let tag = owner >> THREAD_BITS;
@@ -243,8 +253,10 @@ impl Mutex {
     }
 }
 
+/// Runs when a thread exits, and marks the robust mutexes that it still holds as abandoned.
 fn mark_held() {
-    // After a fork or an unmapping, the thread is no longer the owner.
+    // After a fork or an unmap, the list can contain mutexes that this thread no longer owns, so we
+    // check the owner with a compare-and-swap.
     let mark = |mutex: &Mutex, view: &View| {
         mutex
             .owner

@@ -1,4 +1,5 @@
-//! Read-write locks in shared memory. Readers have precedence, as is the default of glibc.
+//! pthread read-write locks that work across machines, for locks located in a shared object.
+//! Readers are preferred over writers, which is also glibc's default.
 
 use std::ffi::c_int;
 use std::sync::atomic::AtomicU64;
@@ -9,11 +10,11 @@ use libc::{CLOCK_REALTIME, clockid_t};
 use crate::shared::TAG_BITS;
 use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
 
-/// The bit above an [`owner`].
+/// Marks the lock as write-locked. This is the top bit, above the bits that identify the [`owner`].
 const WRITER: u64 = 1 << (TAG_BITS + THREAD_BITS);
 
-/// The first word of a `pthread_rwlock_t`: the number of readers, or [`WRITER`] with the owner.
-/// glibc initializes it with zeros.
+/// The first word of a `pthread_rwlock_t`, which glibc initializes to 0. It holds either the number
+/// of readers, or [`WRITER`] combined with the writer's identity.
 #[repr(C)]
 struct RwLock(AtomicU64);
 

@@ -1,4 +1,4 @@
-//! Semaphores in shared memory.
+//! POSIX semaphores that work across machines, for semaphores located in a shared object.
 
 use std::ffi::c_int;
 use std::sync::atomic::AtomicI32;
@@ -10,8 +10,8 @@ use rustix::io::Errno;
 use crate::failure::fail;
 use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
 
-/// The value of a `sem_t`. It has the same place in glibc, so sem_init(3) and sem_getvalue(3) need
-/// no replacement.
+/// The counter of a `sem_t`. glibc keeps it at the same offset, so we don't need to replace
+/// sem_init(3) or sem_getvalue(3).
 #[repr(C)]
 struct Semaphore(AtomicI32);
 

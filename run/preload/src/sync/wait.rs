@@ -1,9 +1,11 @@
-//! Waits for words of shared memory.
+//! Waiting for a word in shared memory to change, by polling.
 //!
-//! One kernel cannot wake the threads of another. So a waiter only loads, and sleeps in between. A
-//! load of a cached page costs no message, and the store of another machine takes the page away. A
-//! sleep lasts an eighth of the time waited so far, and at most 10 ms. So a wait is at most an
-//! eighth longer than necessary, and a long one costs a hundred loads a second.
+//! One machine's kernel can't wake threads on another, so a waiter alternates between loading the
+//! word and sleeping. That is cheap: loading from a cached page sends no message, and a store on
+//! another machine invalidates the page, so the next load sees the new value.
+//!
+//! Each sleep lasts an eighth of the time waited so far, between 10 µs and 10 ms. So polling
+//! prolongs a wait by about an eighth at most, and a long wait costs 100 loads per second.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -18,9 +20,9 @@ use crate::views::{self, View};
 
 const SLEEP_MIN: Duration = Duration::from_micros(10);
 const SLEEP_MAX: Duration = Duration::from_millis(10);
-/// Size of the kernel's mask of signals.
+/// The size of the kernel's signal mask, which is smaller than glibc's `sigset_t`.
 const MASK_BYTES: usize = 8;
-/// Bits of a thread id, see `PID_MAX_LIMIT` in proc(5).
+/// The number of bits that a thread ID can occupy; see `PID_MAX_LIMIT` in proc(5).
 pub(crate) const THREAD_BITS: u32 = 22;
 
 unsafe extern "C-unwind" {
@@ -36,15 +38,16 @@ unsafe extern "C" {
     fn _pthread_cleanup_pop(buffer: *mut CleanupBuffer, executes: c_int);
 }
 
-/// `struct _pthread_cleanup_buffer` of glibc.
+/// Storage for glibc's `struct _pthread_cleanup_buffer`.
 type CleanupBuffer = MaybeUninit<[usize; 4]>;
 
 thread_local! {
-    /// 0 before its first use.
+    /// This thread's cached thread ID, or 0 if we haven't looked it up yet.
     static THREAD: Cell<u32> = const { Cell::new(0) };
 }
 
-/// A pointer of the program to a pthread object. `T` lays atomics over its bytes.
+/// The program's pointer to a synchronization object, such as a mutex. `T` describes our layout for
+/// the object's bytes, and consists of atomics.
 #[repr(transparent)]
 pub(crate) struct Object<T>(pub(crate) *mut T);
 
@@ -57,16 +60,18 @@ impl<T> Clone for Object<T> {
 impl<T> Copy for Object<T> {}
 
 impl<T> Object<T> {
-    /// Does `work` if the object lies in shared memory.
+    /// Runs `work` if the pointer is inside a mapped shared object. Returns `None` otherwise, so
+    /// that the caller can fall back to the C library.
     #[inline]
     pub(crate) fn if_shared<R>(self, work: impl FnOnce(&T, &View) -> R) -> Option<R> {
-        // SAFETY: the caller of the C function has passed an object, and `T` has only atomics.
+        // SAFETY: the program passed a pointer to a valid object. `T` contains only atomics, so
+        // concurrent access is sound.
         views::at(self.0).map(|view| work(unsafe { &*self.0 }, &view))
     }
 }
 
-/// The owner of a lock. Thread ids repeat between machines, so it begins with the tag of the
-/// mapping.
+/// Returns the value that identifies the calling thread as a lock owner. Thread IDs aren't unique
+/// across machines, so we prefix the ID with the mapping's random tag.
 pub(crate) fn owner(view: &View) -> u64 {
     if THREAD.get() == 0 {
         THREAD.set(
@@ -79,21 +84,21 @@ pub(crate) fn owner(view: &View) -> u64 {
     (view.tag << THREAD_BITS) | u64::from(THREAD.get())
 }
 
-/// The thread has another id in the child of a fork.
+/// Clears the cached thread ID in a forked child, where the thread has a new ID.
 pub(crate) fn forget_thread() {
     THREAD.set(0);
 }
 
-/// A time of the program: null, or a pointer that is valid during the call.
+/// A timeout argument from the program: either null, or a pointer that is valid during the call.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 pub(crate) struct Time(pub(crate) *const timespec);
 
-/// The end of a wait.
+/// When a wait times out.
 #[derive(Clone, Copy)]
 pub(crate) enum Limit {
     Never,
-    /// There is one attempt.
+    /// Try once without waiting, as `pthread_mutex_trylock` does.
     Now,
     At(clockid_t, timespec),
     After(timespec),
@@ -110,15 +115,16 @@ impl Time {
     }
 
     fn get(self) -> Option<timespec> {
-        // SAFETY: see the type.
+        // SAFETY: a `Time` is either null or valid during the program's call.
         unsafe { self.0.as_ref().copied() }
     }
 }
 
-/// A wait in progress. It has no destructor, so a cancellation may unwind through it.
+/// The state of a polling wait. It must not have a destructor, because thread cancellation can
+/// unwind through it.
 pub(crate) struct Wait {
     limit: Limit,
-    /// Set by the first sleep.
+    /// When the first sleep began.
     began: Option<Instant>,
 }
 
@@ -135,10 +141,11 @@ impl Wait {
         self.began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 
-    /// Time until the limit.
+    /// Returns the time remaining until the wait times out.
     ///
     /// # Errors
-    /// `EBUSY` for [`Limit::Now`], `ETIMEDOUT`, or `EINVAL` for a wrong time or clock.
+    /// `ETIMEDOUT` if no time remains, `EBUSY` for [`Limit::Now`], and `EINVAL` for an invalid time
+    /// or clock.
     pub(crate) fn left(&self) -> Result<Duration, c_int> {
         let left = match self.limit {
             Limit::Never => Duration::MAX,
@@ -153,12 +160,13 @@ impl Wait {
         }
     }
 
-    /// Sleeps once. The errors are those of [`Wait::left`].
+    /// Sleeps for one polling interval. Fails like [`Wait::left`] if the wait has timed out.
     pub(crate) fn sleep(&mut self) -> Result<(), c_int> {
         self.sleep_with(None).map(drop)
     }
 
-    /// Sleeps with this mask of signals, and returns whether a handler has run.
+    /// Sleeps for one polling interval, with `mask` as the temporary signal mask. Returns whether a
+    /// signal handler interrupted the sleep.
     fn sleep_with(&mut self, mask: Option<&sigset_t>) -> Result<bool, c_int> {
         let time = (self.elapsed() / 8)
             .clamp(SLEEP_MIN, SLEEP_MAX)
@@ -170,8 +178,8 @@ impl Wait {
         };
         let mask = mask.map_or(ptr::null(), ptr::from_ref);
         let earlier = errno();
-        // SAFETY: there are no descriptors, and the other pointers are valid or null. ppoll(3)
-        // would be a cancellation point.
+        // SAFETY: we pass no descriptors, `time` is valid, and `mask` is valid or null. We make the
+        // raw system call because glibc's `ppoll` is a cancellation point.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_ppoll,
@@ -186,9 +194,12 @@ impl Wait {
         Ok(result != 0)
     }
 
-    /// Like [`Wait::until`], and fails with `EINTR` where a system call would. A handler could run
-    /// unnoticed between two sleeps, so its signal is blocked there. `is_done` gets the cleanup for
-    /// a cancellation.
+    /// Like [`Wait::until`], but fails with `EINTR` when a signal would interrupt a blocking system
+    /// call. We block such signals between sleeps, since their handlers could otherwise run without
+    /// us noticing.
+    ///
+    /// `is_done` receives a closure that restores the signal mask, which it must run if the thread
+    /// is cancelled.
     pub(crate) fn until_interrupted(
         mut self,
         is_done: impl Fn(&Wait, &dyn Fn()) -> bool,
@@ -216,7 +227,8 @@ impl Wait {
         result
     }
 
-    /// Sleeps until `is_done`. Returns 0, or an error of [`Wait::left`].
+    /// Polls until `is_done` returns `true`. Returns 0, or the error code from [`Wait::left`] on
+    /// timeout.
     pub(crate) fn until(mut self, mut is_done: impl FnMut() -> bool) -> c_int {
         while !is_done() {
             if let Err(code) = self.sleep() {
@@ -227,16 +239,17 @@ impl Wait {
     }
 }
 
-/// Ends the thread if the program has cancelled it. `cleanup` runs before the handlers of the
-/// program then.
+/// Acts as a cancellation point: if the program has called pthread_cancel(3) on this thread, the
+/// thread exits here. `cleanup` then runs before the program's own cleanup handlers.
 pub(crate) fn allow_cancellation(mut cleanup: &dyn Fn()) {
     extern "C" fn run(cleanup: *mut c_void) {
-        // SAFETY: the argument below, whose frame still exists.
+        // SAFETY: the pointer refers to `cleanup` in the enclosing function, whose stack frame
+        // still exists while cleanup handlers run.
         unsafe { (*cleanup.cast::<&dyn Fn()>())() }
     }
     let mut buffer = CleanupBuffer::uninit();
-    // SAFETY: the buffer and the argument outlive their registration. No caller in this library has
-    // a value with a destructor.
+    // SAFETY: `buffer` and `cleanup` outlive their registration. Cancellation unwinds through our
+    // callers, none of which holds a value with a destructor.
     unsafe {
         _pthread_cleanup_push(&raw mut buffer, run, (&raw mut cleanup).cast());
         pthread_testcancel();
@@ -244,18 +257,22 @@ pub(crate) fn allow_cancellation(mut cleanup: &dyn Fn()) {
     }
 }
 
-/// Changes the mask of this thread, and returns the earlier one.
+/// Changes this thread's signal mask, and returns the previous mask.
 pub(crate) fn set_mask(how: c_int, signals: &sigset_t) -> sigset_t {
     let mut earlier = MaybeUninit::zeroed();
-    // SAFETY: the call writes only the earlier mask, and zeros are an empty one.
+    // SAFETY: the call writes only to `earlier`, which is already a valid empty set.
     unsafe {
         libc::pthread_sigmask(how, signals, earlier.as_mut_ptr());
         earlier.assume_init()
     }
 }
 
-/// The signals whose handlers end a wait, if there are any. A sleep does not tell which signal has
-/// ended it, but a program with such a handler must expect `EINTR`.
+/// Returns the signals that would interrupt a blocking call, or `None` if there are none. These are
+/// the signals with a handler, except that `SA_RESTART` handlers don't interrupt a call without a
+/// timeout.
+///
+/// We can't tell which signal ended a sleep, so if any of these handlers is installed, every signal
+/// causes `EINTR`. Such a program has to expect that error anyway.
 fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
     let faults = [
         libc::SIGSEGV,
@@ -271,8 +288,8 @@ fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
         .chain(libc::SIGRTMIN()..=libc::SIGRTMAX())
         .filter(|signal| !faults.contains(signal))
     {
-        // SAFETY: the calls write only the action and the set. Zeros are the default action, and
-        // the empty set.
+        // SAFETY: the calls write only to `action` and to the set. All zeros is a valid value for
+        // both.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             libc::sigaction(signal, ptr::null(), &raw mut action);
@@ -291,7 +308,7 @@ fn now(clock: clockid_t) -> Result<timespec, c_int> {
         tv_nsec: 0,
     };
     let is_valid = [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC].contains(&clock);
-    // SAFETY: the call writes only the time.
+    // SAFETY: the call writes only to `time`.
     if is_valid && unsafe { libc::clock_gettime(clock, &raw mut time) } == 0 {
         Ok(time)
     } else {

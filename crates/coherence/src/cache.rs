@@ -171,8 +171,9 @@ impl Cache {
     }
 
     /// Marks a block that we hold for writing as dirty, after a write fault. If programs are
-    /// writing sequentially, this includes the following blocks in `within`, to save them further
-    /// faults. The caller must make the returned range writable.
+    /// writing sequentially, in either direction, we also mark the blocks in `within` that they
+    /// will reach next, to save them further faults. The caller must make the returned range
+    /// writable.
     pub fn allow_stores(&mut self, block: u64, within: &Range<u64>) -> Range<u64> {
         assert_eq!(self.mode(block), Mode::Write, "a store to block {block}");
         let ahead = common(

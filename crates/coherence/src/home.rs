@@ -310,7 +310,7 @@ impl Home {
         self.paused = pagers;
     }
 
-    /// Delays all fetches of these blocks. The list replaces that of the previous call.
+    /// Delays all fetches of these blocks. Each call replaces the previous list.
     pub fn withhold(&mut self, blocks: Vec<Range<u64>>) {
         self.withheld = blocks;
     }
@@ -473,7 +473,8 @@ impl Home {
             .is_some_and(|peer| !peer.recalls.is_empty())
     }
 
-    /// Queues a message for a pager. Does nothing if the pager is expired or unknown.
+    /// Queues a message for a pager. Does nothing if the pager is unknown, or hasn't reconnected
+    /// since its lease expired.
     pub fn send(&mut self, pager: PagerId, message: ToPager) {
         if let Some(peer) = self.peers.get_mut(&pager) {
             peer.outbox.push_back(message);

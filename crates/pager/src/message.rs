@@ -161,7 +161,7 @@ pub(crate) enum PagerMessage {
     /// Replies to [`ProgramMessage::AskWait`] with the oldest blocked page fault, if there is one.
     Waits(Option<Wait>),
     /// Asks the program to drop all its page table entries for the cache, because the pager's lease
-    /// is about to expire.
+    /// is about to expire or a lease was overrun.
     Hide,
     /// Checks whether the program is responsive. It must reply with `Pong`.
     Ping,

@@ -241,8 +241,8 @@ impl Userfault {
         words: &mut [u64; WORDS],
     ) -> io::Result<()> {
         // SAFETY: the kernel reads and writes only the request's argument struct, and the array has
-        // exactly that size. The only pages that the request changes are shared memory, which no
-        // Rust reference covers.
+        // exactly that size. The only pages that the request changes are shared memory, where the
+        // only Rust references are to atomics.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, words.as_mut_ptr()) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),

@@ -18,7 +18,8 @@ use crate::message::{self, CacheId};
 pub struct Source {
     /// The file that the program maps.
     pub backing: Backing,
-    /// The byte range within the server's memory, and the program's right to access it.
+    /// The byte range within the server's memory, and the conditions under which the mapping is
+    /// valid.
     pub spec: MappingSpec,
 }
 

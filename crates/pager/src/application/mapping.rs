@@ -28,9 +28,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A range of cluster memory, mapped at consecutive addresses in this process.
 ///
-/// Other processes can change the bytes at any time, so we never hand out Rust references to them.
-/// Use raw pointers, atomics or copies instead. Accessing the memory after it was revoked raises
-/// SIGBUS. A forked child doesn't inherit the memory, and gets SIGSEGV if it accesses it.
+/// Other processes can change the bytes at any time, so we never hand out slices or other
+/// non-atomic references to them. Use raw pointers, atomics or copies instead. Accessing the memory
+/// after it was revoked raises SIGBUS. A forked child doesn't inherit the memory, and gets SIGSEGV
+/// if it accesses it.
 ///
 /// Dropping the mapping waits until all stores have reached the servers. It stops waiting after
 /// four fifths of a lease period without progress, and leaves it to the pager to deliver the rest.

@@ -21,13 +21,13 @@ use crate::program::PageTable;
 
 pub(crate) struct CacheFile {
     pub(crate) file: File,
-    /// The programs' mappings, grouped by their spec (byte range and access rights). The key is the
-    /// spec ID that we announced to the server.
+    /// The programs' mappings, grouped by their `MappingSpec`. The key is the spec ID that we
+    /// announced to the server.
     pub(crate) specs: BTreeMap<u32, CachedMapping>,
 }
 
-/// All local mappings that have the same spec (byte range and access rights). We announce them to
-/// the server as a single mapping.
+/// All local mappings that have an identical `MappingSpec`. We announce them to the server as a
+/// single mapping.
 pub(crate) struct CachedMapping {
     /// The description that we last announced to the server.
     pub(crate) info: MappingInfo,

@@ -50,7 +50,8 @@ const RETRY_MAX: Duration = Duration::from_millis(250);
 /// a frozen or crashed server doesn't expel pagers, so it can still accept the blocks when it comes
 /// back.
 const KEEP_TIME: Duration = Duration::from_secs(86_400);
-/// From this cache size (64 MiB), removing all pages can take longer than the lease has left.
+/// Once a cache has this many blocks (64 MiB), removing all its pages can take longer than the
+/// remaining lease time.
 const LARGE_CACHE_BLOCKS: u64 = 16_384;
 /// Time budget for discarding blocks per iteration of the main loop. Freeing a large cache takes
 /// seconds, and must not delay heartbeats.
@@ -142,8 +143,8 @@ pub(crate) struct Uplink {
     eviction: Eviction,
     excess: Excess,
     users: Vec<CacheUser>,
-    /// The ID that we assigned to each distinct mapping spec (byte range and access rights). It is
-    /// the key of `pages.specs`.
+    /// The ID that we assigned to each distinct mapping spec. These IDs are the keys of
+    /// `pages.specs`.
     spec_ids: HashMap<MappingSpec, u32>,
     last_spec_id: u32,
     faults: Vec<WaitingFault>,

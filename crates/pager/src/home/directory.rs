@@ -3,8 +3,8 @@
 //! clock.
 //!
 //! A single lock guards the directory's state. The longest operations under it are copying up to 1
-//! MiB, and scanning the blocks of a pager that expires or leaves. As long as no pager is attached,
-//! client requests don't take the lock at all.
+//! MiB, and scanning a pager's blocks, for example when it expires, rejoins or leaves, and before a
+//! snapshot. As long as no pager is attached, client requests don't take the lock at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -447,8 +447,9 @@ impl Directory {
         !pager.is_announced && overlap(&self.segment.pager_span(id), blocks)
     }
 
-    /// Whether any remote pager might have a mapping with this tag. That includes every pager that
-    /// hasn't announced its mappings since the server started.
+    /// Whether any remote pager might have a mapping with this tag (an ID that the program chose
+    /// for it). We have to assume so while a pager hasn't announced its mappings since the server
+    /// started.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         self.state.lock().pagers.values().any(|pager| {
             let allowed = pager
@@ -646,8 +647,8 @@ impl Directory {
     /// Returns the status of each remote pager, and the number of unreadable blocks that no expired
     /// pager can still return.
     pub(crate) fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
-        // Blocks are poisoned and unpoisoned under this lock, so holding it keeps the two counts
-        // consistent.
+        // Holding the lock keeps the two counts consistent, because no pager can expire or return
+        // poisoned blocks in between.
         let state = self.state.lock();
         let pagers: Vec<_> = state
             .pagers

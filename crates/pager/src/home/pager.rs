@@ -204,8 +204,8 @@ impl Pager {
 
     /// Revokes every mapping, on any machine, that overlaps `bytes` and for which `ends` returns
     /// true. After a successful return, no store through those mappings can reach the segment. A
-    /// remote pager that doesn't confirm the revocation is expelled, which can take up to a lease
-    /// period.
+    /// remote pager that doesn't confirm the revocation is expelled when its lease expires. That
+    /// takes about one lease period, or two if the pager keeps sending heartbeats.
     ///
     /// # Errors
     /// [`NotRevoked`] if some of the mappings might still be in use.

@@ -2,9 +2,9 @@
 //! write-protects their pages.
 //!
 //! A mapping can outlive its connection, when the server restarts or the connection breaks. We call
-//! such a mapping *missing*. Its file lock on the segment tells us that it still exists, but we
-//! can't protect its pages. Any operation that needs its blocks therefore waits until the program
-//! registers it again, or until it is gone.
+//! such a mapping *disconnected* (`missing` in the code). Its file lock on the segment tells us
+//! that it still exists, but we can't protect its pages. Any operation that needs its blocks
+//! therefore waits until the program registers it again, or until it is gone.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub(crate) struct Programs {
     /// This is a weak reference because the segment owns this struct, and a strong one would form a
     /// cycle.
     segment: Weak<Segment>,
-    /// Lock order: take `missing` first. This lock is never held during a system call.
+    /// Never held during a system call. If you need both locks, take `missing` first.
     connected: RwLock<Connected>,
     missing: Mutex<MissingMappings>,
     /// Used with the `missing` lock. Notified when a mapping is added or removed, when a program
@@ -51,8 +51,7 @@ pub(crate) struct Programs {
 struct Connected {
     programs: Vec<Arc<Program>>,
     mappings: Vec<Arc<PageTable>>,
-    /// For each distinct mapping spec (byte range and access rights), the number of mappings that
-    /// use it.
+    /// The number of mappings that use each distinct spec.
     specs: HashMap<MappingSpec, usize>,
 }
 
@@ -64,8 +63,8 @@ struct MissingMappings {
     /// mapping is gone when its file lock disappears. A forked child can inherit that lock, though,
     /// so we also check whether the process has exited.
     programs: HashMap<u32, Arc<Program>>,
-    /// Whether the segment might have blocks that are marked as writable by programs, but that lie
-    /// outside all known mappings. That happens if a program exits while no server is running.
+    /// Whether blocks outside all known mappings might still be marked as exported (writable by
+    /// local programs). That happens if a program exits while no server is running.
     has_unknown_blocks: bool,
     wait_until: Instant,
     /// The earliest time at which we check again whether the disconnected mappings still exist.
@@ -142,8 +141,7 @@ impl Programs {
     }
 
     /// Adds a mapping, and removes it from the disconnected mappings if it was one. If no other
-    /// mapping has the same spec (byte range and access rights), returns the new number of distinct
-    /// specs.
+    /// mapping has an identical `MappingSpec`, returns the new number of distinct specs.
     pub(crate) fn add(&self, mapping: Arc<PageTable>) -> Option<usize> {
         let number = mapping.registration.mapping_id;
         let mut missing = self.missing.lock();
@@ -259,13 +257,14 @@ impl Programs {
         )
     }
 
-    /// Whether a local mapping with this tag might exist. We don't know the tags of disconnected
-    /// mappings, so the answer is true as long as there are any.
+    /// Whether a local mapping with this tag (an ID that the program chose for it) might exist. We
+    /// don't know the tags of disconnected mappings, so the answer is true as long as there are
+    /// any.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         let mut missing = self.missing.lock();
         self.forget_ended(&mut missing);
-        // During shutdown we forget mappings although their programs keep running, so we can't rule
-        // out any tag.
+        // During shutdown we forget mappings although their programs keep running, so a mapping
+        // with the requested tag could exist without our knowing.
         let is_unknown = missing.is_stopping || !missing.mappings.is_empty();
         is_unknown
             || self
@@ -311,12 +310,12 @@ impl Programs {
         )
     }
 
-    /// The main loop of the thread that watches disconnected mappings.
+    /// The main loop of the thread that watches mappings whose program isn't connected to this
+    /// server. `on_change` is called whenever some of them may have reconnected or disappeared.
     ///
-    /// After a server start, once every such mapping has been registered again or has disappeared,
-    /// we take back write access to all blocks. From then on, only blocks of known mappings can be
-    /// marked as writable by programs. `on_change` is called whenever the set of disconnected
-    /// mappings may have shrunk.
+    /// A program that exited while no server was running leaves its blocks marked as exported
+    /// (writable by local programs). To clear those stale marks, we revoke the programs' write
+    /// access to all blocks once after startup, as soon as no mapping is disconnected.
     pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
         let mut missing = self.missing.lock();
         let mut has_warned = false;

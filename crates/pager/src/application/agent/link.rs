@@ -245,8 +245,8 @@ impl Link {
         self.disconnect(&io::Error::other(reason));
     }
 
-    /// Synchronizes the lease timers that this link's server watches with the links in `cached`:
-    /// sends the timers of new links, and withdraws those of links that are gone.
+    /// Tells this link's server which lease timers to watch. We send it the timer of each new link
+    /// in `cached`, and withdraw the timers of links that no longer exist.
     pub(super) fn share_timers(&mut self, cached: &[Link]) {
         let Some(channel) = &self.channel else { return };
         for Link { id, timer, .. } in cached {

@@ -244,7 +244,7 @@ impl Uplink {
     }
 
     /// Registers a program's new mapping. We have to ask the server only if no other local mapping
-    /// has the same spec (byte range and access rights).
+    /// has an identical `MappingSpec`.
     fn register(&mut self, at: usize, registration: Registration) -> Result<(), Rejection> {
         if self.spec_ids.len() >= MAX_MAPPING_SPECS
             && !self.spec_ids.contains_key(&registration.spec)

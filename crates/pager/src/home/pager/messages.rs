@@ -211,9 +211,9 @@ impl Context {
         Ok(())
     }
 
-    /// Checks whether a new local mapping is allowed. If no other mapping has the same spec (byte
-    /// range and access rights), `specs` is the resulting number of distinct specs, which is
-    /// limited.
+    /// Checks whether a new local mapping is allowed. If the mapping introduces a new
+    /// `MappingSpec`, `specs` is the resulting number of distinct specs, which must stay within a
+    /// limit.
     fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), Rejection> {
         self.await_move()?;
         if self.segment.is_restoring() {
@@ -320,8 +320,9 @@ impl Context {
         self.programs.remove(mapping);
     }
 
-    /// Takes back write access to the blocks of a mapping that is going away. If the program had no
-    /// userfaultfd, we don't know which blocks it wrote, so we mark them all as modified instead.
+    /// Revokes the programs' write access to the blocks of a mapping that is going away. If its
+    /// program had no userfaultfd, we don't know which blocks it wrote, so we mark them all as
+    /// modified instead.
     fn take_back(&self, mapping: &PageTable) {
         if mapping.program.is_plain() {
             return self.segment.mark_changed(mapping.blocks.clone());

@@ -1,15 +1,25 @@
-//! Authentication of peers and frames.
+//! Authentication of peers and frames with the cluster's shared secret.
 //!
-//! In the handshake, both sides prove that they know a key of the client's role, without showing
-//! it. From then on, each frame carries a MAC: a keyed hash over its number, its header and its
-//! body. Each direction has its own key. A frame that was changed, omitted, repeated, reordered, or
-//! returned to its sender has a wrong MAC, and ends the connection.
+//! The secret contains separate keys for each role that a connecting peer can request (see
+//! [`Keyring`]). The handshake is a challenge-response in which both sides prove that they know a
+//! key for that role, without revealing it:
 //!
-//! A direct connection over a Unix socket needs no MACs after the handshake: see
+//! | frame | sender | contents |
+//! |---|---|---|
+//! | HELLO | client | the requested role and a nonce |
+//! | CHALLENGE | server | a nonce and the IDs of the keys that it accepts for the role |
+//! | PROVE | client | the *proof*: a keyed hash of the two previous frames |
+//! | WELCOME | server | the reply to HELLO, whose MAC shows that the server knows the key too |
+//!
+//! From then on, every frame carries a MAC over its sequence number, header and body, with a
+//! separate key for each direction. A frame that is modified, dropped, replayed, reordered or
+//! reflected to its sender causes a MAC failure, which closes the connection. `blake3` compares the
+//! hashes in constant time.
+//!
+//! A direct connection over a Unix socket can omit the MACs after the handshake. See
 //! [`may_omit_macs`](crate::may_omit_macs).
 //!
-//! Leaves out: encryption, which is the task of [`tls`](crate::tls). `blake3` compares hashes in
-//! constant time.
+//! MACs don't hide a frame's contents. Encryption is the job of [`tls`](crate::tls).
 
 mod file;
 mod handshake;

@@ -1,60 +1,65 @@
-//! Bundles: one private file with the configuration, the keys and the certificate of a machine.
+//! A *bundle* is a single private file with everything that a machine needs to join a cluster: the
+//! configuration, the secret keys and the TLS certificates. `mcomp join` installs it.
 //!
 //! ```text
 //! # mcomp bundle 1: …
-//! [cluster]                      mcomp.cfg
-//! #:host 10.0.0.1                missing in the bundle of clients
-//! #:secret client 3f5c…          each line of the secret; then the same for ca, cert and key
-//! #:sum 91aa…                    BLAKE3 of all bytes before this line
+//! [cluster]                      the contents of mcomp.cfg
+//! #:host 10.0.0.1                omitted in the bundle for clients
+//! #:secret client 3f5c…          one per line of the secret file; likewise for ca, cert and key
+//! #:sum 91aa…                    BLAKE3 hash of all bytes before this line
 //! ```
 //!
-//! The keys are comments for TOML. So a bundle is a valid mcomp.cfg, and it is also its own secret
-//! and its own TLS files: each reader takes its part, and no key is unpacked to a disk.
+//! To a TOML parser, the `#:` lines are comments, so a bundle is a valid `mcomp.cfg`. It also
+//! serves as its own secret file and TLS files: each loader extracts its part in memory, so keys
+//! are never unpacked to disk.
 //!
-//! Leaves out signatures. The sum finds damage, and the way of the file must be trusted.
+//! Bundles aren't signed. The checksum only detects accidental damage, so the file must be
+//! transferred over a trusted channel.
 
 use std::fmt;
 
-/// Maximum size of a bundle. That of 256 servers with the longest names is smaller.
+/// Maximum size of a bundle in bytes. This is enough for 256 servers with the longest possible
+/// names.
 pub const MAX_BYTES: u64 = 512 << 10;
 
-/// Start of the first line. `mcomp_config` recognizes a bundle by the same bytes.
+/// The start of a bundle's first line. `mcomp_config` recognizes bundles by the same prefix.
 const HEAD: &str = "# mcomp bundle 1:";
-/// Start of the lines that are not mcomp.cfg.
+/// The prefix of the lines that a bundle adds after the `mcomp.cfg` text. TOML treats them as
+/// comments.
 const MARK: &str = "#:";
 
-/// Contents of a bundle, each as the text of its file. Only its frame is checked. It has no
-/// `Debug`, because of the keys.
+/// The files packed in a bundle, as unparsed text. This type doesn't implement `Debug`, because it
+/// contains secret keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bundle {
-    /// Host of the servers that it is for. `None` for clients.
+    /// The host whose servers this bundle is for, or `None` in the bundle for clients.
     pub host: Option<String>,
-    /// mcomp.cfg.
+    /// The contents of `mcomp.cfg`.
     pub config: String,
-    /// The secret.
+    /// The contents of the secret file.
     pub secret: String,
-    /// Certificate of the authority.
+    /// The certificate authority's certificate.
     pub ca: String,
-    /// Certificate of the machine.
+    /// This machine's TLS certificate.
     pub cert: String,
-    /// Private key of the machine.
+    /// The private key for this machine's TLS certificate.
     pub key: String,
 }
 
-/// Reason why bytes are not a bundle.
+/// Why a file isn't a valid bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBundle {
-    /// The first line is wrong.
+    /// The file doesn't start with the header line of a bundle that this version understands.
     #[error("it is not a bundle of this version: use a file that `mcomp init` has written")]
     Foreign,
-    /// The sum is missing or wrong.
+    /// The checksum is missing or wrong.
     #[error(
         "it is incomplete, or was changed: copy it again, or edit mcomp.cfg and run `mcomp bundle`"
     )]
     Damaged,
 }
 
-/// A file inside a bundle.
+/// A section of a bundle. All of a section's lines start with the same prefix, such as `#:secret`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Part {
     Host,
@@ -66,7 +71,7 @@ pub(crate) enum Part {
 }
 
 impl Bundle {
-    /// Checks the first line and the sum, and takes the parts out.
+    /// Verifies the bundle's header line and checksum, and extracts the files in it.
     pub fn parse(bytes: &[u8]) -> Result<Bundle, BadBundle> {
         if !is_bundle(bytes) {
             return Err(BadBundle::Foreign);
@@ -125,7 +130,7 @@ impl fmt::Display for Bundle {
 }
 
 impl Part {
-    /// This part if `file` is a bundle, and otherwise the whole file.
+    /// Extracts this section if `file` is a bundle. Any other file is returned unchanged.
     pub(crate) fn or_whole(self, file: Vec<u8>) -> Vec<u8> {
         if is_bundle(&file) {
             self.of(&String::from_utf8_lossy(&file)).into_bytes()

@@ -1,5 +1,5 @@
-//! Failures of a request, or of a step of the handshake. Each one tells whether the request may
-//! have been executed.
+//! Errors from a request or a handshake step. Each variant documents whether the server might have
+//! executed the request, which determines whether it is safe to retry.
 
 use std::io;
 use std::time::Duration;
@@ -8,31 +8,32 @@ use mcomp_wire::{FrameError, Malformed, Status};
 
 use crate::Cancelled;
 
-/// Reason why a request has no result.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The deadline has passed. The request may have been executed.
+    /// No reply arrived before the deadline. The server might have executed the request.
     #[error("no reply within {0:?}")]
     TimedOut(Duration),
-    /// The connection has failed. The request may have been executed.
+    /// The connection was lost. The server might have executed the request.
     #[error("connection lost: {0}")]
     Lost(#[from] io::Error),
-    /// The program has cancelled the wait. The request may have been executed.
+    /// The program cancelled the wait for the reply. The server might have executed the request.
     #[error(transparent)]
     Cancelled(#[from] Cancelled),
-    /// The reply is not a frame of this protocol. The request may have been executed.
+    /// The reply isn't a valid frame. The server might have executed the request.
     #[error("{0}")]
     Frame(#[from] FrameError),
-    /// The reply is malformed. The request may have been executed.
+    /// The reply is a valid frame, but its contents are malformed or unexpected. The server might
+    /// have executed the request.
     #[error("unexpected reply: {0}")]
     BadReply(String),
-    /// The server rejected the request. It had no effect.
+    /// The server rejected the request, so it had no effect.
     #[error("{message}")]
     Rejected {
-        /// Reason as a status.
+        /// The status code of the server's reply.
         status: Status,
-        /// Reason as a sentence.
+        /// The human-readable explanation.
         message: String,
     },
 }

@@ -1,4 +1,7 @@
-//! Waits that end before their deadline because the program gives up, for example after Ctrl-C.
+//! Lets the application cancel blocking calls before their deadline, for example on Ctrl-C.
+//!
+//! Cancellation works by polling: long waits are split into short slices, and between slices we
+//! call a function that the application provides.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -8,22 +11,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// Interval in which a waiting thread asks whether the program has cancelled.
+/// How often a waiting thread checks whether the application has cancelled the call.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
-    /// Whether the last answer in this thread was yes. Then the next wait asks before it begins, so
-    /// a call with several waits ends as quickly as one wait.
+    /// Whether this thread's most recent cancellation check was positive. If so, the next wait
+    /// checks again before it blocks, so that a call with several waits doesn't spend a whole
+    /// polling interval in each.
     static WAS_CANCELLED: Cell<bool> = const { Cell::new(false) };
-    /// In a helper thread: whether the call for which it works was cancelled. Then the program is
-    /// not asked.
+    /// Set only in helper threads: the cancellation flag of the call that this thread is working
+    /// for. Helpers read this flag instead of invoking the application's callback.
     static CALL: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
 }
 
-/// A question to the program: whether to give up waiting.
+/// An application callback that tells blocking calls to stop waiting. The default never cancels.
 ///
-/// Each thread that waits asks it about every 50 ms. Calls that need not wait never ask. The answer
-/// must stay `true` until the call has returned. By default, nothing is cancelled.
+/// A waiting thread polls the callback about every 50 ms, and calls that don't have to wait
+/// normally never invoke it. Once the callback returns `true`, it must keep doing so until the
+/// cancelled call has returned.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -34,21 +39,22 @@ thread_local! {
 #[derive(Clone, Default)]
 pub struct Cancellation(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
 
-/// Error of a wait that the program has cancelled.
+/// The error that a wait returns when the application has cancelled it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the program has cancelled the call")]
 pub struct Cancelled;
 
 impl Cancellation {
-    /// Cancels waits while `is_cancelled` returns `true`. It is called by the thread that waits.
+    /// Cancels waits for as long as `is_cancelled` returns `true`. The callback runs on the waiting
+    /// thread.
     pub fn when(is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Cancellation {
         Cancellation(Some(Arc::new(is_cancelled)))
     }
 
-    /// Asks the program.
+    /// Returns an error if the application has cancelled the current call.
     pub fn check(&self) -> Result<(), Cancelled> {
         let Some(ask) = &self.0 else { return Ok(()) };
-        // Relaxed: the answer orders nothing.
+        // Relaxed ordering suffices, because the flag synchronizes nothing else.
         let of_call = CALL.with_borrow(|call| {
             call.as_ref()
                 .map(|is_cancelled| is_cancelled.load(Ordering::Relaxed))
@@ -58,13 +64,15 @@ impl Cancellation {
         if is_cancelled { Err(Cancelled) } else { Ok(()) }
     }
 
-    /// Lets the next wait of this thread begin before it asks. For commands that clean up after a
-    /// cancelled call.
+    /// Forgets that this thread's last wait was cancelled, so that its next wait runs for one
+    /// polling interval before checking again. This gives a cancelled call a brief chance to clean
+    /// up.
     pub fn begin_anew() {
         WAS_CANCELLED.set(false);
     }
 
-    /// Asks the program if this thread's last wait was cancelled. Call this before a wait.
+    /// Checks for cancellation, but only if this thread's previous check was positive. Call this
+    /// before blocking, so that an already cancelled call fails immediately.
     #[inline]
     pub fn check_again(&self) -> Result<(), Cancelled> {
         if self.0.is_some() && WAS_CANCELLED.get() {
@@ -74,7 +82,8 @@ impl Cancellation {
         }
     }
 
-    /// Maximum time for one system call, of `left` until the deadline.
+    /// Returns how long the next system call is allowed to block, given the time `left` until the
+    /// deadline. If the call can be cancelled, this is at most one polling interval.
     #[inline]
     pub fn step(&self, left: Duration) -> Duration {
         if self.0.is_some() {
@@ -84,8 +93,9 @@ impl Cancellation {
         }
     }
 
-    /// Calls `wait` with the time for which it may block, until it returns a value. Returns `None`
-    /// at the deadline.
+    /// Calls `wait` repeatedly until it returns a value, checking for cancellation in between. The
+    /// argument tells `wait` how long it is allowed to block. Returns `None` if the deadline passes
+    /// first.
     pub fn wait<T>(
         &self,
         deadline: Instant,
@@ -102,7 +112,7 @@ impl Cancellation {
         }
     }
 
-    /// Sleeps for `time`.
+    /// Sleeps for `time`, or returns an error early if the call is cancelled.
     pub fn sleep(&self, time: Duration) -> Result<(), Cancelled> {
         self.wait(Instant::now() + time, |time| {
             std::thread::sleep(time);
@@ -112,8 +122,9 @@ impl Cancellation {
     }
 }
 
-/// Threads that work for one call. Only the calling thread asks the program whether to cancel,
-/// because the answer may depend on the thread.
+/// Propagates cancellation to the helper threads that work on one call. Only the calling thread
+/// polls the application's callback, because the result may depend on which thread invokes it. The
+/// helpers read a shared flag.
 #[derive(Clone, Debug)]
 pub struct HelperThreads {
     cancellation: Cancellation,
@@ -121,7 +132,7 @@ pub struct HelperThreads {
 }
 
 impl HelperThreads {
-    /// Begins a call with helper threads.
+    /// Creates the shared cancellation state for one call's helper threads.
     pub fn new(cancellation: &Cancellation) -> HelperThreads {
         HelperThreads {
             cancellation: cancellation.clone(),
@@ -129,13 +140,17 @@ impl HelperThreads {
         }
     }
 
-    /// Makes the present thread a helper. Its waits end when the call is cancelled.
+    /// Registers the current thread as a helper, so that its waits are aborted when the call is
+    /// cancelled.
     pub fn join(&self) {
         CALL.set(Some(Arc::clone(&self.is_cancelled)));
     }
 
-    /// Next value of the helpers, or `None` when they have dropped their senders. If the program
-    /// cancels meanwhile, the helpers stop waiting, so this ends soon.
+    /// Waits for the next value from the helper threads. Returns `None` once they have all dropped
+    /// their senders.
+    ///
+    /// While waiting, we poll for cancellation and pass it on to the helpers. They then abort their
+    /// own waits, so this returns promptly.
     pub fn receive<T>(&self, helpers: &Receiver<T>) -> Option<T> {
         loop {
             match helpers.recv_timeout(INTERVAL) {
@@ -165,12 +180,12 @@ impl From<Cancelled> for io::Error {
     }
 }
 
-/// Whether `error` comes from [`Cancelled`].
+/// Whether `error` wraps [`Cancelled`].
 pub(crate) fn is_cancelled(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<Cancelled>())
 }
 
-/// Whether a socket has reached its timeout.
+/// Whether `error` is a socket timeout, which can be reported as either `WouldBlock` or `TimedOut`.
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
     matches!(
         error.kind(),

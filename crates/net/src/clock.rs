@@ -1,10 +1,11 @@
-//! The clock for leases and sessions.
+//! The clock that measures lease and session expiry.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Time since the machine started. Unlike `Instant`, it continues while the machine is suspended.
+/// Returns the time since boot. Unlike `Instant`, this clock keeps running while the machine is
+/// suspended.
 pub fn boot_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).expect("a time after the start")
 }

@@ -1,9 +1,8 @@
-//! Client side of a connection: the handshake, a deadline for every wait, and requests one after
-//! another or pipelined.
+//! The client side of a connection. It performs the handshake, and then sends requests either one
+//! at a time or pipelined. Every wait has a deadline.
 //!
-//! The client library, the snapshot processes and the command line use it.
-//!
-//! Leaves out: reconnecting and retries. Only the caller knows whether they are safe.
+//! The client library, the snapshot processes and the `mcomp` command all use it. It never
+//! reconnects or retries, because only the caller knows whether that is safe.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::OwnedFd;
@@ -23,61 +22,62 @@ use crate::peer::check_server_user;
 use crate::socket_users::SocketUsers;
 use crate::{BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, tls};
 
-/// Timeouts of a connection.
+/// The timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// Connecting, with the handshake.
+    /// Timeout for connecting and for the handshake.
     pub connect: Duration,
-    /// Each reply.
+    /// Timeout for each reply, and for a send that makes no progress.
     pub request: Duration,
 }
 
-/// Result of the handshake.
+/// What the client and server agreed on in the handshake.
 #[derive(Clone, Debug)]
 pub struct HandshakeInfo {
-    /// Reply to HELLO.
+    /// The server's reply to our HELLO.
     pub welcome: Welcome,
-    /// Whether bodies have a checksum.
+    /// Whether frame bodies are protected by a checksum.
     pub checksum: bool,
 }
 
-/// Reason why a connection cannot be opened.
+/// Why a connection couldn't be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// No process replies there, or not in time.
+    /// We couldn't reach a server at the endpoint, or it didn't complete the handshake in time.
     #[error("{endpoint} does not respond: {source}")]
     Unreachable {
-        /// The endpoint.
+        /// The endpoint that we tried to connect to.
         endpoint: Endpoint,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: io::Error,
     },
-    /// The server rejected the connection.
+    /// The server rejected the connection, or we rejected the server's credentials.
     #[error("{endpoint} refused: {message}")]
     Rejected {
-        /// The endpoint.
+        /// The endpoint that we tried to connect to.
         endpoint: Endpoint,
-        /// Reason as a status.
+        /// The status code of the rejection.
         status: Status,
-        /// Reason as a sentence.
+        /// The human-readable explanation.
         message: String,
     },
-    /// The process there does not speak this protocol.
+    /// The process at the endpoint doesn't speak our protocol.
     #[error("{endpoint} is not an mcomp server of this version: {message}")]
     Protocol {
-        /// The endpoint.
+        /// The endpoint that we tried to connect to.
         endpoint: Endpoint,
-        /// Error in its reply.
+        /// What was wrong with the peer's reply.
         message: String,
     },
-    /// The program has cancelled the call.
+    /// The application cancelled the connection attempt.
     #[error(transparent)]
     Cancelled(Cancelled),
 }
 
 impl ConnectError {
-    /// Whether the operating system reported that no process listens at the endpoint.
+    /// Whether the connection was refused because nothing is listening at the endpoint. A local
+    /// listener that belongs to an untrusted user is reported in the same way.
     pub fn has_no_listener(&self) -> bool {
         let ConnectError::Unreachable { source, .. } = self else {
             return false;
@@ -89,8 +89,8 @@ impl ConnectError {
     }
 }
 
-/// A connection after its handshake. After any error except [`CallError::Rejected`], it must be
-/// closed.
+/// A client connection that has completed its handshake. After any error other than
+/// [`CallError::Rejected`], it is unusable and must be closed.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
@@ -106,12 +106,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to one endpoint, and performs the handshake. `hello.features` are the features that
-    /// this side wants. A [`Dialer`](crate::Dialer) also chooses the endpoint.
+    /// Connects to `endpoint` and performs the handshake, requesting the features in
+    /// `hello.features`. Use a [`Dialer`](crate::Dialer) instead to choose between TCP and a Unix
+    /// socket automatically.
     ///
-    /// With a keyring, both sides must prove a key of the role, and a server without a secret is
-    /// rejected. With certificates, this side sends nothing over TCP to a peer without an accepted
-    /// one.
+    /// If `credentials` has a keyring, both sides must prove that they know a key for the requested
+    /// role, so a server without a secret is rejected. If it has certificates, we send no frame
+    /// over TCP until we have verified the server's certificate.
     pub fn open(
         endpoint: &Endpoint,
         hello: &Hello,
@@ -132,7 +133,7 @@ impl Connection {
         .map_err(failed)
     }
 
-    /// Performs the handshake on a socket that is connected to `endpoint`.
+    /// Performs the handshake on a socket that is already connected to `endpoint`.
     pub(crate) fn over(
         stream: Stream,
         endpoint: &Endpoint,
@@ -159,7 +160,7 @@ impl Connection {
         };
         connection.set_request_timeout(timeouts.connect)?;
         let mut welcome = connection.shake_hands(hello, credentials.keyring)?;
-        // Features that this side has not requested are not in use.
+        // Ignore any feature that the server offers but we didn't request.
         welcome.features &= hello.features;
         connection.encoder.checksum = welcome.features & features::CHECKSUM != 0;
         connection.handshake = HandshakeInfo {
@@ -176,8 +177,9 @@ impl Connection {
         keyring: Option<&Keyring>,
     ) -> Result<Welcome, CallError> {
         match keyring {
-            // A server that requires a proof cuts its sentence to the bytes that it has received.
-            // So this side explains the rejection.
+            // A server truncates its error messages to unauthenticated peers, to prevent
+            // amplification attacks. If it says that it requires a secret, we supply the full
+            // explanation ourselves.
             None => self.call(Kind::Hello, hello).map_err(|error| match error {
                 CallError::Rejected {
                     status: Status::Denied,
@@ -195,8 +197,9 @@ impl Connection {
         }
     }
 
-    /// Handshake with authentication over a Unix socket. Later frames have no MAC if the server
-    /// sees the same users.
+    /// Performs the authenticated handshake over a Unix socket, and asks to omit MACs afterwards.
+    /// We put the user IDs of both socket ends into our nonce. The server agrees only if it sees
+    /// the same two users, which shows that no other user is relaying the connection.
     fn prove_with_users(
         &mut self,
         hello: &Hello,
@@ -212,8 +215,9 @@ impl Connection {
             self.encoder.signer = None;
             self.input.omit_macs();
         } else if !users.is_listener_trusted() {
-            // A relay could read the frames. The error is that of a missing listener, so the caller
-            // tries TCP.
+            // The server didn't confirm a direct connection, so the listener may be a relay that
+            // could read our frames. Report this as a refused connection, so that the caller falls
+            // back to TCP.
             let message = "the process that listens there may be a relay: the server sees other \
                            users on its socket";
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message).into());
@@ -221,7 +225,8 @@ impl Connection {
         Ok(welcome)
     }
 
-    /// Handshake with authentication.
+    /// Performs the challenge-response handshake, in which both sides prove that they know a key.
+    /// Our nonce starts with `nonce_prefix`.
     fn prove(
         &mut self,
         mut hello: Hello,
@@ -260,10 +265,11 @@ impl Connection {
         Ok(control::decode(welcome)?)
     }
 
-    /// Waits until the reply to PROVE begins to arrive.
+    /// Waits for the header of the server's reply to our PROVE frame, and checks that it announces
+    /// a MAC.
     ///
-    /// Until the proof is accepted, a rejection has no MAC, so any process may have sent it. A
-    /// reply with the status OK must have a MAC.
+    /// A server that rejects our proof shares no key with us, so its rejection has no MAC and could
+    /// have been forged. We return it as an error anyway. A successful reply must have a MAC.
     fn await_with_mac(&mut self) -> Result<(), CallError> {
         let deadline = Instant::now() + self.timeouts.request;
         loop {
@@ -278,17 +284,17 @@ impl Connection {
         }
     }
 
-    /// Result of the handshake.
+    /// Returns what the client and server agreed on in the handshake.
     pub fn handshake(&self) -> &HandshakeInfo {
         &self.handshake
     }
 
-    /// Endpoint to which the socket is connected.
+    /// Returns the endpoint that this connection is connected to.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// Sets the timeout of later requests.
+    /// Sets the timeout for subsequent requests.
     pub fn set_request_timeout(&mut self, timeout: Duration) -> io::Result<()> {
         self.timeouts.request = timeout;
         self.stream.set_timeout(Some(
@@ -298,18 +304,18 @@ impl Connection {
         ))
     }
 
-    /// Receives at most `bytes` of a reply in one call, because other threads on the same core may
-    /// have to wait for it.
+    /// Limits each receive system call to `bytes`, so that copying a large reply doesn't keep other
+    /// threads on the same core waiting for long.
     pub fn set_most_at_once(&mut self, bytes: usize) {
         self.input.set_most_at_once(bytes);
     }
 
-    /// Sets how long a thread polls for a reply before it sleeps. It is zero at first.
+    /// Sets how long to busy-poll for a reply before blocking. The default is zero.
     pub fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
     }
 
-    /// Sends a control request, and waits for the reply.
+    /// Serializes and sends a control request, then waits for the reply and deserializes it.
     pub fn call<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         kind: Kind,
@@ -319,7 +325,7 @@ impl Connection {
         Ok(control::decode(reply)?)
     }
 
-    /// Sends a request, and waits for the reply. Both are bytes.
+    /// Sends a request with an already encoded body, and returns the reply's header and raw body.
     pub fn call_raw(&mut self, kind: Kind, body: &[u8]) -> Result<(Header, &[u8]), CallError> {
         let id = self.start(kind, body)?;
         let deadline = Instant::now() + self.timeouts.request;
@@ -333,7 +339,8 @@ impl Connection {
         Ok((received.header, self.input.body(&received)))
     }
 
-    /// Sends a request, and returns its id. Take the replies with [`Connection::next_reply`].
+    /// Sends a request without waiting for the reply, and returns its request ID. Receive the reply
+    /// with [`Connection::next_reply`].
     pub fn start(&mut self, kind: Kind, body: &[u8]) -> Result<u64, CallError> {
         self.next_id += 1;
         let header = self
@@ -343,13 +350,15 @@ impl Connection {
         Ok(self.next_id)
     }
 
-    /// Waits for the next frame of a reply. `Header::has_more` tells whether another one follows.
+    /// Waits for the next reply frame. A reply can span several frames; `Header::has_more` tells
+    /// whether another one follows.
     pub fn next_reply(&mut self) -> Result<(Header, &[u8]), CallError> {
         let received = self.receive(Instant::now() + self.timeouts.request)?;
         Ok((received.header, self.input.body(&received)))
     }
 
-    /// Header of a request, with the restore epoch of the handshake.
+    /// Builds a request header. It carries the restore epoch that the server reported in the
+    /// handshake, so that the server can reject the request if a snapshot has been restored since.
     pub fn header(&self, kind: Kind, request_id: u64) -> Header {
         let restore_epoch = self.handshake.welcome.restore_epoch;
         Header {
@@ -360,14 +369,15 @@ impl Connection {
         }
     }
 
-    /// Completes the frame that begins at `at` of `out`. Send it with [`Connection::send_frames`].
+    /// Finishes the frame that starts at offset `at` in `out`, by writing its header and appending
+    /// its MAC. Send it with [`Connection::send_frames`].
     #[inline]
     pub fn finish_frame(&mut self, out: &mut Vec<u8>, at: usize, header: Header) {
         self.encoder.frame(out, at, header);
     }
 
-    /// Completes a frame whose body is in parts. Returns its header, and the MAC that follows the
-    /// body, if frames have one.
+    /// Finishes a frame whose body is the concatenation of `parts`, without copying them. Returns
+    /// the completed header and, if this connection uses MACs, the MAC to send after the body.
     pub fn finish_parts(
         &mut self,
         header: Header,
@@ -378,14 +388,15 @@ impl Connection {
         (header, mac)
     }
 
-    /// Sends a header and its body, which is in parts, with as few system calls as the kernel
-    /// allows.
+    /// Sends one frame whose body is the concatenation of `parts`, using as few system calls as
+    /// possible. The header's length and checksum must already be set.
     pub fn send(&mut self, mut header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
         let size: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert_eq!(size, header.length as usize);
         let mac = self.encoder.sign(&mut header, parts);
         let mac: &[u8] = mac.as_ref().map_or(&[], |mac| mac);
-        // Up to this size, copying costs less than a vectored write.
+        // Up to this body size, copying everything into one buffer is cheaper than a vectored
+        // write.
         const COPIED: usize = 4096 + 64;
         self.out.clear();
         self.out.extend_from_slice(&header.emit());
@@ -414,7 +425,7 @@ impl Connection {
         }
     }
 
-    /// Sends complete frames.
+    /// Sends frames that are already fully encoded.
     pub fn send_frames(&mut self, frames: &[u8]) -> Result<(), CallError> {
         write_all(
             &mut self.stream,
@@ -424,13 +435,13 @@ impl Connection {
         )
     }
 
-    /// Sends as much of these complete frames as the socket accepts at once, and returns the number
-    /// of bytes. The caller must send the rest.
+    /// Sends as much of these encoded frames as the socket accepts without blocking, and returns
+    /// the number of bytes sent. The caller must send the remainder with [`Connection::send_rest`].
     pub fn send_now(&mut self, frames: &[IoSlice<'_>]) -> Result<usize, CallError> {
         Ok(self.stream.write_now(frames)?)
     }
 
-    /// Sends the rest of `frames`, after the first `sent` bytes.
+    /// Sends the remainder of `frames`, skipping the first `sent` bytes.
     pub fn send_rest(&mut self, frames: &mut [IoSlice<'_>], sent: usize) -> Result<(), CallError> {
         let mut rest = frames;
         IoSlice::advance_slices(&mut rest, sent);
@@ -442,7 +453,8 @@ impl Connection {
         )
     }
 
-    /// Waits until `deadline` for the next frame. A status other than OK becomes an error.
+    /// Waits until `deadline` for the next frame. A frame with an error status is returned as
+    /// [`CallError::Rejected`].
     pub fn receive(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
         let received = self.receive_any(deadline)?;
         match Status::from_wire(received.header.status) {
@@ -454,7 +466,7 @@ impl Connection {
         }
     }
 
-    /// Waits until `deadline` for the next frame, with any status.
+    /// Waits until `deadline` for the next frame, and returns it regardless of its status.
     pub fn receive_any(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
         self.cancellation.check_again()?;
         loop {
@@ -465,8 +477,8 @@ impl Connection {
         }
     }
 
-    /// Like [`Connection::receive_any`], but also returns the file descriptor that arrives with the
-    /// frame, if there is one. No other frame may be on its way.
+    /// Like [`Connection::receive_any`], but also returns the file descriptor that the server
+    /// passed along with the frame, if any. No other reply may be outstanding.
     pub fn receive_with_file(
         &mut self,
         deadline: Instant,
@@ -488,12 +500,16 @@ impl Connection {
         }
     }
 
-    /// Like [`Connection::receive_any`], but writes the body of a matching reply directly into
-    /// `target`, and returns `None` then.
+    /// Like [`Connection::receive_any`], but tries to receive the reply's body directly into
+    /// `target`, which saves a copy. Returns `None` if `target` now contains the complete reply.
+    /// Otherwise, returns the next frame for the caller to handle, and `target` may contain
+    /// garbage.
     ///
-    /// The reply matches if it has request `id`, this `kind`, the status OK and the length of
-    /// `target`, and if none of it was received before. The server may correct a large read in a
-    /// second frame. In all cases `target` may have changed.
+    /// The direct path requires a successful reply with this request `id` and `kind`, whose body is
+    /// exactly as long as `target` and which we haven't started to buffer yet.
+    ///
+    /// The server can follow a large read with a second frame that corrects blocks which changed
+    /// while they were being sent. We apply these corrections to `target` too.
     pub fn receive_into(
         &mut self,
         deadline: Instant,
@@ -521,7 +537,8 @@ impl Connection {
                 target.copy_from_slice(body);
                 return self.correct(deadline, id, kind, target);
             }
-            // A MAC follows the body, so the whole frame is received first.
+            // We can't receive directly into `target` if part of the frame is already buffered, or
+            // if a MAC follows the body. Buffer the whole frame instead.
             if self.input.is_mid_frame() || self.input.has_mac() {
                 self.fill(deadline)?;
                 continue;
@@ -544,8 +561,9 @@ impl Connection {
         }
     }
 
-    /// Receives the second frame of a reply to a large read, and applies its corrections to
-    /// `target`. Any other frame is returned.
+    /// Receives the second frame of the reply to a large read, and applies it to `target`. That
+    /// frame contains the blocks that changed while the server was sending the first one. If a
+    /// different frame arrives instead, it is returned.
     fn correct(
         &mut self,
         deadline: Instant,
@@ -567,8 +585,9 @@ impl Connection {
                 continue;
             }
             self.check_deadline(deadline)?;
-            // Usually there are no corrections, so only the header is received. The bytes after it
-            // stay in the socket, because they may belong to another large read.
+            // Usually there are no corrections, so read just a header. Whatever follows might be
+            // the reply to another large read, and must stay in the socket to be received directly
+            // into its own target.
             match self.input.fill_around(
                 &mut BusyPollSocket::new(&mut self.stream, self.spin),
                 &mut [],
@@ -587,7 +606,8 @@ impl Connection {
         Ok(None)
     }
 
-    /// Next complete frame among the received bytes, which must be a reply.
+    /// Takes the next complete frame from the receive buffer, if there is one. Fails if the frame
+    /// isn't a reply.
     #[inline]
     fn take(&mut self) -> Result<Option<ReceivedFrame>, CallError> {
         match self.input.take() {
@@ -599,8 +619,8 @@ impl Connection {
         }
     }
 
-    /// Receives into the buffer. Returns without new bytes if only a part of the time until the
-    /// deadline is over.
+    /// Reads from the socket into the receive buffer once. This can return without new data if it
+    /// has only waited for one cancellation polling interval, so callers must loop.
     fn fill(&mut self, deadline: Instant) -> Result<(), CallError> {
         if self.input.is_mid_frame() {
             self.check_deadline(deadline)?;
@@ -615,7 +635,7 @@ impl Connection {
         }
     }
 
-    /// Receives the rest of a body directly into `target`.
+    /// Receives the rest of a frame's body directly into `target`.
     fn receive_rest(&mut self, deadline: Instant, target: &mut [u8]) -> Result<(), CallError> {
         let mut at = 0;
         while at < target.len() {
@@ -638,24 +658,26 @@ impl Connection {
         }
     }
 
-    /// Whether bytes of a further frame were received already. poll(2) of the socket does not
-    /// report them.
+    /// Whether we have already buffered bytes of another frame. Check this before calling poll(2)
+    /// on the socket, which doesn't know about them.
     pub fn has_buffered(&self) -> bool {
         self.input.is_mid_frame() || self.stream.has_buffered()
     }
 
-    /// Body of the last received frame.
+    /// Returns the body of the most recently received frame.
     #[inline]
     pub fn body(&self, received: &ReceivedFrame) -> &[u8] {
         self.input.body(received)
     }
 
-    /// The socket, to check its state or to get another handle.
+    /// Returns the underlying socket, for example to check its state or to create another handle to
+    /// it.
     pub fn stream(&self) -> &Stream {
         &self.stream
     }
 
-    /// Sends BYE, so that the server can delete the session, and closes the connection.
+    /// Closes the connection gracefully, by first sending a BYE frame that lets the server discard
+    /// our session state immediately.
     pub fn close(mut self) {
         if !self.stream.is_own() {
             return;
@@ -663,14 +685,16 @@ impl Connection {
         let header = self
             .header(Kind::Bye, 0)
             .for_body(&[], self.encoder.checksum);
-        // BYE is optional: without it, the server deletes the session a little later.
+        // Sending BYE is best effort. Without it, the server just discards the session state a
+        // little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));
         let _ = self.send(header, &[]);
     }
 
-    /// Whether the thread may go on waiting after an error of the socket.
+    /// Handles a socket error, and returns `Ok` if the caller should keep waiting.
     ///
-    /// If the program can cancel, the socket has a shorter timeout than the request.
+    /// If the call can be cancelled, the socket's timeout is just one cancellation polling
+    /// interval. A socket timeout then doesn't mean that the request has timed out.
     #[cold]
     fn resume_after(&self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
         resume_after(error, &self.cancellation, self.timeouts.request, deadline)
@@ -678,15 +702,17 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// This shuts the socket down even if there are other handles, so the peer does not wait for
-    /// them. The child of a fork cannot use the socket, so it only closes its copy.
+    /// Shuts the socket down even if other handles still refer to it, so that the peer sees the
+    /// connection close now. A forked child only closes its copy of the descriptor, because the
+    /// socket belongs to the parent.
     fn drop(&mut self) {
         self.stream.shutdown();
     }
 }
 
-/// Decides after an error of the socket whether to go on until `deadline`: only after a timeout of
-/// the socket that is shorter than that of the request.
+/// Handles a socket error, and returns `Ok` if the caller should keep waiting. That is the case
+/// only if the socket timed out after a cancellation polling interval, the call hasn't been
+/// cancelled, and `deadline` hasn't passed.
 fn resume_after(
     error: io::Error,
     cancellation: &Cancellation,
@@ -705,7 +731,8 @@ fn resume_after(
     }
 }
 
-/// Sends all parts. `timeout` is the maximum time without progress.
+/// Sends all of `parts`. `timeout` limits how long we wait without making progress, not the total
+/// time.
 fn write_all(
     stream: &mut Stream,
     cancellation: &Cancellation,
@@ -741,7 +768,7 @@ fn not_a_reply(header: &Header) -> CallError {
     CallError::BadReply(format!("a request instead of a reply: {header}"))
 }
 
-/// A Unix socket that can also receive a file descriptor.
+/// A reader for a Unix socket that also captures a file descriptor passed along with the data.
 struct WithFile<'a> {
     stream: &'a Stream,
     file: &'a mut Option<OwnedFd>,
@@ -753,14 +780,15 @@ impl Read for WithFile<'_> {
     }
 }
 
+/// Converts an error from connecting or from the handshake into a [`ConnectError`].
 pub(crate) fn handshake_error(
     endpoint: &Endpoint,
     error: CallError,
     timeouts: Timeouts,
 ) -> ConnectError {
     let endpoint = endpoint.clone();
-    // A server that rejects the client's certificate reports it after the client has completed its
-    // TLS handshake.
+    // In TLS 1.3, the client finishes its handshake before the server has checked the client's
+    // certificate. A rejected certificate therefore surfaces as an IO error on a later read.
     if let CallError::Lost(source) = &error
         && let Some((status, message)) = tls::objection(source)
     {

@@ -3,15 +3,14 @@
 use crate::auth::Keyring;
 use crate::tls::Tls;
 
-/// Credentials that this side requires. Without keys and certificates, it accepts every peer, and
-/// the traffic can be read on the way.
+/// The credentials that a client uses to authenticate itself and the server. Without keys or
+/// certificates, it trusts any remote server. Without certificates, traffic is unencrypted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Credentials<'a> {
-    /// Keys, of which both sides must prove one.
+    /// The cluster's secret keys. If set, both sides must prove that they know one of them.
     pub keyring: Option<&'a Keyring>,
-    /// Certificates for connections over TCP.
+    /// The TLS certificates. If set, TCP connections use TLS.
     pub tls: Option<&'a Tls>,
-    /// Users of this machine whose processes may be servers, besides root and the user of this
-    /// process.
+    /// IDs of the local users that we trust to run servers, in addition to root and our own user.
     pub server_users: &'a [u32],
 }

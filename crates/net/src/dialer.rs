@@ -1,14 +1,15 @@
-//! Opening a connection to a server or snapshot process: the name lookup, the choice of the socket,
-//! and the handshake.
+//! Opens a connection to a server or snapshot process: resolves its address, chooses between a Unix
+//! socket and TCP, and performs the handshake.
 //!
-//! Promises:
-//! - The lookup, all attempts to connect and TLS share one deadline, which a slow lookup may
-//!   postpone by a given time. Each reply of the handshake may take the time that was left until
-//!   then. The program can cancel every step.
-//! - TCP follows a Unix socket only if no server listens there, its queue stays full, or the system
-//!   forbids it. So a peer that has rejected a HELLO does not get it again.
+//! - The DNS lookup, all connection attempts and the TLS handshake share one deadline, which a slow
+//!   lookup can extend by up to [`Dialer::extra_lookup_time`]. In our own handshake, the timeout
+//!   for each reply is the time that remained when the socket connected.
+//! - The application can cancel every step.
+//! - We fall back from a Unix socket to TCP only if no trusted server listens on it, its accept
+//!   queue stays full, or a security policy forbids it. A server that has rejected our HELLO
+//!   therefore never receives it a second time.
 //!
-//! Leaves out retries, and the check of the WELCOME, which differ between the callers.
+//! Retrying and validating the server's WELCOME reply are left to the callers, whose needs differ.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -25,56 +26,60 @@ use crate::{
     Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, socket_name,
 };
 
-/// Longest wait for space in the queue of a Unix socket, if TCP can be tried instead.
+/// How long to wait for room in a Unix socket's accept queue before falling back to TCP.
 const FULL_QUEUE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Settings with which a connection is opened.
+/// The settings for opening a connection to a server or snapshot process.
 #[derive(Clone, Debug)]
 pub struct Dialer<'a> {
-    /// First message. Its cluster and server also name the Unix socket.
+    /// The first message of the handshake. Its cluster name and server ID also determine the name
+    /// of the server's Unix socket.
     pub hello: Hello,
-    /// Keys and certificates that the peer must have.
+    /// The keys and certificates with which we and the server authenticate each other.
     pub credentials: Credentials<'a>,
-    /// Timeouts for the connection, and for its later requests.
+    /// The timeouts for connecting and for subsequent requests.
     pub timeouts: Timeouts,
-    /// Time for the first lookup of an address that does not count as time to connect. Zero by
-    /// default.
+    /// Extra time for an address's first DNS lookup, which doesn't count toward the connect
+    /// timeout. Zero by default.
     pub extra_lookup_time: Duration,
-    /// Sockets to try. TCP by default.
+    /// Which kinds of socket to try. The default is TCP only.
     pub sockets: Sockets,
-    /// Features in place of those of `hello`, for TCP to other than loopback addresses.
+    /// If set, the protocol features to request instead of `hello.features` when connecting over
+    /// TCP to a non-loopback address.
     pub network_features: Option<u32>,
-    /// Ends the attempt, and all later waits of the connection.
+    /// Lets the application cancel the connection attempt, and any later wait on the connection.
     pub cancellation: Cancellation,
 }
 
-/// Sockets that a [`Dialer`] tries.
+/// Which kinds of socket a [`Dialer`] tries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sockets {
     /// TCP only.
     Tcp,
-    /// The Unix socket of a server on this machine, because it costs less, and TCP otherwise.
+    /// Prefer the server's Unix socket if it runs on this machine, because that is cheaper.
+    /// Otherwise, use TCP.
     UnixIfLocal,
 }
 
-/// `host:port` of a process. It remembers where the first successful lookup has led.
+/// A peer's `host:port`. After the first successful DNS lookup, it also remembers whether the host
+/// is this machine.
 #[derive(Debug)]
 pub struct PeerAddress {
     text: String,
     reach: OnceLock<Reach>,
 }
 
-/// Targets of a name.
+/// What a DNS lookup revealed about a host's location.
 #[derive(Clone, Copy, Debug)]
 struct Reach {
-    /// One of them is on this machine.
+    /// Whether any of the host's addresses belongs to this machine.
     is_local: bool,
-    /// All of them are loopback addresses.
+    /// Whether all of the host's addresses are loopback addresses.
     is_loopback: bool,
 }
 
 impl<'a> Dialer<'a> {
-    /// A dialer for TCP that cannot be cancelled.
+    /// Creates a dialer that uses only TCP and can't be cancelled.
     pub fn new(hello: Hello, credentials: Credentials<'a>, timeouts: Timeouts) -> Dialer<'a> {
         Dialer {
             hello,
@@ -87,11 +92,12 @@ impl<'a> Dialer<'a> {
         }
     }
 
-    /// Connects, and performs the handshake.
+    /// Connects to `address` and performs the handshake.
     pub fn open(&self, address: &PeerAddress) -> Result<Connection, ConnectError> {
         let began = Instant::now();
         let mut deadline = began + self.timeouts.connect;
-        // A Unix socket needs no further lookup once the address is known to be local.
+        // Resolve the address up front only the first time, to learn whether it is local. After
+        // that, connecting over the Unix socket needs no DNS lookup.
         let mut found = None;
         if address.reach.get().is_none() {
             found = Some(self.look_up(address, deadline + self.extra_lookup_time)?);
@@ -103,7 +109,8 @@ impl<'a> Dialer<'a> {
             let (stream, endpoint) = self.connect_unix(address, now + timeout);
             if !stream.as_ref().is_err_and(should_try_tcp) {
                 match self.shake_hands(stream, &endpoint, &self.hello, deadline) {
-                    // The proof has shown that the listener may be a relay.
+                    // The handshake showed that the listener may be another user's relay instead of
+                    // the server. Fall back to TCP.
                     Err(error) if error.has_no_listener() => {}
                     opened => return opened,
                 }
@@ -193,8 +200,8 @@ impl<'a> Dialer<'a> {
     }
 }
 
-/// Whether TCP may work after this error of a Unix socket. SELinux and AppArmor can forbid abstract
-/// sockets between containers.
+/// Whether to fall back to TCP after failing to connect to a Unix socket. `PermissionDenied` is
+/// included because SELinux and AppArmor can block abstract sockets between containers.
 fn should_try_tcp(error: &io::Error) -> bool {
     [
         ErrorKind::ConnectionRefused,
@@ -205,7 +212,7 @@ fn should_try_tcp(error: &io::Error) -> bool {
 }
 
 impl PeerAddress {
-    /// An address that was not looked up yet.
+    /// Creates an address from `host:port`, without resolving it yet.
     pub fn new(text: impl Into<String>) -> PeerAddress {
         PeerAddress {
             text: text.into(),
@@ -213,12 +220,13 @@ impl PeerAddress {
         }
     }
 
-    /// The address as `host:port`.
+    /// Returns the address as `host:port`.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether a [`Dialer`] has found the address on this machine.
+    /// Whether the address belongs to this machine. Always false until a [`Dialer`] has resolved
+    /// it.
     pub fn is_local(&self) -> bool {
         self.reach.get().is_some_and(|reach| reach.is_local)
     }

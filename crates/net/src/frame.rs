@@ -1,9 +1,10 @@
-//! Frames in byte buffers.
+//! Parses and builds frames in byte buffers. A frame consists of a fixed-size header, a body, and a
+//! MAC if the connection uses MACs.
 //!
-//! A [`ReceiveBuffer`] receives as much as the socket has with one system call, and returns every
-//! complete frame. So a burst of pipelined requests costs one `recv`. Replies are built in a plain
-//! `Vec<u8>` with [`begin_frame`] and [`finish_frame`]. So the replies of a burst need one `send`,
-//! and each body is written directly after its header.
+//! Both directions batch their system calls. A [`ReceiveBuffer`] reads as much as it can at once
+//! and then yields the complete frames, so a burst of pipelined requests costs one `recv`. Replies
+//! are built in place in a plain `Vec<u8>`, with [`begin_frame`] and [`finish_frame`], so the
+//! replies to that burst cost one `send`.
 
 use std::io::{self, IoSliceMut, Read};
 use std::ops::Range;
@@ -12,22 +13,25 @@ use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Status, flags, limits};
 
 use crate::auth::{FrameSigner, FrameVerifier, MAC_LEN};
 
-/// Buffer size of a connection that sends small frames.
+/// The receive buffer size for a busy connection whose frames are all small.
 const SMALL: usize = 16 << 10;
 
-/// Size of the first buffer. It is small because there can be thousands of idle connections.
+/// The initial receive buffer size. It is small because a server can have thousands of idle
+/// connections.
 const FIRST: usize = 4 << 10;
 
-/// Additional size of a buffer for large frames, so that they can begin anywhere in a page.
+/// One page of slack that we add to buffers for large frames, so that we can choose where in a page
+/// the frame starts. See [`ReceiveBuffer::front`].
 const PAGE: usize = 4 << 10;
 
-/// From this size on, a buffer has space for small frames wherever they begin in its first page.
+/// The smallest buffer in which we start frames in the middle of a page. Even after skipping up to
+/// a page, such a buffer still has room for [`SMALL`] bytes.
 const LARGE: usize = SMALL + PAGE;
 
-/// Received bytes, and the frames in them.
+/// Buffers the bytes received from a socket, and splits them into verified frames.
 ///
-/// Invariants: `start <= end <= buffer.len()`. `pending` is the parsed header at `start`, if it was
-/// parsed and its frame is incomplete.
+/// Invariants: `start <= end <= buffer.len()`, and `buffer[start..end]` are the unread bytes. If
+/// `pending` is set, it is the parsed header of an incomplete frame that begins at `start`.
 #[derive(Debug)]
 pub struct ReceiveBuffer {
     buffer: Vec<u8>,
@@ -35,11 +39,12 @@ pub struct ReceiveBuffer {
     end: usize,
     pending: Option<Header>,
     max_body: usize,
-    /// Length of the last frame. The next one probably has the same length.
+    /// Length of the previous frame, which is our guess for the length of the next one.
     last: usize,
-    /// The last call of `recv` filled its space, so more bytes are probably waiting.
+    /// Whether the last `recv` returned as many bytes as we asked for, which suggests that more are
+    /// waiting.
     filled: bool,
-    /// Maximum for one call of `recv`.
+    /// Maximum number of bytes to read in one `recv`.
     max_at_once: usize,
     verifier: Option<FrameVerifier>,
 }
@@ -47,29 +52,32 @@ pub struct ReceiveBuffer {
 /// Result of [`ReceiveBuffer::fill_around`].
 #[derive(Clone, Copy, Debug)]
 pub enum FillResult {
-    /// End of the stream.
+    /// The peer has closed the connection.
     End,
-    /// Bytes that are in the buffer now.
+    /// The received bytes went into the receive buffer, and the target doesn't contain a usable
+    /// body.
     Buffer,
-    /// The wanted frame: its header, and the beginning of its body.
+    /// The expected frame has arrived, and the start of its body is in the target.
     Body {
-        /// Header of the frame.
+        /// The frame's header.
         header: Header,
-        /// Bytes of the body that are in the target.
+        /// Number of body bytes already in the target. The caller must read the rest from the
+        /// socket.
         received: usize,
     },
 }
 
-/// A complete, checked frame whose body is still in its [`ReceiveBuffer`].
+/// A complete, verified frame. Its body is still stored in the [`ReceiveBuffer`] that returned it.
 #[derive(Clone, Debug)]
 pub struct ReceivedFrame {
-    /// Header of the frame.
+    /// The frame's header.
     pub header: Header,
     body: Range<usize>,
 }
 
 impl ReceivedFrame {
-    /// Body of the frame. `buffer` is that of its [`ReceiveBuffer`].
+    /// Returns the frame's body. `buffer` must be the memory that the frame was received into, as
+    /// returned by [`ReceiveBuffer::lend`].
     #[inline]
     pub fn body_in<'a>(&self, buffer: &'a [u8]) -> &'a [u8] {
         &buffer[self.body.clone()]
@@ -77,7 +85,7 @@ impl ReceivedFrame {
 }
 
 impl ReceiveBuffer {
-    /// Creates an empty buffer that rejects bodies above `max_body`.
+    /// Creates an empty buffer that rejects frames with bodies longer than `max_body` bytes.
     pub fn new(max_body: usize) -> ReceiveBuffer {
         ReceiveBuffer {
             buffer: Vec::new(),
@@ -92,33 +100,34 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Changes the largest body that is accepted from now on.
+    /// Changes the maximum body length for subsequent frames.
     pub fn set_max_body(&mut self, max_body: usize) {
         self.max_body = max_body;
     }
 
-    /// Receives at most `bytes` in one call, because other threads on the same core may have to
-    /// wait for it.
+    /// Limits each `recv` to `bytes`, so that copying a large frame doesn't keep other threads on
+    /// the same core waiting for long.
     pub fn set_most_at_once(&mut self, bytes: usize) {
         self.max_at_once = bytes;
     }
 
-    /// Requires a correct MAC on each frame from now on.
+    /// Requires a valid MAC on all subsequent frames.
     pub fn set_verifier(&mut self, verifier: FrameVerifier) {
         self.verifier = Some(verifier);
     }
 
-    /// Requires frames without a MAC from now on.
+    /// Stops verifying MACs. Subsequent frames must not have one.
     pub fn omit_macs(&mut self) {
         self.verifier = None;
     }
 
-    /// Whether frames must have a MAC.
+    /// Whether incoming frames must carry a MAC.
     pub fn has_mac(&self) -> bool {
         self.verifier.is_some()
     }
 
-    /// Returns the next complete frame, if there is one.
+    /// Verifies and returns the next frame, or returns `None` if it hasn't been received
+    /// completely.
     #[inline]
     pub fn take(&mut self) -> Result<Option<ReceivedFrame>, FrameError> {
         let header = match self.pending {
@@ -147,21 +156,22 @@ impl ReceiveBuffer {
         Ok(Some(ReceivedFrame { header, body }))
     }
 
-    /// Header of the next frame as soon as it has arrived. Neither its MAC nor its body has been
-    /// checked.
+    /// Returns the next frame's header as soon as it has arrived, without consuming it. Neither the
+    /// MAC nor the checksum has been verified yet.
     pub fn peek(&self) -> Result<Option<Header>, FrameError> {
         let head = self.buffer[self.start..self.end].first_chunk::<HEADER_LEN>();
         head.map(Header::parse).transpose()
     }
 
-    /// Bytes of the MAC that follows each body.
+    /// Returns the length of the MAC after each frame's body, which is zero if this connection
+    /// doesn't use MACs.
     #[inline]
     fn mac_len(&self) -> usize {
         if self.verifier.is_some() { MAC_LEN } else { 0 }
     }
 
-    /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says
-    /// that the frame has a MAC.
+    /// Checks that the header's MAC flag, which says whether a MAC follows the body, matches what
+    /// the handshake agreed on.
     #[inline]
     fn check_mac_flag(&self, header: &Header) -> Result<(), FrameError> {
         match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
@@ -171,7 +181,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Checks the MAC after `body`, if frames have one. The whole frame has been received.
+    /// Verifies the MAC that follows `body`, if this connection uses MACs. The whole frame must be
+    /// in the buffer.
     #[inline]
     fn check_mac(&mut self, body: Range<usize>) -> Result<(), FrameError> {
         let Some(verifier) = &mut self.verifier else {
@@ -188,14 +199,14 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Body of the frame that [`ReceiveBuffer::take`] returned last.
+    /// Returns the body of `frame`, which must be the latest frame from [`ReceiveBuffer::take`].
     #[inline]
     pub fn body(&self, frame: &ReceivedFrame) -> &[u8] {
         frame.body_in(&self.buffer)
     }
 
-    /// Moves the memory out, with the frame that [`ReceiveBuffer::take`] returned last. There must
-    /// be no other received bytes.
+    /// Hands the buffer's memory to the caller, who can then keep the latest frame's body without
+    /// copying it. Panics if the buffer contains unread bytes.
     pub fn lend(&mut self) -> Vec<u8> {
         assert!(
             !self.is_mid_frame(),
@@ -206,17 +217,20 @@ impl ReceiveBuffer {
         std::mem::take(&mut self.buffer)
     }
 
-    /// Returns the memory of [`ReceiveBuffer::lend`]. It is dropped if new memory was allocated
-    /// meanwhile.
+    /// Takes back the memory from [`ReceiveBuffer::lend`] for reuse. If we have allocated a new
+    /// buffer in the meantime, the old one is freed instead.
     pub fn take_back(&mut self, buffer: Vec<u8>) {
         if self.buffer.is_empty() {
             self.buffer = buffer;
         }
     }
 
-    /// Receives once, and writes what seems to be the body of the next frame directly into
-    /// `target`. If that frame is `wanted` and its body as long as `target`, this returns its
-    /// header and the number of received body bytes. Otherwise all bytes go into this buffer.
+    /// Reads from the socket once, speculatively placing the next frame's body directly in `target`
+    /// to save a copy.
+    ///
+    /// If `wanted` accepts the frame's header and the body is exactly as long as `target`, this
+    /// returns the header and the number of body bytes received so far. Otherwise, it copies
+    /// everything that it has read into this buffer.
     pub fn fill_around(
         &mut self,
         stream: &mut impl Read,
@@ -255,7 +269,7 @@ impl ReceiveBuffer {
         Ok(FillResult::Buffer)
     }
 
-    /// Appends bytes that were received elsewhere.
+    /// Appends bytes that were read into some other buffer.
     fn put(&mut self, bytes: &[u8]) {
         if self.start == self.end {
             self.start = 0;
@@ -268,20 +282,21 @@ impl ReceiveBuffer {
         self.end += bytes.len();
     }
 
-    /// Whether a part of a frame has been received.
+    /// Whether the buffer contains unread bytes, meaning that at least part of another frame has
+    /// arrived.
     pub fn is_mid_frame(&self) -> bool {
         self.start < self.end
     }
 
-    /// Bytes beyond those of a small buffer that [`ReceiveBuffer::fill`] will allocate for the
-    /// pending frame.
+    /// Returns by how many bytes the next [`ReceiveBuffer::fill`] will enlarge the buffer, so that
+    /// the caller can reserve the memory first. Growth up to the standard 16 KiB isn't counted.
     #[inline]
     pub fn growth(&self) -> usize {
         self.target_len()
             .saturating_sub(self.buffer.len().max(SMALL))
     }
 
-    /// Bytes of the buffer beyond those of a small one.
+    /// Returns by how many bytes the buffer exceeds the standard 16 KiB.
     pub fn grown(&self) -> usize {
         self.buffer.len().saturating_sub(SMALL)
     }
@@ -299,10 +314,11 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Receives once, and blocks until there are bytes. `Ok(0)` is the end of the stream.
+    /// Reads from the socket once, blocking until some bytes arrive. `Ok(0)` means that the peer
+    /// has closed the connection.
     ///
-    /// If a large frame is pending, only its own bytes are received. Otherwise the next frame would
-    /// begin in the middle of the buffer, and have to be moved.
+    /// While a large frame is incomplete, we don't read past its end. Otherwise, the next frame
+    /// would start in the middle of the buffer, and we would have to move it to the front.
     #[inline]
     pub fn fill(&mut self, stream: &mut impl Read) -> io::Result<usize> {
         self.make_room();
@@ -324,7 +340,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Buffer size that the pending frame or the next burst needs.
+    /// Returns the space needed for the incomplete frame or, if there is none, for the next burst
+    /// of small frames.
     #[inline]
     fn wanted(&self) -> usize {
         match self.pending {
@@ -334,8 +351,9 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Size to which the buffer grows for [`ReceiveBuffer::wanted`]. These are powers of two up to
-    /// the largest frame, so a stream of growing frames grows it once or twice.
+    /// Returns the buffer size needed to hold [`ReceiveBuffer::wanted`] bytes. We round up to a
+    /// power of two, capped by the largest allowed frame, so that steadily growing frames cause few
+    /// reallocations.
     #[inline]
     fn target_len(&self) -> usize {
         let wanted = match self.wanted() {
@@ -349,12 +367,12 @@ impl ReceiveBuffer {
         wanted.next_power_of_two().min(max).max(wanted)
     }
 
-    /// Position of the unread bytes after they have been moved to the front.
+    /// Returns the offset at which unread bytes start after we move them to the front of the
+    /// buffer. In a large buffer, we choose an offset in the middle of a page.
     ///
-    /// The kernel mostly stores what arrives over TCP at the beginning of a page. Some processors,
-    /// such as AMD's Zen 3, need several times as long to copy from there to a few bytes after the
-    /// beginning of another page. That is where all large buffers of `malloc` begin. So large
-    /// frames begin in the middle of a page.
+    /// The kernel usually stores incoming TCP data at the start of a page. Some CPUs, such as AMD's
+    /// Zen 3, are several times slower at copying from there to an address a few bytes past the
+    /// start of another page, which is exactly where `malloc` places large buffers.
     #[inline]
     fn front(&self) -> usize {
         match self.buffer.len() {
@@ -363,8 +381,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Moves the unread bytes to the front if the frame does not fit after them, and grows the
-    /// buffer.
+    /// Makes room for the next read. This grows the buffer if necessary, and moves the unread bytes
+    /// to the front if the rest of their frame wouldn't fit behind them.
     #[inline]
     fn make_room(&mut self) {
         let wanted = self.wanted();
@@ -390,20 +408,21 @@ impl ReceiveBuffer {
     }
 }
 
-/// Completes the frames of one direction with checksums and MACs, as agreed in the handshake.
+/// Adds checksums and MACs to outgoing frames, as agreed in the handshake.
 ///
-/// Frames must be completed in the order in which they are sent.
+/// Frames must be sent in the order in which they were encoded, because each MAC covers a sequence
+/// number.
 #[derive(Debug, Default)]
 pub struct FrameEncoder {
-    /// Whether bodies have a checksum.
+    /// Whether to compute a checksum of each frame's body.
     pub checksum: bool,
-    /// Creates the MACs of the frames, if the connection is authenticated.
+    /// Computes each frame's MAC, or `None` if this connection doesn't use MACs.
     pub signer: Option<FrameSigner>,
 }
 
 impl FrameEncoder {
-    /// Completes the frame that begins at `at`: writes its header, and appends its MAC. Everything
-    /// after the header is the body.
+    /// Finishes the frame that starts at offset `at` and whose body extends to the end of `out`.
+    /// This fills in the header, and appends the MAC if there is one.
     #[inline]
     pub fn frame(&mut self, out: &mut Vec<u8>, at: usize, mut header: Header) {
         let Some(signer) = &mut self.signer else {
@@ -415,15 +434,16 @@ impl FrameEncoder {
         out.extend_from_slice(&mac);
     }
 
-    /// Returns the MAC of a frame whose header and body are separate, if frames have one, and sets
-    /// the flag MAC of the header.
+    /// Signs a frame whose header and body are in separate buffers: sets the header's MAC flag and
+    /// returns the MAC. Returns `None` if this connection doesn't use MACs.
     pub fn sign(&mut self, header: &mut Header, body: &[&[u8]]) -> Option<[u8; MAC_LEN]> {
         let signer = self.signer.as_mut()?;
         header.flags |= flags::MAC;
         Some(signer.sign(&header.emit(), body))
     }
 
-    /// Appends a complete reply that rejects `request`. `message` is cut to `max` bytes.
+    /// Appends an error reply to `request`, with `message` truncated to at most `max` bytes. Error
+    /// replies never have a checksum.
     pub fn rejection(
         &mut self,
         out: &mut Vec<u8>,
@@ -451,8 +471,8 @@ impl FrameEncoder {
     }
 }
 
-/// Reserves space for a header at the end of `out`, and returns its position. The body is appended
-/// after it.
+/// Starts a frame by reserving space for its header at the end of `out`, and returns the frame's
+/// offset. The caller then appends the body.
 #[inline]
 pub fn begin_frame(out: &mut Vec<u8>) -> usize {
     let at = out.len();
@@ -460,15 +480,16 @@ pub fn begin_frame(out: &mut Vec<u8>) -> usize {
     at
 }
 
-/// Writes the header of the frame that begins at `at`. Everything after the header is the body. For
-/// frames without a MAC.
+/// Finishes a frame without a MAC by filling in its header. The frame starts at offset `at`, and
+/// its body extends to the end of `out`.
 #[inline]
 pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
     let (head, body) = out[at..].split_at_mut(HEADER_LEN);
     head.copy_from_slice(&header.for_body(body, checksum).emit());
 }
 
-/// Appends a complete frame that rejects a peer. For a peer that has not sent a request yet.
+/// Appends an error reply without a MAC, for rejecting a peer before we have read any request from
+/// it.
 pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status, message: &str) {
     let request = Header {
         kind,
@@ -479,7 +500,7 @@ pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status,
 }
 
 impl ReceivedFrame {
-    /// Kind of the frame, if this version knows it.
+    /// Returns the frame's message kind, or `None` if this version doesn't know that kind.
     #[inline]
     pub fn kind(&self) -> Option<Kind> {
         Kind::from_wire(self.header.kind)

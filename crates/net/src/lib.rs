@@ -1,16 +1,50 @@
-//! Blocking sockets with frames: TCP, TLS, and Unix sockets in the abstract namespace.
+//! Framed, authenticated connections over blocking sockets: TCP, TLS, and Unix sockets in Linux's
+//! abstract namespace.
 //!
-//! Promises:
-//! - A frame is returned only after its header and body have been checked.
-//! - A size that the peer chose is compared with a limit before memory is allocated for it.
-//! - The [`Watchdog`] cuts off a peer that stops inside a frame or does not read its replies. This
-//!   adds no system call to a request.
-//! - Every wait on the client's side has a deadline, and the program can cancel it.
-//! - A process that accepts connections survives too many of them, and a lack of file descriptors
-//!   or threads.
-//! - Another user of the machine cannot take the name of a Unix socket away: see [`socket_name`].
+//! A *frame* is one message on the wire: a fixed-size header, a body and, on most authenticated
+//! connections, a MAC. This crate moves frames and checks their integrity. Apart from the
+//! handshake, it leaves their meaning to the servers, clients and snapshot processes that use it.
 //!
-//! Leaves out: the meaning of messages, which servers, clients and snapshot processes define.
+//! # Life of a connection
+//!
+//! 1. A client's [`Dialer`] resolves the server's address and connects, optionally preferring a
+//!    Unix socket if the server is on the same machine.
+//! 2. The server's [`accept()`] loop checks the connection limits, and gives the connection its own
+//!    thread once the first byte has arrived.
+//! 3. If certificates are configured, TCP connections perform a [`tls`] handshake.
+//! 4. The client sends a HELLO frame. If the cluster has a secret, both sides then prove that they
+//!    know the same key (see [`auth`]). [`Admission`] is the server's half of this handshake, which
+//!    ends with the server's WELCOME.
+//! 5. The client sends requests through its [`Connection`]. Both sides parse frames with a
+//!    [`ReceiveBuffer`] and build them with a [`FrameEncoder`].
+//!
+//! The crate also reads secret files and [`bundle`]s, and contains a minimal [`http`] server for
+//! metrics.
+//!
+//! # Guarantees
+//!
+//! - A frame is handed to the caller only after its header, checksum and MAC have been verified.
+//! - We never allocate memory for a length that a peer sent without first checking it against a
+//!   limit. The protocol's limits are in `mcomp_wire::limits`.
+//! - Every wait on the client side has a deadline. If the connection was opened with a
+//!   [`Cancellation`], the program can also abort the wait.
+//! - On the server side, the [`Watchdog`] disconnects a peer that stalls in the middle of a frame
+//!   or doesn't read its replies. It adds no system call to a request.
+//! - A process that accepts connections survives connection floods, and running out of file
+//!   descriptors or threads.
+//! - A process without a secret can't authenticate remote peers, so it listens only on loopback
+//!   addresses and Unix sockets (see [`ListenScope`]).
+//!
+//! # Design decisions
+//!
+//! - Our Unix sockets live in the abstract namespace, so that a crash leaves no socket file behind.
+//!   The drawback is that any local user can bind any name. If its name is taken, a process
+//!   therefore listens on a random one, which its peers look up in the kernel's socket table (see
+//!   [`socket_name`]).
+//! - To reload keys or limits, a process restarts its service without exiting. Settings are
+//!   therefore constants on the data path, and no connection outlives the key that authenticated
+//!   it. [`KeptListeners`] keeps the listening sockets open across that restart, and [`in_effect`]
+//!   remembers the credentials that the process has validated.
 
 mod accept;
 pub mod auth;

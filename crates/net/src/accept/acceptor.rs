@@ -1,14 +1,12 @@
-//! Accept loop of a process.
+//! The accept loop of servers and snapshot processes. A [`ConnectionHandler`] decides whether each
+//! connection is admitted, and provides the thread that serves it.
 //!
-//! Promises:
-//! - A rejected connection gets BUSY with a sentence that names what ran out, and is closed.
-//! - The loop survives a lack of file descriptors, threads or memory, and never spins.
-//! - Connections that are being served are not affected.
-//! - A connection gets no thread before its first byte. A flood of silent ones is handled in
-//!   batches, because each wakeup of this thread delays a request of another client.
-//!
-//! Leaves out: whether and on which thread a connection is served. A [`ConnectionHandler`] decides
-//! that.
+//! - A rejected peer receives a BUSY reply that names the exhausted resource, and is disconnected.
+//! - The loop survives running out of file descriptors, threads or memory, and never spins.
+//!   Established connections are unaffected.
+//! - A connection doesn't get a thread until it has sent its first byte.
+//! - A flood of connections that send nothing is handled in batches, because every wakeup of this
+//!   thread can delay another client's request.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -23,62 +21,64 @@ use crate::accept::connection_limit::LimitReached;
 use crate::accept::waiting_room::{Accepted, WaitingRoom};
 use crate::{Listener, RejectionCause, SocketState, Stream, error_frame};
 
-/// Rejected sockets that stay open for a moment, so that the peer can read the reason. Closing a
-/// socket with unread bytes discards what was sent.
+/// Number of rejected sockets that we keep open so that their peers can read the rejection. Closing
+/// a socket that has unread input resets the connection, which can discard our reply.
 const LINGERING: usize = 64;
 
-/// Pause when the kernel is out of memory, or when even the spare file descriptor is gone.
+/// How long the accept loop backs off when the kernel is out of memory, or when we can't even open
+/// the spare file descriptor.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 
-/// Two connections that end unused within this time are a flood. The loop then pauses as long when
-/// it has no more work.
+/// If two connections are rejected or closed unused within this interval, we assume a flood. Once
+/// the loop runs out of work, it then sleeps for the same interval, to let a batch accumulate.
 const FLOOD_PAUSE: Duration = Duration::from_millis(10);
 
-/// A process that accepts connections.
+/// The callbacks through which the [`accept`] loop hands new connections to its process.
 pub trait ConnectionHandler {
-    /// Place of a connection within the limits of the process.
+    /// A guard that counts the connection toward the process's limits until it is dropped.
     type Permit;
 
-    /// Counts a new connection, and starts the deadline of its handshake.
+    /// Checks a new connection against the connection limits, and starts its handshake timeout.
     fn admit(
         &self,
         stream: Stream,
         origin: PeerOrigin,
     ) -> Result<Accepted<Self::Permit>, AcceptError>;
 
-    /// Serves the connection on a thread of its own, or returns why that is impossible.
+    /// Starts serving the connection on its own thread. On error, the loop rejects the connection.
     fn serve(&self, accepted: Accepted<Self::Permit>) -> Result<(), AcceptError>;
 
-    /// Counts a rejected connection. Returns the sentence for the peer.
+    /// Records a rejected connection in the metrics, and returns the error message to send to the
+    /// peer.
     fn rejected(&self, why: &AcceptError) -> String;
 
-    /// Counts a connection that has sent nothing until its deadline.
+    /// Records that a connection sent nothing before its handshake timeout expired.
     fn timed_out(&self);
 
-    /// Waits for this time, or until the process stops.
+    /// Sleeps for `duration`, but wakes early if the process shuts down.
     fn pause(&self, duration: Duration);
 }
 
-/// Reason to reject a connection.
+/// Why the accept loop rejected a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
     /// The process has reached its connection limit.
     #[error("all {max} connections of this process are in use: try again later")]
     Full {
-        /// The limit.
+        /// Maximum number of connections to this process.
         max: usize,
     },
-    /// The origin has reached its connection limit.
+    /// The peer's address or local user has reached the per-origin connection limit.
     #[error(
         "{origin} has {max} connections to this process, which is the limit: close some of them"
     )]
     FullForOne {
-        /// The origin of the connections.
+        /// The network address or local user that has too many connections.
         origin: PeerOrigin,
-        /// The limit for one origin.
+        /// Maximum number of connections from one address or local user.
         max: usize,
     },
-    /// The process has no free file descriptor.
+    /// The process has run out of file descriptors.
     #[error("this process is out of file descriptors (ulimit -n): try again later")]
     OpenFiles,
     /// The process cannot start a thread for the connection.
@@ -90,7 +90,7 @@ pub enum AcceptError {
 }
 
 impl AcceptError {
-    /// Cause under which the rejection is counted.
+    /// Returns the cause under which this rejection is counted in the metrics.
     pub fn cause(&self) -> RejectionCause {
         match self {
             AcceptError::Full { .. } => RejectionCause::MaxConnections,
@@ -117,7 +117,8 @@ pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
         acceptor.wait(listener);
         acceptor.step(listener);
     }
-    // Their handshakes may be on the way.
+    // The listener is closed, but these peers have already connected and their handshakes may be in
+    // flight. Serve them instead of dropping them.
     for accepted in acceptor.room.take_all() {
         acceptor.serve(accepted);
     }
@@ -125,12 +126,14 @@ pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
 
 struct Acceptor<'a, H: ConnectionHandler> {
     host: &'a H,
-    /// Spare file descriptor. It is closed when there is no other, so that one more peer can be
-    /// accepted and get the reason.
+    /// A file descriptor held in reserve. When the process runs out of descriptors, we close this
+    /// one so that we can still accept a connection and tell the peer why it is rejected.
     spare: Option<File>,
+    /// Recently rejected sockets, oldest first. They stay open so that their peers can read our
+    /// reply.
     lingering: VecDeque<Stream>,
     room: WaitingRoom<H::Permit>,
-    /// Time at which a connection has last ended unused.
+    /// When we last rejected a connection, or saw one close without sending anything.
     unused_at: Option<Instant>,
     is_flooded: bool,
 }
@@ -149,6 +152,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
+    /// Blocks until there is work. During a flood, we pause before blocking, so that the next
+    /// wakeup handles a whole batch of connections.
     fn wait(&mut self, listener: &Listener) {
         if self.is_flooded {
             if listener.wait(self.room.descriptor(), false) {
@@ -160,8 +165,9 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         listener.wait(self.room.descriptor(), true);
     }
 
-    /// Handles the waiting connections that are ready, and then one new connection, which may need
-    /// their permits.
+    /// Handles the waiting connections that have become readable or closed, and then accepts one
+    /// new connection. In this order, the new connection can use a permit that a closed one has
+    /// released.
     fn step(&mut self, listener: &Listener) {
         for accepted in self.room.take_ready() {
             self.advance(accepted);
@@ -174,7 +180,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     }
 
     fn admit(&mut self, stream: Stream) {
-        // A peer that has left has no address, and needs no reply.
+        // This fails if the peer has already disconnected, so there is nobody to reply to.
         let Ok(origin) = stream.origin() else {
             return self.note_unused();
         };
@@ -185,7 +191,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Lets a connection wait, drops it, or gives it a thread.
+    /// Gives a connection a thread if it has sent data, drops it if it has closed, and otherwise
+    /// parks it in the waiting room.
     fn advance(&mut self, accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
             SocketState::Nothing => {
@@ -206,6 +213,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
+    /// Records a connection that was rejected or closed without sending anything. Two of these in
+    /// quick succession indicate a flood.
     fn note_unused(&mut self) {
         let previous = self.unused_at.replace(Instant::now());
         if previous.is_some_and(|previous| previous.elapsed() < FLOOD_PAUSE) {
@@ -216,9 +225,11 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     fn failed(&mut self, listener: &Listener, error: &io::Error) {
         match Errno::from_io_error(error) {
             Some(Errno::MFILE | Errno::NFILE) => self.accept_without_descriptors(listener),
-            // The peer left before it was accepted. Another one may be waiting.
+            // Nothing to accept this time, for example because the peer disconnected while it was
+            // queued. The next iteration can try again immediately.
             Some(Errno::CONNABORTED | Errno::PROTO | Errno::INTR | Errno::AGAIN) => {}
-            // Memory is short, or the error may last. Neither ends the process.
+            // The kernel is short of memory, or this is some other error that might persist. Back
+            // off instead of spinning or exiting.
             _ => {
                 tracing::debug!(%error, "accept failed");
                 self.host.pause(EXHAUSTED_PAUSE);
@@ -226,9 +237,10 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Closes the lingering sockets and the spare file descriptor, to accept one connection and
-    /// reject it with the reason. If there are file descriptors again by then, the connection is
-    /// served.
+    /// Handles running out of file descriptors. We close the recently rejected sockets and the
+    /// spare descriptor, which lets us accept one connection. If we can then reopen the spare, the
+    /// shortage is over and the connection is admitted normally. Otherwise, we reject it with an
+    /// explanation.
     fn accept_without_descriptors(&mut self, listener: &Listener) {
         self.lingering.clear();
         if self.spare.take().is_some()
@@ -239,7 +251,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
                 Some(_) => self.admit(stream),
                 None => self.reject(stream.handle(), &AcceptError::OpenFiles),
             }
-            // Without a spare, the socket that was just rejected holds the last file descriptor.
+            // The socket that we just rejected occupies the last file descriptor. Close it now, so
+            // that we can reopen the spare.
             if self.spare.is_none() {
                 self.lingering.clear();
             }
@@ -252,15 +265,15 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Sends the reason. The frame has neither TLS nor a MAC, because no handshake has taken place,
-    /// and waiting for one would block the loop.
+    /// Sends the peer a BUSY reply that explains the rejection. The frame is neither encrypted nor
+    /// authenticated, because waiting for a handshake would block the accept loop.
     fn reject(&mut self, mut socket: Stream, why: &AcceptError) {
         self.note_unused();
         let message = self.host.rejected(why);
         let mut out = Vec::new();
         error_frame(&mut out, Kind::Hello as u8, 0, Status::Busy, &message);
-        // The frame fits into any socket buffer, so this does not block. An error means that the
-        // peer has left.
+        // This write doesn't block, because the frame fits in any socket buffer. It fails only if
+        // the peer has already disconnected.
         let _ = socket.write_all(&out);
         socket.finish_writing();
         self.lingering.push_back(socket);

@@ -1,18 +1,16 @@
-//! Accepting side of the handshake, for servers and snapshot processes: a state machine without IO.
+//! The server side of the handshake, as a state machine without IO. Memory servers and snapshot
+//! processes both use it. The `auth` module describes the frames that are exchanged.
 //!
-//! The process passes each received frame to [`Admission::step`], and sends what that returns.
-//! Afterwards it compares the HELLO with its configuration, and replies with its WELCOME. The
-//! module `auth` describes the frames and the proof.
+//! The caller passes each received frame to [`Admission::step`] and does what the result says. Once
+//! it has the peer's HELLO, the caller checks it against its configuration and replies with
+//! WELCOME. Any TLS handshake happens earlier, and the watchdog enforces the handshake timeout.
 //!
-//! Promises, if the process has a secret:
-//! - The process gets the HELLO only after the proof. So it keeps no state for an unauthenticated
-//!   peer.
-//! - Until then, [`UnprovenBytes`] limits its replies to the bytes that it has received, so it
-//!   amplifies no attack.
-//! - From then on, the frames of both directions have a MAC, until the process agrees to omit it.
-//!
-//! Leaves out TLS, which comes before, and the deadline, which the watchdog enforces for the whole
-//! handshake.
+//! If the process has a secret:
+//! - The caller sees the HELLO only after the peer has authenticated, so it never creates state for
+//!   an unauthenticated peer.
+//! - Until then, [`UnprovenBytes`] keeps our replies no larger than what the peer has sent, so that
+//!   we can't be used for an amplification attack.
+//! - Afterwards, frames in both directions carry a MAC, unless the caller agrees to omit it.
 
 use mcomp_wire::control::{self, Hello, Prove};
 use mcomp_wire::error_texts::SECRET_REQUIRED;
@@ -25,25 +23,29 @@ use crate::frame::{FrameEncoder, ReceiveBuffer};
 use crate::peer::check_role_without_secret;
 use crate::stream::Stream;
 
-/// State of a handshake.
+/// The server-side state of one connection's handshake.
 pub struct Admission<'k> {
     keyring: Option<&'k Keyring>,
-    /// Set while the proof is awaited.
+    /// The peer's HELLO and the state for verifying its proof. Set from the time that we send our
+    /// challenge until the peer answers it.
     challenged: Option<(Hello, ServerProof<'k>)>,
 }
 
-/// Next action of the process.
+/// What the caller of [`Admission::step`] must do next.
 pub enum AdmissionStep {
-    /// Send this frame, and pass the next frame of the peer.
+    /// Send this challenge frame to the peer, and pass its answer to [`Admission::step`].
     Challenge(Vec<u8>),
-    /// The peer has proved a key of its role. Install the keys, and reply to the last frame.
+    /// The peer has proved that it knows a key for the role that it requested. Install the MAC
+    /// keys, and then reply to the peer's last frame.
     Proven(Hello, FrameKeys),
-    /// The process has no secret. Call [`admit_without_secret`], and reply to the last frame.
+    /// This process has no secret, so the peer is unauthenticated. Check its role with
+    /// [`admit_without_secret`], and then reply to its HELLO.
     NoSecret(Hello),
 }
 
 impl<'k> Admission<'k> {
-    /// Begins a handshake. With a keyring, the peer must prove a key of its role.
+    /// Starts a handshake. If there is a keyring, the peer must prove that it knows one of the keys
+    /// for the role that it requests.
     pub fn new(keyring: Option<&'k Keyring>) -> Admission<'k> {
         Admission {
             keyring,
@@ -51,8 +53,8 @@ impl<'k> Admission<'k> {
         }
     }
 
-    /// Takes the next frame of the peer. `reply` is the header with which the process would reply
-    /// to that frame. After a rejection, the process closes the connection.
+    /// Handles the peer's next handshake frame. `reply` is the header that the caller would use to
+    /// reply to this frame. On error, the caller sends the rejection and closes the connection.
     pub fn step(
         &mut self,
         header: &Header,
@@ -68,8 +70,8 @@ impl<'k> Admission<'k> {
         }
     }
 
-    /// Cause to count if the peer closes the connection now. A peer leaves after the challenge if
-    /// it has none of the keys.
+    /// Returns the rejection cause to count if the peer disconnects at this point of the handshake.
+    /// A peer that disconnects instead of answering our challenge typically has none of our keys.
     pub fn cause_of_leaving(&self) -> Option<RejectionCause> {
         self.challenged.is_some().then_some(RejectionCause::NoProof)
     }
@@ -109,8 +111,9 @@ impl<'k> Admission<'k> {
     }
 }
 
-/// Checks whether the peer of a process without a secret may have `role`. This asks the kernel for
-/// the user of the peer.
+/// Checks whether an unauthenticated peer is allowed to act in `role`, for processes without a
+/// secret. Anyone can be a client, but the privileged roles require the kernel to confirm that the
+/// peer runs on this machine as root or as our own user.
 pub fn admit_without_secret(stream: &Stream, role: Role) -> Result<(), Rejection> {
     check_role_without_secret(stream, role)
         .map_err(|error| Rejection::denied(RejectionCause::NoProof, error.to_string()))
@@ -141,7 +144,7 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
     control::decode(body).map_err(|error| Rejection::new(Status::Malformed, error.to_string()))
 }
 
-/// Keys for the MACs of a connection whose peer is authenticated.
+/// The keys for signing and verifying the frames of a newly authenticated connection.
 #[must_use]
 pub struct FrameKeys {
     verifier: FrameVerifier,
@@ -149,7 +152,8 @@ pub struct FrameKeys {
 }
 
 impl FrameKeys {
-    /// Gives all later frames of both directions a MAC, and ends the limit on replies.
+    /// Turns on MACs for all subsequent frames in both directions, and lifts the limit on the size
+    /// of replies to unauthenticated peers.
     pub fn install(
         self,
         input: &mut ReceiveBuffer,
@@ -162,34 +166,38 @@ impl FrameKeys {
     }
 }
 
-/// Bytes that a peer has sent before its proof, minus those that it has received.
+/// The budget for replies to a peer that hasn't authenticated yet: the bytes received from it minus
+/// the bytes sent to it. Staying within this budget prevents amplification attacks. The value is
+/// `None` when no limit applies.
 #[derive(Debug)]
 pub struct UnprovenBytes(Option<usize>);
 
 impl UnprovenBytes {
-    /// The count of a new connection. A process without a secret has no limit.
+    /// Creates the reply budget for a new connection. It starts at zero, or is unlimited if the
+    /// process has no secret.
     pub fn new(has_secret: bool) -> UnprovenBytes {
         UnprovenBytes(has_secret.then_some(0))
     }
 
-    /// Whether the peer has yet to prove a key.
+    /// Whether the peer still has to authenticate.
     pub fn awaits_proof(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Counts bytes from the peer.
+    /// Adds bytes received from the peer to the reply budget.
     #[inline]
     pub fn received(&mut self, count: usize) {
         self.0 = self.0.map(|bytes| bytes.saturating_add(count));
     }
 
-    /// Counts bytes to the peer.
+    /// Deducts bytes sent to the peer from the reply budget.
     #[inline]
     pub fn sent(&mut self, count: usize) {
         self.0 = self.0.map(|bytes| bytes.saturating_sub(count));
     }
 
-    /// Maximum length of the sentence of a rejection that follows `unsent` bytes.
+    /// Returns the longest error message, in bytes, that a rejection frame can carry without
+    /// exceeding the reply budget. `unsent` is the number of bytes already queued for this peer.
     pub fn max_message_len(&self, unsent: usize) -> usize {
         self.0.map_or(limits::MAX_MESSAGE, |bytes| {
             bytes.saturating_sub(HEADER_LEN + unsent)

@@ -1,4 +1,5 @@
-//! Connection limits: one for the process, and one for each origin.
+//! Limits the number of open connections, both in total and per origin (the peer's network address
+//! or local user).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -8,57 +9,59 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{PeerOrigin, Phase, Watchdog};
 
-/// Time for which an origin evicts no connection after it has found none. The search visits all
-/// connections, so a flood would otherwise delay the peers behind it in the queue.
+/// After a failed search for a connection to evict, new connections from the same origin skip the
+/// search for up to this long. The search scans all connections, so a flood would otherwise delay
+/// the other peers in the accept queue.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Counts open connections, and limits them.
+/// Counts open connections and enforces the total and per-origin limits.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     max: usize,
     max_per_origin: usize,
-    /// Guards the counts. Taken last, and held for a map operation.
+    /// The number of open connections. No other lock is acquired while this one is held.
     open: Mutex<PermitCounts>,
     /// Signalled when a permit is returned.
     freed: Condvar,
-    /// Guards the start of an interval, and the origins that have found no room in it. Taken before
-    /// the lock of the watchdog.
+    /// The start of the current [`SEARCH_INTERVAL`], and the origins for which we have found no
+    /// connection to evict since then. Lock order: acquire this before the watchdog's lock.
     without_room: Mutex<(Instant, HashSet<PeerOrigin>)>,
 }
 
-/// Invariant: `all` is the sum of `by_origin`, which has no zeros.
+/// Invariant: `all` is the sum of the counts in `by_origin`, and none of those counts is zero.
 #[derive(Debug, Default)]
 struct PermitCounts {
     all: usize,
     by_origin: HashMap<PeerOrigin, usize>,
 }
 
-/// The right to one connection. Dropping it returns it.
+/// Counts one connection toward the limits until the permit is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     origin: PeerOrigin,
     limiter: Arc<ConnectionLimiter>,
 }
 
-/// The limit that a connection would exceed.
+/// The limit that a new connection would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitReached {
-    /// The limit of the process.
+    /// The limit on all connections to this process.
     All {
-        /// The limit.
+        /// Maximum number of connections in total.
         max: usize,
     },
-    /// The limit of one origin.
+    /// The limit on connections from one network address or local user.
     OfOne {
-        /// The origin.
+        /// The address or user that has too many connections.
         origin: PeerOrigin,
-        /// The limit.
+        /// Maximum number of connections per address or user.
         max: usize,
     },
 }
 
 impl ConnectionLimiter {
-    /// Allows `max` connections, and `max_per_origin` from each origin.
+    /// Creates a limiter that allows `max` connections in total and `max_per_origin` from each
+    /// origin.
     pub fn new(max: usize, max_per_origin: usize) -> Arc<ConnectionLimiter> {
         let without_room = Mutex::new((Instant::now(), HashSet::new()));
         Arc::new(ConnectionLimiter {
@@ -70,7 +73,7 @@ impl ConnectionLimiter {
         })
     }
 
-    /// Takes a permit for a connection from `origin`.
+    /// Acquires a permit for a connection from `origin`, or fails if that would exceed a limit.
     pub fn take(
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
@@ -102,9 +105,11 @@ impl ConnectionLimiter {
         })
     }
 
-    /// Like [`ConnectionLimiter::take`]. If the limit of the process is reached, the origin with
-    /// most connections in the handshake loses its oldest one. The count exceeds the limit until
-    /// that one has returned its permit, because the calling thread may have to close it.
+    /// Like [`ConnectionLimiter::take`], but if the total limit has been reached, tries to evict a
+    /// connection that is still in its handshake. [`Watchdog::make_room`] chooses the victim.
+    ///
+    /// We don't wait for the victim to release its permit, because the calling thread may be the
+    /// one that has to drop it. The number of connections can therefore briefly exceed the limit.
     pub fn take_or_evict(
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
@@ -117,6 +122,8 @@ impl ConnectionLimiter {
         self.take_within(usize::MAX, origin)
     }
 
+    /// Tries to evict a connection in its handshake to make room for one from `origin`, unless a
+    /// recent attempt for this origin has failed. Returns whether a connection was evicted.
     fn make_room(&self, origin: PeerOrigin, watchdog: &Watchdog) -> bool {
         let (since, origins) = &mut *self.without_room.lock();
         if since.elapsed() >= SEARCH_INTERVAL {
@@ -135,12 +142,13 @@ impl ConnectionLimiter {
         self.open.lock().all
     }
 
-    /// Limit of the process.
+    /// Returns the limit on the total number of connections.
     pub fn max(&self) -> usize {
         self.max
     }
 
-    /// Waits until all permits are returned. False if some are still in use after `timeout`.
+    /// Waits until all permits have been released. Returns false if some are still held after
+    /// `timeout`.
     pub fn wait_until_none(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         let mut open = self.open.lock();

@@ -1,10 +1,11 @@
-//! Listening sockets, and the rule that a process without a secret listens on loopback only.
+//! Listening sockets for TCP and Unix endpoints.
 //!
-//! Promises:
-//! - A host name is served on all of its addresses that this machine has.
-//! - Another user cannot keep a process from a Unix socket: see [`socket_name`].
-//! - Sockets can outlive the service that accepts on them. So a reload refuses no peer, and frees
-//!   no address for a stranger.
+//! - A process without a secret can't authenticate peers, so it listens only on loopback addresses.
+//! - If a host name resolves to several addresses, we listen on all that belong to this machine.
+//! - Another user can't stop us from listening by taking the name of our Unix socket. See
+//!   [`socket_name`].
+//! - Sockets can stay open while the service restarts for a configuration reload. No peer is
+//!   refused in the meantime, and no other process gets a chance to bind the address.
 
 use std::io::{self, ErrorKind};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
@@ -22,54 +23,58 @@ use crate::socket::local::is_open_to_others;
 use crate::tls::Tls;
 use crate::{Endpoint, Stream, socket_name};
 
-/// TCP connections that wait for `accept`. The kernels of further peers retry for a while.
+/// Length of the kernel's queue of TCP connections that are waiting for `accept`. When the queue is
+/// full, the kernels of connecting peers keep retrying for a while.
 const BACKLOG: i32 = 1024;
 
-/// The listening sockets of one endpoint.
+/// The sockets that listen on one endpoint. There can be several, for example if a host name
+/// resolves to several addresses.
 #[derive(Debug)]
 pub struct Listener {
     endpoint: Endpoint,
-    /// At least one socket. They do not block, and [`KeptListeners`] may share them.
+    /// The non-blocking listening sockets, which may be shared with [`KeptListeners`]. Never empty.
     sockets: Vec<Arc<Socket>>,
-    /// Certificates for TCP connections.
+    /// The certificates for accepted TCP connections, or `None` if they don't use TLS.
     tls: Option<Tls>,
-    /// Selects the socket that is tried first, so that a flood of one does not starve the others.
-    /// Relaxed: it is a count.
+    /// A round-robin counter that selects the socket to try first, so that a flood on one socket
+    /// can't starve the others. Relaxed ordering suffices, because it synchronizes nothing.
     turn: AtomicUsize,
     is_closed: AtomicBool,
-    /// An eventfd(2) that is readable after [`Listener::close`].
+    /// An eventfd(2) that [`Listener::close`] makes readable, to wake threads that are waiting for
+    /// a connection.
     closed: OwnedFd,
 }
 
-/// Sockets of a service that has ended, for the next one in the same process. Peers wait in their
-/// queues meanwhile.
+/// Keeps listening sockets open while a service restarts within the same process, for example to
+/// reload its configuration. Peers that connect in the meantime wait in the accept queues.
 ///
-/// Drop it when the next service runs. That closes the sockets which are no longer needed.
+/// Drop this once the new service is running, to close the sockets that it didn't take over.
 #[derive(Clone, Debug, Default)]
 pub struct KeptListeners(Vec<(Endpoint, Vec<Arc<Socket>>)>);
 
-/// Addresses on which a process may listen.
+/// The addresses on which a process is allowed to listen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenScope {
-    /// Only those that other machines cannot reach.
+    /// Only loopback addresses, which other machines can't reach.
     Loopback,
-    /// All addresses.
+    /// Any address.
     Any,
 }
 
-/// Reason why a process does not listen.
+/// Why a process couldn't start listening.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The address is outside of the [`ListenScope`].
+    /// The address is reachable from other machines, which the [`ListenScope`] forbids.
     #[error("it is not a loopback address")]
     Exposed,
-    /// The operating system rejects the address.
+    /// Resolving or binding the address failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl ListenScope {
-    /// Scope of a process. Without a secret, it cannot authenticate the peers on other machines.
+    /// Returns the scope for a process. Without a secret, it can't authenticate peers on other
+    /// machines, so it is restricted to loopback.
     pub fn new(has_secret: bool) -> ListenScope {
         if has_secret {
             ListenScope::Any
@@ -78,7 +83,8 @@ impl ListenScope {
         }
     }
 
-    /// Whether the scope contains `host:port`, as it resolves now.
+    /// Whether this scope allows listening on `host:port`, given what the host currently resolves
+    /// to.
     pub fn allows(self, address: &str) -> bool {
         self == ListenScope::Any || !is_open_to_others(address)
     }
@@ -96,14 +102,14 @@ impl ListenScope {
 }
 
 impl KeptListeners {
-    /// Keeps the sockets of these listeners open, also after [`Listener::close`].
+    /// Keeps the sockets of these listeners open, even after [`Listener::close`].
     pub fn of<'a>(listeners: impl IntoIterator<Item = &'a Listener>) -> KeptListeners {
         let keep = |listener: &Listener| (listener.endpoint.clone(), listener.sockets.clone());
         KeptListeners(listeners.into_iter().map(keep).collect())
     }
 
-    /// Listens on `host:port` if `scope` contains it, with the kept sockets or with new ones.
-    /// Connections use TLS if there are certificates.
+    /// Listens on `host:port` if `scope` allows it, reusing the kept sockets for that address if
+    /// there are any. Connections use TLS if `tls` is set.
     pub fn open_tcp(
         &self,
         address: &str,
@@ -116,21 +122,23 @@ impl KeptListeners {
             None if scope.allows(address) => bind_tcp(address)?,
             None => return Err(ListenError::Exposed),
         };
-        // The host name may have had other addresses at the time of the bind.
+        // Check the addresses that are actually bound, because the host name may have resolved
+        // differently when the sockets were created.
         scope.check_bound(&sockets)?;
         Ok(Listener::new(endpoint, sockets, tls.cloned())?)
     }
 
-    /// Listens for the name of a Unix socket, with the kept sockets or with a new one.
+    /// Listens on the Unix socket `name`, reusing the kept sockets for that name if there are any.
     ///
     /// # Errors
-    /// `AddrInUse` if this user has another listener for the name.
+    /// `AddrInUse` if this user is already listening on the name with another socket.
     pub fn open_unix(&self, name: &str) -> io::Result<Listener> {
         let endpoint = Endpoint::Unix(name.to_owned());
         let Some(mut sockets) = self.find(&endpoint) else {
             return Listener::bind(&endpoint);
         };
-        // If the kept socket has a substitute, the name itself may be free by now.
+        // The kept socket may be bound to a random substitute name because another user had taken
+        // the real name. If the real name has become free, listen on it too.
         if let Ok(socket) = socket_name::bind_exactly(name) {
             sockets.push(Arc::new(socket.into()));
         }
@@ -146,12 +154,12 @@ impl KeptListeners {
 }
 
 impl Listener {
-    /// Starts to listen on any endpoint, without TLS. A TCP port is free again as soon as the
-    /// process that used it has ended.
+    /// Starts listening on `endpoint`, without TLS and without restricting the address to loopback.
+    /// We set `SO_REUSEADDR`, so a TCP port can be reused as soon as its previous owner has exited.
     ///
     /// # Errors
-    /// `AddrInUse` if one of the TCP addresses is taken, or if this user has another listener for
-    /// the Unix socket.
+    /// `AddrInUse` if one of the TCP addresses is taken, or if this user is already listening on
+    /// the Unix socket's name.
     pub fn bind(endpoint: &Endpoint) -> io::Result<Listener> {
         let sockets = match endpoint {
             Endpoint::Tcp(address) => bind_tcp(address)?,
@@ -179,17 +187,20 @@ impl Listener {
         })
     }
 
-    /// First address of a TCP listener, with its actual port.
+    /// Returns the first address that this listener is bound to, including the actual port if port
+    /// 0 was requested. Returns `None` for a Unix socket.
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         tcp_address(&self.sockets[0])
     }
 
-    /// Waits for the next connection. Call [`Stream::shake_hands`] on it before anything else.
+    /// Waits for the next connection. Call [`Stream::shake_hands`] before using the returned
+    /// stream.
     pub fn accept(&self) -> io::Result<Stream> {
         self.stream_of(self.accept_socket()?)
     }
 
-    /// Like [`Listener::accept`], for a caller with a protocol of its own.
+    /// Like [`Listener::accept`], but returns the raw socket, for callers that don't use our frame
+    /// protocol.
     pub fn accept_socket(&self) -> io::Result<OwnedFd> {
         loop {
             self.wait(None, true);
@@ -200,18 +211,19 @@ impl Listener {
         }
     }
 
-    /// Makes all current and later calls of [`Listener::accept`] fail. New peers are refused,
-    /// unless the sockets are kept.
+    /// Makes all pending and future calls to [`Listener::accept`] fail. New connections are
+    /// refused, unless [`KeptListeners`] keeps the sockets open.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
-        // It fails only if the counter is full, and is readable then.
+        // Writing to an eventfd fails only if its counter is full, in which case it is already
+        // readable.
         let _ = rustix::io::write(&self.closed, &1u64.to_le_bytes());
         for socket in self
             .sockets
             .iter()
             .filter(|socket| Arc::strong_count(socket) == 1)
         {
-            // An error means that the socket no longer listens.
+            // An error means that the socket has already stopped listening.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -221,7 +233,8 @@ impl Listener {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Events of a new connection, and of the close.
+    /// Returns the poll(2) entries that become ready when a connection arrives or the listener is
+    /// closed.
     pub(crate) fn events(&self) -> Vec<PollFd<'_>> {
         let sockets = self
             .sockets
@@ -232,8 +245,8 @@ impl Listener {
             .collect()
     }
 
-    /// Returns whether one of the events has happened, or `other` is readable. With `blocks`, it
-    /// waits for that.
+    /// Returns whether a connection is pending, the listener has been closed, or `other` is
+    /// readable. If `blocks` is set, waits until one of these is true.
     pub(crate) fn wait(&self, other: Option<BorrowedFd<'_>>, blocks: bool) -> bool {
         let mut events = self.events();
         events.extend(other.map(|other| PollFd::from_borrowed_fd(other, PollFlags::IN)));
@@ -242,11 +255,11 @@ impl Listener {
         } else {
             Some(Timespec::default())
         };
-        // After an error, such as an interruption, the caller looks for itself.
+        // Treat an error such as `EINTR` as a spurious wakeup. The caller will check for itself.
         poll(&mut events, timeout.as_ref()) != Ok(0)
     }
 
-    /// Takes a connection that waits. Fails with `WouldBlock` if there is none.
+    /// Accepts a pending connection without blocking. Fails with `WouldBlock` if there is none.
     pub(crate) fn try_accept_socket(&self) -> io::Result<OwnedFd> {
         if self.is_closed() {
             return Err(Errno::INVAL.into());
@@ -261,13 +274,15 @@ impl Listener {
         Err(Errno::AGAIN.into())
     }
 
-    /// Prepares an accepted socket for frames.
+    /// Wraps an accepted socket in a [`Stream`], setting up the TCP options and the TLS session if
+    /// they apply.
     pub(crate) fn stream_of(&self, socket: OwnedFd) -> io::Result<Stream> {
         if matches!(self.endpoint, Endpoint::Unix(_)) {
             return Ok(UnixStream::from(socket).into());
         }
         let socket = TcpStream::from(socket);
-        // A failure concerns this connection only, as if the peer had left.
+        // This failure affects only one connection. Report it as aborted, so that the accept loop
+        // carries on with the next.
         set_options(&socket).map_err(|_| Errno::CONNABORTED)?;
         match &self.tls {
             Some(tls) => tls
@@ -279,7 +294,8 @@ impl Listener {
     }
 }
 
-/// End of the message for an error of [`Listener::bind`]: the next step, or an empty text.
+/// Returns advice to append to the message for a [`Listener::bind`] error, or an empty string if we
+/// have none.
 pub fn listen_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
@@ -292,12 +308,12 @@ pub fn listen_advice(error: &io::Error) -> &'static str {
 
 fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    // Without this, a peer whose machine has failed would keep its connection forever.
+    // Without TCP keepalive, the connection would stay open forever if the peer's machine crashed.
     SockRef::from(stream).set_tcp_keepalive(&keepalive())
 }
 
-/// The kernel probes a silent peer after a minute, and closes the connection after three unanswered
-/// probes.
+/// Returns our TCP keepalive settings: the kernel starts probing a peer after one idle minute, and
+/// closes the connection after three unanswered probes.
 fn keepalive() -> TcpKeepalive {
     TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
@@ -319,7 +335,7 @@ fn bind_unix(name: &str) -> io::Result<Arc<Socket>> {
 
 fn bind_tcp(address: &str) -> io::Result<Vec<Arc<Socket>>> {
     let mut addresses = Vec::new();
-    // /etc/hosts may have an address twice.
+    // Deduplicate, because `/etc/hosts` can list the same address twice.
     for found in address.to_socket_addrs()? {
         if !addresses.contains(&found) {
             addresses.push(found);
@@ -328,14 +344,15 @@ fn bind_tcp(address: &str) -> io::Result<Vec<Arc<Socket>>> {
     bind_all(&addresses)
 }
 
-/// Listens on all `addresses` that this machine has. One that is taken is an error, because peers
-/// would reach its holder.
+/// Listens on each of `addresses` that belongs to this machine, and skips the others. An address
+/// that is already in use is an error, because some peers would reach the wrong process.
 fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut sockets: Vec<Arc<Socket>> = Vec::new();
     let mut absence = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for mut address in addresses.iter().copied() {
-        // For port 0, the first socket selects the port of all.
+        // If port 0 was requested, the kernel has picked a port for the first socket. Use the same
+        // port for the others.
         if let Some(first) = sockets.first().and_then(|socket| tcp_address(socket)) {
             address.set_port(first.port());
         }
@@ -354,8 +371,8 @@ fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
     }
 }
 
-/// Whether this error of a bind says that the machine lacks the address or IPv6, or that a
-/// link-local address lacks its scope.
+/// Whether this bind(2) error means that the address isn't usable on this machine: it belongs to
+/// another machine, IPv6 is unavailable, or a link-local address lacks its scope ID.
 pub fn is_absent_address(errno: Errno) -> bool {
     [
         Errno::ADDRNOTAVAIL,
@@ -369,7 +386,8 @@ pub fn is_absent_address(errno: Errno) -> bool {
 fn bind_address(address: SocketAddr, has_ipv4: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
-    // Otherwise `::` would also take the port of all IPv4 addresses.
+    // By default, binding `::` also claims the port on all IPv4 addresses, which would conflict
+    // with our IPv4 sockets.
     if has_ipv4 && address.is_ipv6() && address.ip().is_unspecified() {
         socket.set_only_v6(true)?;
     }

@@ -1,7 +1,7 @@
-//! Rejections, and their counters by cause.
+//! Error replies to peers, and the counters that report rejections in the metrics.
 //!
-//! The cause is the status of the reply. Where that is not precise enough, or there was no reply,
-//! it is a [`RejectionCause`]. Each rejection is counted once.
+//! Each rejection is counted exactly once, normally under the status code of the reply. If that
+//! status is too vague, or if no reply was sent, it is counted under a [`RejectionCause`] instead.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,16 +15,16 @@ const STATUSES: usize = Status::ALL.len();
 /// An error reply to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
-    /// Reason as a status.
+    /// The status code of the reply.
     pub status: Status,
-    /// Reason as a sentence.
+    /// The human-readable explanation.
     pub message: String,
-    /// Cause under which it is counted, if the status is not precise enough.
+    /// The cause to count this rejection under, if the status code is too vague.
     cause: Option<RejectionCause>,
 }
 
 impl Rejection {
-    /// A rejection that is counted under its status.
+    /// Creates a rejection that is counted under its status code.
     pub fn new(status: Status, message: impl Into<String>) -> Rejection {
         Rejection {
             status,
@@ -33,7 +33,7 @@ impl Rejection {
         }
     }
 
-    /// DENIED, counted under `cause`.
+    /// Creates a rejection with status DENIED that is counted under `cause`.
     pub(crate) fn denied(cause: RejectionCause, message: impl Into<String>) -> Rejection {
         Rejection {
             cause: Some(cause),
@@ -41,7 +41,7 @@ impl Rejection {
         }
     }
 
-    /// Rejection of an invalid frame.
+    /// Creates the rejection for an invalid frame.
     pub fn of_frame(error: &FrameError) -> Rejection {
         let cause = match error {
             FrameError::Mac(_) => Some(RejectionCause::BadMac),
@@ -56,37 +56,37 @@ impl Rejection {
     }
 }
 
-/// Causes for which the status of a reply is missing, or not precise enough: BUSY has several
-/// reasons.
+/// Why a peer was rejected, for cases that no status code describes. Either no reply was sent, or
+/// its status is too vague: BUSY, for example, has several causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionCause {
     /// The process had reached its connection limit.
     MaxConnections,
-    /// The address or user had reached its connection limit.
+    /// The peer's network address or local user had reached its connection limit.
     MaxConnectionsPerAddress,
-    /// The process had no file descriptor for a connection.
+    /// The process had run out of file descriptors.
     OpenFiles,
     /// The process could not start a thread for a connection.
     Threads,
-    /// The memory for large buffers was used up.
+    /// The memory budget for large connection buffers was exhausted.
     BufferBudget,
     /// The handshake took too long.
     HandshakeTimeout,
-    /// A frame was not complete in time.
+    /// The peer started a frame but didn't finish it in time.
     FrameTimeout,
-    /// A request was due and did not arrive in time.
+    /// The peer didn't send its next request in time.
     RequestTimeout,
     /// The peer did not read its replies in time.
     WriteTimeout,
-    /// The bytes were no frame of this protocol.
+    /// The peer sent bytes that aren't a valid frame.
     BadFrame,
-    /// The MAC of a frame was missing or wrong.
+    /// A frame's MAC was missing or wrong.
     BadMac,
-    /// The handshake contained no proof, but one is required.
+    /// Authentication was required, but the peer didn't offer a proof of knowing a key.
     NoProof,
-    /// The handshake contained a proof with another key.
+    /// The peer tried to authenticate with the wrong key.
     BadProof,
-    /// TLS was missing, or one side did not accept the certificate of the other.
+    /// The peer didn't use TLS, or one side rejected the other's certificate.
     BadTls,
 }
 
@@ -108,7 +108,8 @@ impl RejectionCause {
         RejectionCause::BadTls,
     ];
 
-    /// Stable word for the cause. It is the name of the setting that limits it, if there is one.
+    /// Returns the stable name of this cause in metrics and status reports. If a configuration
+    /// setting controls the exceeded limit, this is the name of that setting.
     pub fn word(self) -> &'static str {
         match self {
             RejectionCause::MaxConnections => "max_connections",
@@ -128,8 +129,8 @@ impl RejectionCause {
         }
     }
 
-    /// Cause for a connection that the watchdog has cut off in `phase`. None for a phase without a
-    /// limit.
+    /// Returns the cause to count when the watchdog disconnects a peer that timed out in `phase`,
+    /// or `None` if that phase has no timeout.
     pub fn of_overdue(phase: Phase) -> Option<RejectionCause> {
         match phase {
             Phase::Handshake => Some(RejectionCause::HandshakeTimeout),
@@ -141,7 +142,8 @@ impl RejectionCause {
     }
 }
 
-/// Totals since the start of the process. Relaxed everywhere, because the counts order nothing.
+/// Counts rejections since the process started. All accesses use relaxed ordering, because the
+/// counters synchronize nothing.
 #[derive(Debug)]
 pub struct RejectionCounters {
     statuses: [AtomicU64; STATUSES],
@@ -158,7 +160,8 @@ impl Default for RejectionCounters {
 }
 
 impl RejectionCounters {
-    /// Counts a rejection under its cause, or else under its status.
+    /// Counts a rejection under its specific cause if it has one, and otherwise under its status
+    /// code.
     pub fn count(&self, rejection: &Rejection) {
         match rejection.cause {
             Some(cause) => self.count_cause(cause),
@@ -176,7 +179,7 @@ impl RejectionCounters {
         self.causes[cause as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// All counts above zero, as in the reply to STATUS.
+    /// Returns the nonzero counts by name, for the reply to a STATUS request.
     pub fn report(&self) -> BTreeMap<String, u64> {
         self.counts()
             .filter(|&(_, count)| count > 0)
@@ -184,7 +187,7 @@ impl RejectionCounters {
             .collect()
     }
 
-    /// All statuses and causes with their counts, zeros included.
+    /// Returns the name and count of every error status and every cause, including zero counts.
     pub fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let errors = Status::ALL.iter().filter(|&&status| status != Status::Ok);

@@ -1,7 +1,8 @@
-//! Accepted connections that have sent nothing yet. They wait here without a thread.
+//! Parks accepted connections in an epoll set until they send their first byte.
 //!
-//! Starting and ending a thread costs several times as much as a connection, and takes the cores
-//! from the requests of other clients. So a peer that only connects must not cause one.
+//! Creating and destroying a thread costs several times as much as accepting a connection, and
+//! takes CPU time away from other clients' requests. A peer that merely connects must therefore not
+//! cause us to start a thread.
 
 use std::collections::HashMap;
 use std::mem::MaybeUninit;
@@ -12,25 +13,27 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 
 use crate::{Stream, Watch};
 
-/// Most connections that leave in one call.
+/// Maximum number of connections that one call to [`WaitingRoom::take_ready`] returns.
 const BATCH: usize = 64;
 
-/// An accepted connection, with its permit of type `P`.
+/// An accepted connection that has passed the connection limits. `P` is the type of its permit.
 #[derive(Debug)]
 pub struct Accepted<P> {
-    /// The socket.
+    /// The connected socket.
     pub stream: Stream,
-    /// Its deadline for the handshake.
+    /// The connection's registration with the watchdog, which enforces the handshake timeout.
     pub watch: Watch,
-    /// Its place within the limits of the process. Dropped last, because a stop waits for it.
+    /// Counts the connection toward the process's limits. This field is dropped last, because
+    /// shutdown treats the connection as closed once its permit has been released.
     pub permit: P,
 }
 
-/// Connections that wait for their first byte, or for their end.
+/// Connections that have neither sent a byte nor closed yet.
 pub(crate) struct WaitingRoom<P> {
-    /// An epoll(7) of the connections. Without it, none can wait.
+    /// The epoll(7) instance that monitors the waiting connections. If this is `None`, connections
+    /// can't wait here and are given a thread immediately.
     events: Option<OwnedFd>,
-    /// The connections, by their descriptors.
+    /// The waiting connections, keyed by file descriptor.
     waiting: HashMap<u64, Accepted<P>>,
 }
 
@@ -42,12 +45,13 @@ impl<P> WaitingRoom<P> {
         }
     }
 
-    /// A descriptor that is readable while [`WaitingRoom::take_ready`] has a connection.
+    /// Returns a file descriptor that is readable whenever [`WaitingRoom::take_ready`] would return
+    /// a connection.
     pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.events.as_ref().map(AsFd::as_fd)
     }
 
-    /// Adds a connection. Returns it if the kernel cannot watch it.
+    /// Adds a connection, or hands it back if it can't be registered with epoll.
     pub(crate) fn enter(&mut self, accepted: Accepted<P>) -> Option<Accepted<P>> {
         let key = u64::from(accepted.stream.as_fd().as_raw_fd().cast_unsigned());
         let Some(events) = &self.events else {
@@ -61,7 +65,8 @@ impl<P> WaitingRoom<P> {
         None
     }
 
-    /// Removes some connections that have bytes, or have ended. Does not wait.
+    /// Removes and returns a batch of connections that have become readable or have closed. Never
+    /// blocks.
     pub(crate) fn take_ready(&mut self) -> Vec<Accepted<P>> {
         if self.waiting.is_empty() {
             return Vec::new();
@@ -70,7 +75,7 @@ impl<P> WaitingRoom<P> {
             return Vec::new();
         };
         let mut buffer = [MaybeUninit::uninit(); BATCH];
-        // After an error the events remain for the next call.
+        // If this fails, the events stay pending and the next call picks them up.
         let Ok((ready, _)) = epoll::wait(events, &mut buffer, Some(&Timespec::default())) else {
             return Vec::new();
         };
@@ -79,13 +84,13 @@ impl<P> WaitingRoom<P> {
             .filter_map(|event| self.waiting.remove(&event.data.u64()))
             .collect();
         for accepted in &ready {
-            // It fails only for a socket that was not added.
+            // This can fail only for a socket that was never registered.
             let _ = epoll::delete(events, &accepted.stream);
         }
         ready
     }
 
-    /// Removes all connections.
+    /// Removes and returns all connections. No connection can wait here afterwards.
     pub(crate) fn take_all(&mut self) -> Vec<Accepted<P>> {
         self.events = None;
         self.waiting.drain().map(|(_, accepted)| accepted).collect()

@@ -1,10 +1,12 @@
-//! A connection thread that waits for its peer stores one word: the event it waits for, and a
-//! number that changes with every wait. The thread of the watchdog reads all words several times
-//! per deadline. If a word stays the same for longer than its limit, the peer is too slow. The
-//! watchdog then shuts the socket down, which wakes the connection thread.
+//! Enforces the timeouts of all accepted connections from a single thread.
 //!
-//! So a request needs no clock and no socket option. In return, a connection may be cut off late:
-//! by up to a quarter of the limit, and at most by a second.
+//! Before a connection's thread waits for its peer, it stores one atomic word: what it is waiting
+//! for (the [`Phase`]), and a sequence number that changes with every wait. The watchdog thread
+//! samples all these words several times per timeout. If a word stays unchanged for longer than its
+//! phase's timeout, the watchdog shuts the socket down, which wakes the connection's thread.
+//!
+//! A request therefore never has to read the clock or set a socket option. The price is that a
+//! timeout can fire late, by up to a quarter of its length but no more than a second.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,19 +18,19 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{PeerOrigin, Stream};
 
-/// The event that a connection thread waits for.
+/// What a connection's thread is waiting for. This determines which timeout the watchdog applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Phase {
-    /// The next request, without a limit.
+    /// Waiting for the next request, with no timeout.
     Idle = 0,
-    /// The handshake.
+    /// Waiting for the peer to complete the handshake.
     Handshake = 1,
-    /// The rest of a frame.
+    /// Waiting for the rest of a partially received frame.
     Frame = 2,
-    /// The peer, which has to read its replies.
+    /// Waiting for the peer to read our replies.
     Write = 3,
-    /// The next request, with a limit.
+    /// Waiting for the next request, with a timeout.
     Request = 4,
 }
 
@@ -46,24 +48,27 @@ impl Phase {
     }
 }
 
-/// The lowest bits of a connection's word are the phase. The others are the number of the wait.
+/// Number of low bits that encode the [`Phase`] in a connection's state word. The remaining bits
+/// are a sequence number that is incremented for each wait.
 const PHASE_BITS: u32 = 3;
 const PHASE_MASK: u64 = (1 << PHASE_BITS) - 1;
 
-/// Time limit of each phase.
+/// The timeouts that the watchdog enforces, one per [`Phase`].
 #[derive(Clone, Copy, Debug)]
 pub struct WatchdogLimits {
-    /// From accept to the end of the handshake.
+    /// Maximum time from accepting a connection to completing its handshake.
     pub handshake: Duration,
-    /// From the first byte of a frame to its last.
+    /// Maximum time from a frame's first byte to its last.
     pub frame: Duration,
-    /// One write of replies.
+    /// Maximum time that one write of replies can block.
     pub write: Duration,
-    /// From a reply to the next request, for connections that enter [`Phase::Request`].
+    /// Maximum time from a reply to the next request. It applies only to connections that enter
+    /// [`Phase::Request`].
     pub request: Duration,
 }
 
-/// Watchdog of a process: one thread for all its connections.
+/// A background thread that shuts down connections whose peers are too slow. One watchdog monitors
+/// all connections of a process.
 #[derive(Debug)]
 pub struct Watchdog {
     shared: Arc<WatchdogState>,
@@ -73,11 +78,12 @@ pub struct Watchdog {
 #[derive(Debug)]
 struct WatchdogState {
     limits: WatchdogLimits,
-    /// Guards the watched connections. Taken last. The only socket call under it is `shutdown`,
-    /// which does not block.
+    /// The monitored connections, by ID. No other lock is acquired while this one is held, and the
+    /// only socket call made under it is `shutdown`, which doesn't block.
     watched: Mutex<HashMap<u64, Watched>>,
     next: AtomicU64,
-    /// Set once, under `watched`, to end the thread.
+    /// Tells the watchdog thread to exit. It is set while holding the `watched` lock, so that the
+    /// thread can't miss the wakeup.
     stop: AtomicBool,
     wake: Condvar,
 }
@@ -87,24 +93,28 @@ struct Watched {
     word: Arc<Word>,
     stream: Stream,
     origin: PeerOrigin,
-    /// Whether [`Watchdog::make_room`] has shut it down.
+    /// Whether [`Watchdog::make_room`] has already shut this connection down.
     is_evicted: bool,
+    /// The connection's state word when we last sampled it.
     seen: u64,
+    /// When we first saw the state word's current value.
     since: Instant,
 }
 
+/// The state that a connection's thread shares with the watchdog thread.
 #[derive(Debug, Default)]
 struct Word {
-    /// The number of the wait, and its phase. Relaxed: it orders nothing, and the watchdog reads it
-    /// again soon.
+    /// The current wait's sequence number and [`Phase`]. Relaxed ordering suffices: the value
+    /// synchronizes nothing, and the watchdog samples it again soon.
     value: AtomicU64,
-    /// The overdue phase plus one, or zero. Relaxed: it is read after `shutdown` has woken the
-    /// connection thread.
+    /// Zero normally. After a timeout, the number of the phase that timed out plus one. Relaxed
+    /// ordering suffices, because the connection's thread reads this after the socket's `shutdown`
+    /// has woken it.
     overdue: AtomicU64,
 }
 
-/// Handle of a watched connection, which tells the watchdog what the thread waits for. Dropping it
-/// ends the watch.
+/// A connection's registration with the [`Watchdog`]. The connection's thread uses it to announce
+/// what it is waiting for. Dropping it unregisters the connection.
 #[derive(Debug)]
 pub struct Watch {
     word: Arc<Word>,
@@ -114,7 +124,7 @@ pub struct Watch {
 }
 
 impl Watchdog {
-    /// Starts the thread of the watchdog.
+    /// Starts the watchdog thread.
     pub fn start(limits: WatchdogLimits) -> std::io::Result<Watchdog> {
         let shared = Arc::new(WatchdogState {
             limits,
@@ -134,9 +144,9 @@ impl Watchdog {
         })
     }
 
-    /// Watches a connection from `origin` that begins in `phase`.
+    /// Starts monitoring a connection from `origin`, which is initially in `phase`.
     pub fn watch(&self, stream: &Stream, origin: PeerOrigin, phase: Phase) -> Watch {
-        // Relaxed: the number only has to be unique.
+        // Relaxed ordering suffices, because the ID only has to be unique.
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let word = Arc::new(Word::default());
         let watch = Watch {
@@ -158,11 +168,14 @@ impl Watchdog {
         watch
     }
 
-    /// Shuts down the oldest connection in `phase` of the origin that has most of them. Returns
-    /// false if `newcomer` would have as many then.
+    /// Evicts a connection to make room for a new one from `newcomer`, and returns whether it did.
+    ///
+    /// We find the origin with the most connections in `phase`, and shut down its oldest one.
+    /// Nothing is evicted if `newcomer`, counting its new connection, has at least as many in that
+    /// phase.
     pub fn make_room(&self, phase: Phase, newcomer: PeerOrigin) -> bool {
         let mut watched = self.shared.watched.lock();
-        // The count and the oldest connection of each origin.
+        // For each origin: its number of connections in this phase, and the ID of the oldest.
         let mut origins: HashMap<PeerOrigin, (usize, u64)> = HashMap::new();
         for (id, one) in &*watched {
             if !one.is_evicted && one.word.phase() == phase {
@@ -186,7 +199,7 @@ impl Watchdog {
         true
     }
 
-    /// Whether a connection is in this phase.
+    /// Whether any monitored connection is currently in `phase`.
     pub fn has_any_in(&self, phase: Phase) -> bool {
         self.shared
             .watched
@@ -195,15 +208,16 @@ impl Watchdog {
             .any(|one| one.word.phase() == phase)
     }
 
-    /// Ends reading on all watched connections. Their threads wake up, and can still send their
-    /// replies.
+    /// Shuts down the receiving side of all monitored connections. Threads that are blocked in a
+    /// read wake up, and can still send their remaining replies.
     pub fn finish_reading_all(&self) {
         for watched in self.shared.watched.lock().values() {
             watched.stream.finish_reading();
         }
     }
 
-    /// Shuts down all watched connections. Their threads wake up and end.
+    /// Shuts down all monitored connections in both directions, so that their threads wake up and
+    /// exit.
     pub fn shutdown_all(&self) {
         for watched in self.shared.watched.lock().values() {
             watched.stream.shutdown();
@@ -230,7 +244,7 @@ impl Drop for Watchdog {
 }
 
 impl Watch {
-    /// Declares what this thread waits for from now on.
+    /// Announces what this connection's thread is about to wait for, and restarts the timeout.
     #[inline]
     pub fn enter(&mut self, phase: Phase) {
         self.count += 1;
@@ -239,7 +253,8 @@ impl Watch {
             .store((self.count << PHASE_BITS) | phase as u64, Ordering::Relaxed);
     }
 
-    /// The phase that took too long, if the watchdog has cut off this connection.
+    /// Returns the phase that timed out, if the watchdog has shut this connection down for that
+    /// reason.
     pub fn overdue(&self) -> Option<Phase> {
         let overdue = self.word.overdue.load(Ordering::Relaxed);
         overdue.checked_sub(1).map(Phase::of)

@@ -1,5 +1,5 @@
-//! The file of a secret. It is only read if other users have no access to it, and always written
-//! that way.
+//! Reads and writes the file that stores the cluster's secret keys. We refuse to read a file that
+//! other users can access, and create new files with mode 0600.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,43 +12,44 @@ use super::keyring::{BadSecret, Keyring};
 use crate::bundle::{self, Part};
 use crate::private::{self, UnsafeFile};
 
-/// Maximum size of the file, which may be a bundle.
+/// Maximum size of a secret file. A bundle, which also contains the configuration and certificates,
+/// can serve as the secret file, so the bundle limit applies.
 const MAX_BYTES: u64 = bundle::MAX_BYTES;
 
-/// Reason why a secret cannot be read or written.
+/// Why a secret file couldn't be read or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
     /// The file cannot be read or written.
     #[error("the secret {path} cannot be {done}: {source}{}", advice(.done, .source))]
     Io {
-        /// Path of the file.
+        /// Path of the secret file.
         path: PathBuf,
-        /// `read` or `written`.
+        /// The operation that failed, as it appears in the message: `read` or `written`.
         done: &'static str,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: io::Error,
     },
-    /// Other users have access to the file.
+    /// The file's permissions give other users access to the secret.
     #[error(
         "the secret {path} has mode {mode:04o}, so other users have access: create a new one with \
          `mcomp secret create`, or run `chmod 600 {path}` if no other user can have read it"
     )]
     Exposed {
-        /// Path of the file.
+        /// Path of the secret file.
         path: PathBuf,
-        /// Permission bits of the file.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// Other users have access to the file, which is a bundle.
+    /// The secret is stored in a bundle whose permissions give other users access.
     #[error(
         "the bundle {path} has mode {mode:04o}, so other users have access: run `chmod 600 \
          {path}`, and if another user may have read it, rotate the secret from which it was made"
     )]
     ExposedBundle {
-        /// Path of the file.
+        /// Path of the bundle.
         path: PathBuf,
-        /// Permission bits of the file.
+        /// The bundle's permission bits.
         mode: u32,
     },
     /// The file belongs to another user.
@@ -57,25 +58,26 @@ pub enum SecretError {
          as that user, or give it a copy of its own"
     )]
     Foreign {
-        /// Path of the file.
+        /// Path of the secret file.
         path: PathBuf,
-        /// Owner of the file.
+        /// User ID of the file's owner.
         owner: u32,
-        /// User of this process.
+        /// User ID that this process runs as.
         ours: u32,
     },
-    /// The path is not a regular file, or its content is not a secret.
+    /// The path isn't a regular file, or the file's contents aren't a valid secret.
     #[error("the secret {path} is not valid: {what}")]
     Bad {
-        /// Path of the file.
+        /// Path of the secret file.
         path: PathBuf,
-        /// Description of the error.
+        /// What is wrong with the file.
         what: String,
     },
 }
 
 impl SecretError {
-    /// Whether the cause is an error of the operating system. Otherwise the file must be corrected.
+    /// Whether this is an IO error, as opposed to a problem with the file's contents, owner or
+    /// permissions.
     pub fn is_io(&self) -> bool {
         matches!(self, SecretError::Io { .. })
     }
@@ -91,14 +93,15 @@ fn advice(done: &str, error: &io::Error) -> &'static str {
 }
 
 impl Keyring {
-    /// Reads a secret from a regular file of this user or root without access for others. The path
-    /// may be a link, and the file may be a bundle.
+    /// Loads the keys from a secret file or a bundle, following symlinks. It must be a regular file
+    /// that belongs to this user or root and that other users can't access.
     pub fn load(path: &Path) -> Result<Keyring, SecretError> {
         Keyring::of_file(path, private::read(path, MAX_BYTES))
     }
 
-    /// Like [`Keyring::load`], but root also reads the file of another user, such as that of a
-    /// service. This is for commands that maintain the file, and do not rely on its keys.
+    /// Like [`Keyring::load`], but root can also load a file that belongs to another user, such as
+    /// a service account. This is meant for commands that maintain the file, for example to rotate
+    /// keys, and that don't trust the keys themselves.
     pub fn load_for_owner(path: &Path) -> Result<Keyring, SecretError> {
         if !rustix::process::geteuid().is_root() {
             return Keyring::load(path);
@@ -127,9 +130,12 @@ impl Keyring {
         })
     }
 
-    /// Writes the secret to a new file of mode 0600, as a whole or not at all. An existing file is
-    /// only replaced if `replace` is set. It keeps its owner, group and mode, and a link to it
-    /// stays a link.
+    /// Atomically writes the keys to a secret file, preceded by `head` as a comment. A new file
+    /// gets mode 0600.
+    ///
+    /// An existing file is an error unless `replace` is set. The replacement keeps the old file's
+    /// owner, group and mode. If `path` is a symlink, its target is replaced. A bundle is never
+    /// replaced.
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
         let unwritable = |source: io::Error| SecretError::Io {
             path: path.into(),
@@ -146,7 +152,7 @@ impl Keyring {
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let mut beside = target.as_os_str().to_owned();
-        // Processes in different containers may have the same id.
+        // Give the temporary file a random name. The PID wouldn't be unique across containers.
         let random = getrandom::u64().map_err(|error| unwritable(io::Error::other(error)))?;
         beside.push(format!(".{random:016x}.tmp"));
         let beside = PathBuf::from(beside);
@@ -164,7 +170,8 @@ impl Keyring {
             if replace {
                 return std::fs::rename(&beside, &target);
             }
-            // Unlike a rename, a link fails if another process has created the file meanwhile.
+            // Publish the file with a hard link. Unlike a rename, this fails if another process has
+            // created the file in the meantime.
             std::fs::hard_link(&beside, path)?;
             std::fs::remove_file(&beside)
         };
@@ -176,7 +183,7 @@ impl Keyring {
     }
 }
 
-/// Makes the new name of a file survive a power failure.
+/// Syncs the directory that contains `path`, so that the file's new name survives a power failure.
 fn sync_folder_of(path: &Path) -> io::Result<()> {
     let folder = path
         .parent()

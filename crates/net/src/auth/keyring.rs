@@ -1,6 +1,4 @@
-//! The secret of a cluster: keys for each role.
-//!
-//! This is its file:
+//! The cluster's shared secret, which consists of separate keys for each role. Its text format is:
 //!
 //! ```text
 //! # comment
@@ -9,40 +7,43 @@
 //! admin  0b7e…
 //! ```
 //!
-//! Each role has keys of its own. So a machine that only uses the memory gets a file with the first
-//! line only. A process proves the first key of a role, and accepts a second one. So a secret can
-//! be changed machine by machine.
+//! `client` is for programs that use the memory, `node` for servers and snapshot processes, and
+//! `admin` for an operator's commands. A machine that only runs client programs needs just the
+//! `client` line.
 //!
-//! Leaves out: reading files (`file`), and the proof (`handshake`).
+//! A role can have two keys, so that the secret can be rotated one machine at a time. A server
+//! accepts both, and a connecting peer uses the first of its keys that the server knows.
+//!
+//! The `file` module reads and writes the secret file, and `handshake` authenticates with the keys.
 
 use mcomp_wire::Role;
 use mcomp_wire::control::KeyId;
 
-/// Bytes of a key.
+/// Length of a key in bytes.
 const KEY_BYTES: usize = 32;
 
-/// Maximum number of keys of one role: the current key, and the previous or next one.
+/// Maximum number of keys per role. A role has both an old and a new key during a key rotation.
 pub const MAX_KEYS: usize = 2;
 
-/// A key. No output ever shows it, except for the file of the secret.
+/// A secret 256-bit key. It is never printed or logged, only written to files that store the
+/// secret; `Debug` shows just a fingerprint.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; KEY_BYTES]);
 
-/// Keys by role.
-///
-/// - There are at most [`MAX_KEYS`] of each role, and at least one in all.
+/// The keys of a cluster's secret, by role. A keyring contains at least one key, and at most
+/// [`MAX_KEYS`] per role.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<(Role, Key)>,
 }
 
-/// Error in the text of a secret.
+/// An error from parsing the text of a secret file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct BadSecret {
-    /// Line, counted from 1. It is 0 if the error concerns the whole text.
+    /// The line number, starting at 1, or 0 if the error concerns the text as a whole.
     pub line: usize,
-    /// Description of the error, without any part of a key.
+    /// What is wrong. This never includes key material.
     pub what: SecretProblem,
 }
 
@@ -67,24 +68,25 @@ pub enum SecretProblem {
 }
 
 impl Key {
-    /// Creates a key from random bytes of the operating system.
+    /// Generates a key with the operating system's random number generator.
     pub fn random() -> std::io::Result<Key> {
         let mut bytes = [0; KEY_BYTES];
         getrandom::fill(&mut bytes).map_err(std::io::Error::from)?;
         Ok(Key(bytes))
     }
 
-    /// The key as hexadecimal digits, as in the file.
+    /// Returns the key in hexadecimal, as it is stored in the secret file.
     pub fn to_hex(&self) -> String {
         blake3::Hash::from_bytes(self.0).to_hex().to_string()
     }
 
-    /// Short hash of the key, by which people can compare keys without seeing them.
+    /// Returns a short hash of the key, which lets operators compare keys without revealing them.
     pub fn fingerprint(&self) -> String {
         self.hash("mcomp key fingerprint", &[]).to_hex()[..16].to_owned()
     }
 
-    /// Id of the key in one handshake. It reveals nothing to a reader without the key.
+    /// Returns the ID that identifies this key during one handshake. It is a keyed hash of the
+    /// handshake's nonce, so an eavesdropper without the key learns nothing from it.
     pub(super) fn id(&self, nonce: &[u8]) -> KeyId {
         *self
             .hash("mcomp key id", &[nonce])
@@ -93,13 +95,14 @@ impl Key {
             .expect("a hash is longer")
     }
 
-    /// Derives a key for `purpose`. It reveals nothing about this key or keys for other purposes.
+    /// Derives a subkey for `purpose`. The subkey reveals nothing about this key or about subkeys
+    /// for other purposes.
     pub fn derive(&self, purpose: &str, context: &[u8]) -> [u8; KEY_BYTES] {
         *self.hash(purpose, &[context]).as_bytes()
     }
 
-    /// Hash of `parts` with this key. The length of the purpose comes first, so different inputs
-    /// never give the same bytes.
+    /// Computes a keyed hash of `purpose` followed by `parts`. The purpose is length-prefixed for
+    /// domain separation, so that calls with different purposes never hash the same input.
     pub(super) fn hash(&self, purpose: &str, parts: &[&[u8]]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher
@@ -112,7 +115,7 @@ impl Key {
     }
 
     fn parse(text: &str) -> Option<Key> {
-        // This also accepts capital letters, and rejects everything but 64 digits.
+        // We borrow BLAKE3's hex parser, which accepts exactly 64 digits in either case.
         blake3::Hash::from_hex(text)
             .ok()
             .map(|hash| Key(*hash.as_bytes()))
@@ -120,7 +123,7 @@ impl Key {
 }
 
 impl Keyring {
-    /// Creates keys for all roles.
+    /// Generates one random key for each role.
     pub fn random() -> std::io::Result<Keyring> {
         let keys = Role::ALL
             .iter()
@@ -129,7 +132,7 @@ impl Keyring {
         Ok(Keyring { keys })
     }
 
-    /// Parses the text of a secret.
+    /// Parses the contents of a secret file.
     pub fn parse(text: &str) -> Result<Keyring, BadSecret> {
         let mut keyring = Keyring { keys: Vec::new() };
         for (number, line) in text.lines().enumerate() {
@@ -163,7 +166,8 @@ impl Keyring {
         if words.next().is_some() {
             return Err(SecretProblem::MalformedKey(role));
         }
-        // A process that knows the key of one role must not know that of another.
+        // Roles must not share a key, or knowing the key for one role would also grant the other
+        // role.
         if self.keys.iter().any(|(_, known)| *known == key) {
             return Err(SecretProblem::DuplicateKey(role));
         }
@@ -174,7 +178,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Formats the secret as text.
+    /// Formats the keys as the contents of a secret file.
     pub fn to_text(&self) -> String {
         self.keys
             .iter()
@@ -182,7 +186,7 @@ impl Keyring {
             .collect()
     }
 
-    /// Keys of `role`. The first one is the one that this side proves.
+    /// Returns the keys for `role`, in the order in which we prefer to authenticate with them.
     pub fn of(&self, role: Role) -> impl Iterator<Item = &Key> {
         self.keys
             .iter()
@@ -190,13 +194,15 @@ impl Keyring {
             .map(|(_, key)| key)
     }
 
-    /// Whether processes with these two secrets accept each other in `role`.
+    /// Whether the two keyrings have a key for `role` in common, so that processes using them can
+    /// authenticate each other in that role.
     pub fn shares_key_with(&self, other: &Keyring, role: Role) -> bool {
         self.of(role)
             .any(|own| other.of(role).any(|key| key == own))
     }
 
-    /// Adds a new key before the current one of each role, and removes older ones.
+    /// Starts a key rotation. In the returned keyring, each of our roles has a new random key,
+    /// followed by its current first key. Any older key is dropped.
     pub fn rotated(&self) -> std::io::Result<Keyring> {
         let mut keys = Vec::new();
         for &role in Role::ALL {
@@ -207,7 +213,7 @@ impl Keyring {
         Ok(Keyring { keys })
     }
 
-    /// Keeps only the first key of each role.
+    /// Finishes a key rotation: returns a keyring with only the first, newest key of each role.
     pub fn retired(&self) -> Keyring {
         let first = |&role: &Role| Some((role, self.of(role).next()?.clone()));
         Keyring {
@@ -215,7 +221,7 @@ impl Keyring {
         }
     }
 
-    /// Keeps only the keys of `roles`. None if there are none.
+    /// Returns a keyring with only the keys for `roles`, or `None` if it would be empty.
     pub fn only(&self, roles: &[Role]) -> Option<Keyring> {
         let keys: Vec<_> = self
             .keys

@@ -639,7 +639,7 @@ mod tests {
             lent.push((id, input.lend(), received));
             assert_eq!(input.grown(), 0);
             if id == 2 {
-                // Without memory of its own, the buffer takes the lent one back.
+                // The buffer has no memory of its own now, so it reuses the returned allocation.
                 let (_, buffer, _) = lent.swap_remove(0);
                 input.take_back(buffer);
                 assert!(input.grown() > 0);
@@ -688,7 +688,7 @@ mod tests {
         assert!(matches!(around, FillResult::Buffer), "{around:?}");
         let got = input.take().unwrap().unwrap();
         assert_eq!((got.header.request_id, input.body(&got)), (1, &[1; 5][..]));
-        // The second frame began in the buffer, so it ends there.
+        // Part of the second frame is already buffered, so the rest must be buffered too.
         let got = loop {
             match input.take().unwrap() {
                 Some(got) => break got,

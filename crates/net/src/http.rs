@@ -1,7 +1,8 @@
-//! Parser of HTTP/1 request heads, and responses, for the gateway and for the endpoint that serves
-//! monitors.
+//! Minimal HTTP/1 support, shared by the gateway and by the monitoring endpoint of servers and
+//! snapshot processes.
 //!
-//! Leaves out the meaning of header fields, and request bodies.
+//! This module parses a request's *head* (the request line and header fields) and formats
+//! responses. Interpreting header fields and reading request bodies is up to the caller.
 
 mod endpoint;
 mod metrics;
@@ -13,38 +14,39 @@ pub use endpoint::MonitorEndpoint;
 pub use metrics::{Metric, MetricsPage};
 pub use response::{HttpResponse, reason_phrase};
 
-/// Maximum length of a head in bytes.
+/// Maximum length in bytes of a request's head: the request line plus the header fields.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;
 
-/// Maximum number of header lines.
+/// Maximum number of header fields in a request.
 const MAX_HEADERS: usize = 64;
 
-/// Head of a request.
+/// A parsed HTTP request line and its header fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpHead<'a> {
-    /// Method, in the case in which it was sent.
+    /// The request method, exactly as sent, without case normalization.
     pub method: &'a str,
-    /// Percent-encoded path, without the query.
+    /// The request path, still percent-encoded and without the query string.
     pub path: &'a str,
-    /// Whether the version is HTTP/1.1, not HTTP/1.0.
+    /// Whether the request uses HTTP/1.1 rather than HTTP/1.0.
     pub is_http_1_1: bool,
-    /// Names and values of the header lines.
+    /// The name and value of each header field.
     pub headers: Vec<(&'a str, &'a [u8])>,
-    /// Length of the head itself in bytes.
+    /// Length of the request line and header fields in bytes. Any body starts at this offset.
     pub len: usize,
 }
 
-/// Reason why a head is rejected.
+/// Why an HTTP request's head was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HttpHeadError {
-    /// The bytes are not a valid HTTP/1 request, or `Host` is missing in HTTP/1.1.
+    /// The bytes aren't a valid HTTP/1 request, or an HTTP/1.1 request has no `Host` header.
     Malformed,
-    /// The head exceeds the maximum length or number of header lines.
+    /// The head is too long, or has too many header fields.
     TooLong,
 }
 
 impl HttpHead<'_> {
-    /// Parses the head at the beginning of `bytes`. Returns `None` while its end is missing.
+    /// Parses the request line and header fields at the start of `bytes`. Returns `None` if they
+    /// are still incomplete.
     pub fn parse(bytes: &[u8]) -> Result<Option<HttpHead<'_>>, HttpHeadError> {
         let mut headers = [EMPTY_HEADER; MAX_HEADERS];
         let mut request = Request::new(&mut headers);
@@ -85,7 +87,8 @@ impl HttpHead<'_> {
     }
 }
 
-/// The path of a request target. Requests through a proxy may have a host before it.
+/// Extracts the path from a request target. In requests that come through a proxy, the target can
+/// be an absolute URL.
 fn path_of(target: &str) -> &str {
     let target = match target.strip_prefix("http://") {
         Some(rest) => rest.find('/').map_or("/", |at| &rest[at..]),

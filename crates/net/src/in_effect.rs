@@ -1,11 +1,13 @@
-//! The secret and the certificates that a long-running process has accepted.
+//! The secret and TLS certificates that are currently in effect in a long-running process.
 //!
-//! Such a process needs them again and again: for each connection of a snapshot, and when a server
-//! starts again inside its process. The files may be wrong by then. So the process [`set`]s their
-//! contents at its start and after each accepted reload. A process that has set nothing reads the
-//! files.
+//! A server or snapshot process needs its credentials repeatedly, for example whenever it opens a
+//! connection for a snapshot or restarts its service after a reload. By then, the files might have
+//! been replaced with invalid ones, or with keys that its peers don't accept yet. The process
+//! therefore validates the files at startup and on each reload, and caches their contents with
+//! [`set`].
 //!
-//! A user's program sets nothing, so it takes no lock that a fork could inherit.
+//! If nothing has been set, we read the files. Applications that use the client library never call
+//! [`set`], so they never acquire a lock here that a forked child could inherit.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,27 +16,28 @@ use std::time::SystemTime;
 use crate::auth::{Keyring, SecretError};
 use crate::tls::{Tls, TlsError};
 
-/// Guards the contents. Taken alone, and never held during IO.
+/// The credentials that this process has validated. The lock is never held together with another
+/// lock, or during IO.
 static IN_EFFECT: OnceLock<Mutex<Contents>> = OnceLock::new();
 
-/// Contents of files, with their paths.
+/// Loaded credentials, together with the paths that they were read from.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// The secret.
+    /// The secret file's path and its keys.
     pub secret: Option<(PathBuf, Keyring)>,
-    /// The TLS files, with the path of the certificate.
+    /// The path of our TLS certificate, and the TLS configuration that was loaded with it.
     pub tls: Option<(PathBuf, Tls)>,
 }
 
-/// Makes this process use `contents` in place of their files.
+/// Makes this process use these credentials from now on, instead of rereading their files.
 pub fn set(contents: Contents) {
     *lock(IN_EFFECT.get_or_init(Mutex::default)) = contents;
 }
 
-/// The secret in effect for `path`.
+/// Returns the keys that [`set`] has cached for `path`, or otherwise loads them from that file.
 ///
 /// # Errors
-/// Those of [`Keyring::load`], if none is set.
+/// Fails like [`Keyring::load`] if the file has to be read.
 pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
     let secret = IN_EFFECT.get().and_then(|set| lock(set).secret.clone());
     match secret {
@@ -43,10 +46,11 @@ pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
     }
 }
 
-/// The certificates in effect for these files.
+/// Returns the TLS configuration that [`set`] has cached for `cert`, or otherwise loads it from
+/// these files.
 ///
 /// # Errors
-/// Those of [`Tls::load`], if none are set.
+/// Fails like [`Tls::load`] if the files have to be read.
 pub fn tls(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
     let tls = IN_EFFECT.get().and_then(|set| lock(set).tls.clone());
     match tls {
@@ -56,9 +60,9 @@ pub fn tls(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
 }
 
 impl Tls {
-    /// Like [`tls`], for a process that listens on `address`. A certificate that peers will reject
-    /// is only logged. The clock of this machine may be wrong, and Unix sockets need no
-    /// certificate.
+    /// Like [`tls`], but for a process that listens on `address`, and with a warning in the log if
+    /// peers are likely to reject its certificate. That isn't an error, because this machine's
+    /// clock might be wrong, and peers on Unix sockets don't check certificates.
     pub fn load_for(address: &str, ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
         let tls = tls(ca, cert, key)?;
         if let Some(problem) = tls.doubt(Some(address), SystemTime::now()) {

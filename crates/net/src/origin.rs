@@ -1,8 +1,10 @@
-//! The origin of a connection is what the kernel knows about the peer: its network address, or its
-//! user on this machine. The peer cannot choose it.
+//! Identifies where a connection comes from, for per-origin limits. The *origin* is the peer's
+//! network address or its user ID on this machine. We get it from the kernel, so the peer can't
+//! forge it.
 //!
-//! All users of a machine share its addresses. So other users than root and that of this process
-//! count as users over TCP too.
+//! All users of a machine share its addresses, so one user could exhaust the limit for all of them.
+//! We therefore identify local TCP peers by user ID too, unless they run as root or as our own
+//! user.
 
 use std::net::IpAddr;
 use std::{fmt, io};
@@ -10,20 +12,20 @@ use std::{fmt, io};
 use crate::peer::foreign_user;
 use crate::{PeerProcess, Stream};
 
-/// Origin of a connection.
+/// Where a connection comes from, for the purpose of per-origin limits.
 ///
-/// IPv6 addresses are counted one by one, not by network, because the machines of one cluster share
-/// a network.
+/// Each IPv6 address is a separate origin. We don't group addresses by prefix, because all machines
+/// of a cluster typically share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerOrigin {
-    /// Network address. An IPv4 address is the same when it arrives over IPv6.
+    /// A network address. IPv4-mapped IPv6 addresses are normalized to IPv4.
     Address(IpAddr),
-    /// User of this machine.
+    /// A user ID on this machine.
     User(u32),
 }
 
 impl PeerOrigin {
-    /// Origin of an address, with IPv4 over IPv6 as IPv4.
+    /// Returns the origin for an IP address, normalizing IPv4-mapped IPv6 addresses to IPv4.
     pub fn address(ip: IpAddr) -> PeerOrigin {
         PeerOrigin::Address(ip.to_canonical())
     }
@@ -39,7 +41,8 @@ impl fmt::Display for PeerOrigin {
 }
 
 impl Stream {
-    /// Origin of the connection, for limits. Fails when the peer has left.
+    /// Returns the network address or local user that this connection comes from. Fails if the peer
+    /// has already disconnected.
     pub fn origin(&self) -> io::Result<PeerOrigin> {
         let Some((local, peer)) = self.addresses()? else {
             return Ok(PeerOrigin::User(PeerProcess::of(self)?.user));

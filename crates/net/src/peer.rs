@@ -1,9 +1,9 @@
-//! The process at the other end of a connection inside this machine.
+//! Identifies the process at the other end of a connection within this machine, and decides whether
+//! to trust it.
 //!
-//! Any process on a machine can listen and connect in the abstract namespace of Unix sockets, and
-//! on loopback ports. So a connection that is meant for one user asks the kernel for the user of
-//! the peer. The kernel's answer cannot be forged. It describes the peer at the time of the
-//! connection.
+//! Abstract Unix sockets and loopback ports have no access control: any local process can listen on
+//! them or connect to them. Where it matters who the peer is, we therefore ask the kernel for its
+//! user ID. The answer can't be forged, and describes the peer at the time that it connected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,21 +17,22 @@ use rustix::process::geteuid;
 use crate::socket::socket_table;
 use crate::{Credentials, Stream};
 
-/// User id that may do everything on this machine.
+/// The superuser's user ID.
 const ROOT: u32 = 0;
 
-/// Process id and user, as the kernel reports them.
+/// The process at the other end of a Unix socket, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerProcess {
-    /// Process id. It is 0 if the process is in another PID namespace, such as a container that
-    /// shares the network.
+    /// The process ID, or 0 if the process is outside our PID namespace, for example in another
+    /// container that shares our network namespace.
     pub pid: u32,
-    /// Effective user id.
+    /// The effective user ID.
     pub user: u32,
 }
 
 impl PeerProcess {
-    /// The process that connected or started to listen. Fails for TCP, which does not report it.
+    /// Returns the process at the other end of `stream`, meaning the one that called `connect` or
+    /// `listen`. Fails for TCP, where the kernel doesn't report it.
     pub fn of(stream: &Stream) -> io::Result<PeerProcess> {
         let Stream::Unix(socket) = stream else {
             return Err(io::ErrorKind::Unsupported.into());
@@ -39,7 +40,7 @@ impl PeerProcess {
         PeerProcess::of_socket(socket)
     }
 
-    /// Like [`PeerProcess::of`], for a Unix socket.
+    /// Like [`PeerProcess::of`], but takes a raw Unix socket.
     pub fn of_socket(socket: &impl AsFd) -> io::Result<PeerProcess> {
         let found = getsockopt(socket, PeerCredentials)?;
         Ok(PeerProcess {
@@ -48,7 +49,7 @@ impl PeerProcess {
         })
     }
 
-    /// Whether the peer runs as the user of this process.
+    /// Whether the peer runs as the same user as this process.
     pub fn is_own_user(&self) -> bool {
         self.user == own_user()
     }
@@ -78,10 +79,10 @@ enum UntrustedPeer {
     UnknownUser(io::Error),
 }
 
-/// Checks whether a peer that proves no key may have `role`.
+/// Checks whether a peer is allowed to act in `role` when the cluster has no secret.
 ///
-/// Nodes and admins can read and replace all memory. Without a secret, only root and the user of
-/// this process can do that.
+/// Anyone can be a client. The node and admin roles can read and replace all memory, so they are
+/// restricted to local processes that run as root or as our own user.
 pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), RoleDenied> {
     if role == Role::Client {
         return Ok(());
@@ -96,10 +97,11 @@ pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(
     Err(RoleDenied { role, owner, peer })
 }
 
-/// User of the process at the other end of a connection. `None` if that process is not on this
-/// machine.
+/// Returns the user ID of the process at the other end of a connection, or `None` if the peer is on
+/// another machine.
 ///
-/// Fails if the kernel cannot tell, for example because the peer has already closed the connection.
+/// Fails if the kernel can't tell us, for example because the peer has already closed the
+/// connection.
 fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
     let Some((local, peer)) = stream.addresses()? else {
         return Ok(Some(PeerProcess::of(stream)?.user));
@@ -116,8 +118,8 @@ fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
     }
 }
 
-/// User of the peer of a TCP connection, if it is on this machine and is neither root nor the user
-/// of this process.
+/// Returns the user ID of a TCP peer if it is on this machine and runs as neither root nor our own
+/// user.
 pub(crate) fn foreign_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
     if !is_same_machine(local, peer) {
         return None;
@@ -129,9 +131,11 @@ fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
     peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
 }
 
-/// Rejects a connection to a process of this machine that belongs to a foreign user. Such a process
-/// has taken the socket of a server that does not run. Over TCP, a secret or certificates tell more
-/// than the user.
+/// Checks that a server on this machine runs as a trusted user. Otherwise, another user could
+/// impersonate a stopped server by binding its address.
+///
+/// We skip the check for TCP connections that use a secret or certificates, since those
+/// authenticate the server more reliably than its user ID.
 pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -> io::Result<()> {
     let found = match stream.addresses()? {
         None => Some(PeerProcess::of(stream)?.user),
@@ -140,7 +144,8 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
                 && credentials.tls.is_none()
                 && is_same_machine(local, peer) =>
         {
-            // Without a listener, the system forwards the port to a container or another machine.
+            // If there is no local listener, the port is being forwarded to a container or another
+            // machine, and we have no user to check.
             socket_table::listener_user(peer)?
         }
         Some(_) => None,
@@ -151,19 +156,20 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
                 "the process that listens there belongs to user {user}, and not to the user of \
                  the server: set security.server_user if it is the server"
             );
-            // As if no process listened, so that the caller tries another socket of the server.
+            // Report this as if nothing were listening, so that the caller tries the server's other
+            // socket.
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, message))
         }
         _ => Ok(()),
     }
 }
 
-/// Whether a process of `user` on this machine may be a server.
+/// Whether we trust this local user to run a server.
 pub(crate) fn may_be_server(user: u32, credentials: Credentials<'_>) -> bool {
     user == ROOT || user == own_user() || credentials.server_users.contains(&user)
 }
 
-/// Effective user id of this process.
+/// Returns this process's effective user ID.
 pub fn own_user() -> u32 {
     geteuid().as_raw()
 }

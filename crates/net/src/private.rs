@@ -1,7 +1,9 @@
-//! Files that other users must not control: those with secrets, and those that a server writes.
+//! Safe access to files that other users must not control: files with secrets, and files that a
+//! server writes to.
 //!
-//! Checks are made on the open file, so a path that changes meanwhile has no effect. A file that
-//! replaces another one takes over its owner and mode.
+//! We check ownership and permissions on the open file, so swapping the path between the check and
+//! the use achieves nothing. When we replace a file, the new one inherits its owner and
+//! permissions.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -11,31 +13,33 @@ use std::path::Path;
 use rustix::fs::{CWD, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
-/// Mode of the files in a volume that Kubernetes or systemd hands over: they belong to root, and
-/// the service reads them as a member of their group.
+/// The mode of secret files that Kubernetes or systemd provide to a service. They belong to root,
+/// and the service reads them through its group, so we allow group access in this one case.
 const HANDED_OVER: u32 = 0o440;
 
-/// Mode bits of a folder such as /tmp: all users may add files, and remove only their own.
+/// The mode bits of a shared directory such as `/tmp`: world-writable and sticky.
 const SHARED_FOLDER: u32 = 0o1002;
 
-/// Extended attribute with the access control list of a file, and the maximum size of an attribute:
-/// see xattr(7).
+/// The extended attribute that stores a file's access control list, and the maximum size of such an
+/// attribute. See xattr(7).
 const ACL: &str = "system.posix_acl_access";
 const MAX_ACL_BYTES: usize = 64 << 10;
 
-/// Reason not to trust a file.
+/// Why we can't use or trust a file.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsafeFile {
     /// The file cannot be opened or read.
     #[error(transparent)]
     Io(io::Error),
-    /// The path is a link, a folder, a pipe or something else that is no file.
+    /// The path refers to something other than a regular file, such as a symlink, directory or
+    /// pipe.
     #[error("it is not a regular file")]
     NotAFile,
-    /// The file has another name, so another user may have linked it here.
+    /// The file has several hard links, so another user might have linked an unrelated file to this
+    /// path.
     #[error("it has {links} names (hard links): remove the others")]
     Linked {
-        /// Number of names.
+        /// Number of hard links to the file.
         links: u64,
     },
     /// The file belongs to another user.
@@ -44,18 +48,18 @@ pub enum UnsafeFile {
          the file"
     )]
     Foreign {
-        /// Owner of the file.
+        /// User ID of the file's owner.
         owner: u32,
-        /// User of this process.
+        /// User ID that this process runs as.
         ours: u32,
     },
-    /// Other users have access to the file.
+    /// The file's permissions give other users access.
     #[error("it has mode {mode:04o}, so other users have access: run `chmod 600`")]
     Exposed {
-        /// Permission bits of the file.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// The file is longer than any such file needs to be.
+    /// The file exceeds the caller's size limit.
     #[error("it is too long")]
     TooLong,
 }
@@ -69,13 +73,13 @@ impl From<UnsafeFile> for io::Error {
     }
 }
 
-/// Reads a file with a secret, which may have at most `max_bytes`. The path may be a link. The file
-/// must belong to this user or to root, and other users must have no access to it.
+/// Reads a file that contains a secret, following symlinks. The file must belong to this user or
+/// root, must not be accessible to other users, and must not be longer than `max_bytes`.
 pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
     read_as(rustix::process::geteuid().as_raw(), path, max_bytes)
 }
 
-/// Like [`read`], for a file that belongs to the user `ours` or to root.
+/// Like [`read`], but requires the file to belong to the user `ours` or root.
 pub(crate) fn read_as(ours: u32, path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = File::from(
@@ -105,12 +109,14 @@ pub(crate) fn read_as(ours: u32, path: &Path, max_bytes: u64) -> Result<Vec<u8>,
     }
 }
 
-/// Opens a file for reading and writing, or creates it with access for this user only. An existing
-/// one must be a regular file of this user with a single name, to which no other user can write. So
-/// another user with access to the folder cannot direct the writes to a different file.
+/// Opens a file for reading and writing, creating it with mode 0600 if it doesn't exist.
+///
+/// An existing file must be a regular file that belongs to this user, has only one hard link, and
+/// isn't writable by others. This stops another user with write access to the directory from
+/// redirecting our writes to a different file with a symlink or hard link.
 ///
 /// # Errors
-/// The reason why the file cannot be opened or trusted.
+/// Fails if the file can't be opened or doesn't pass these checks.
 pub fn open_own(path: &Path, flags: OFlags) -> Result<File, UnsafeFile> {
     let failed = |errno: Errno| match errno {
         Errno::LOOP | Errno::ISDIR | Errno::NXIO => UnsafeFile::NotAFile,
@@ -134,17 +140,19 @@ pub fn open_own(path: &Path, flags: OFlags) -> Result<File, UnsafeFile> {
         rustix::fs::openat(&folder, name, flags, Mode::RUSR | Mode::WUSR).map_err(failed)?,
     );
     check_own(&file.metadata().map_err(UnsafeFile::Io)?)?;
-    // Only now, because the name may be a hard link to another file.
+    // Truncate only after the checks. With `O_TRUNC`, we could have destroyed an unrelated file
+    // that someone had hard-linked to this path.
     if truncates {
         file.set_len(0).map_err(UnsafeFile::Io)?;
     }
     Ok(file)
 }
 
-/// Checks whether [`open_own`] accepts an existing file.
+/// Checks that an existing file is safe for [`open_own`] to write to.
 ///
 /// # Errors
-/// The reason why it does not.
+/// Fails unless it is a regular file that belongs to this user, has only one hard link, and isn't
+/// writable by others.
 pub fn check_own(metadata: &Metadata) -> Result<(), UnsafeFile> {
     let owner = metadata.uid();
     let ours = rustix::process::geteuid().as_raw();
@@ -165,11 +173,12 @@ pub fn check_own(metadata: &Metadata) -> Result<(), UnsafeFile> {
     Ok(())
 }
 
-/// Fails if another user has put `path`, or the target of that link, into a folder such as /tmp.
-/// The kernel has the same rule as `fs.protected_regular`. A missing file passes.
+/// Checks that another user hasn't planted `path`, or the file that it links to, in a shared
+/// directory such as `/tmp`. This mirrors the kernel's `fs.protected_regular` rule. A missing file
+/// passes the check.
 ///
 /// # Errors
-/// `PermissionDenied`, with the owner.
+/// `PermissionDenied`, with a message that names the file's owner.
 pub fn check_not_planted(path: &Path) -> io::Result<()> {
     let ours = rustix::process::geteuid().as_raw();
     for path in [std::path::absolute(path), path.canonicalize()]
@@ -196,12 +205,13 @@ pub fn check_not_planted(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives `new` the owner, group, mode and access control list of the file at `old`, which it will
-/// replace. Without such a file, nothing changes.
+/// Copies the owner, group, mode and access control list of the file at `old` to its replacement
+/// `new`. Does nothing if `old` doesn't exist.
 ///
 /// # Errors
-/// Those of [`check_not_planted`], and `PermissionDenied` if this user cannot give a file to that
-/// owner, or to a group with other rights than all users.
+/// Fails if [`check_not_planted`] rejects `old`, and with `PermissionDenied` if we aren't allowed
+/// to set the owner. Being unable to set the group is an error only if the group's permissions
+/// differ from everyone else's.
 pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
     let wanted = match old.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -211,8 +221,9 @@ pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
     let owner = wanted.uid();
     let group = wanted.gid();
     let current = new.metadata()?;
-    // After `chown USER FILE`, the owner is not in the group of the file. That matters only if the
-    // group has its own rights.
+    // After `chown USER FILE`, the owner typically isn't a member of the file's group, and so can't
+    // assign that group to the new file. This is harmless as long as the group has the same
+    // permissions as everyone else.
     let needs_chown = current.uid() != owner || (wanted.mode() >> 3) & 0o7 != wanted.mode() & 0o7;
     if (current.uid(), current.gid()) != (owner, group)
         && let Err(error) = fchown(new, Some(owner), Some(group))
@@ -230,7 +241,8 @@ fn inherit_acl(new: &File, old: &Path) -> io::Result<()> {
     let mut acl = vec![0; MAX_ACL_BYTES];
     let copied = match rustix::fs::getxattr(old, ACL, &mut acl[..]) {
         Ok(len) => rustix::fs::fsetxattr(new, ACL, &acl[..len], XattrFlags::empty()),
-        // The new file may have got a list from its folder.
+        // The old file has no ACL. Remove any default ACL that the new file has inherited from its
+        // directory.
         Err(Errno::NODATA) => rustix::fs::fremovexattr(new, ACL),
         Err(errno) => Err(errno),
     };

@@ -1,4 +1,6 @@
-//! A handshake that only finds out whether a process accepts a secret and certificates.
+//! Tests whether a running process accepts a secret and certificates, by performing a handshake and
+//! disconnecting. A process uses this to try new credentials on its peers before it switches to
+//! them.
 
 use std::time::Duration;
 
@@ -14,17 +16,18 @@ use crate::{
 /// Result of a [`probe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acceptance {
-    /// Both sides accept each other.
+    /// Both sides accepted each other's credentials.
     Accepted,
-    /// One side rejects the credentials of the other, for this reason.
+    /// One side rejected the other's credentials. The string explains why.
     Denied(String),
-    /// The process does not reply, or the handshake fails for a reason that other credentials would
-    /// not change.
+    /// The probe was inconclusive: the peer didn't respond, or the handshake failed for a reason
+    /// that is unrelated to our credentials.
     Unknown,
 }
 
-/// Performs a handshake with the process at `host:port`. `timeout` applies to each of its steps.
-/// The connection uses TCP, because a Unix socket needs no certificate.
+/// Tests `credentials` by performing a handshake with the process at `host:port`. `timeout` applies
+/// to each step separately. We always use TCP, because a Unix socket wouldn't test the
+/// certificates.
 pub fn probe(
     address: &str,
     hello: &Hello,
@@ -63,7 +66,8 @@ pub fn probe(
     }
 }
 
-/// Whether the certificate of the peer has expired, or is for another host.
+/// Whether the handshake failed because the peer's certificate is invalid regardless of our
+/// credentials, for example because it has expired or was issued for another host.
 fn is_invalid_for_all(error: &CallError) -> bool {
     let CallError::Lost(error) = error else {
         return false;

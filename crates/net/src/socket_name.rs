@@ -1,18 +1,19 @@
-//! Names of Unix sockets that no other user can take away.
+//! Abstract Unix socket names that other users can't block by binding them first.
 //!
-//! Every user of a machine can bind any name in the abstract namespace. A process that finds its
-//! name taken listens on a *substitute*: a prefix that follows from the name, and 128 random bits.
-//! A peer that finds no trusted user at the name looks for substitutes in the kernel's table.
-//! docs/protocol.md has the bytes.
+//! Any local user can bind any name in the abstract namespace. If a process finds its name taken,
+//! it listens on a *substitute* instead: a prefix derived from the name, followed by 128 random
+//! bits. A client that finds no trusted listener on the real name searches the kernel's socket
+//! table for substitutes. `docs/protocol.md` specifies their format.
 //!
-//! Promises:
-//! - The name itself is used if it is free.
-//! - A name is also a lock: a user has one listener for it and its substitutes together.
-//! - A peer sends nothing to a listener of a user that it does not trust, and never waits for one
-//!   that the table shows as such.
+//! - We always use the real name if it is free.
+//! - A name also acts as a per-user lock: each user can have only one listener on the name and its
+//!   substitutes combined.
+//! - A client sends nothing to a listener that belongs to an untrusted user. It doesn't wait for
+//!   such a listener either, provided that the socket table shows the owner.
 //!
-//! Caveat: the table is no snapshot, so a look can miss a socket while others close. The lock only
-//! saves work, and no rule about memory depends on it.
+//! Reading the socket table isn't atomic, so a scan can miss a socket while other sockets are being
+//! closed. The lock is therefore best effort. It only avoids duplicate work, and the consistency of
+//! the shared memory never depends on it.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -25,31 +26,34 @@ use crate::peer::{PeerProcess, own_user};
 use crate::socket::unix_table::{UnixEntry, unix_listeners};
 use crate::{Cancellation, Stream};
 
-/// Bytes of a name with which its substitutes begin. With the rest, they have at most 106 of 107
-/// possible bytes.
+/// How many bytes of the real socket name we keep at the start of a substitute name. Together with
+/// the hash and the random suffix, this uses at most 106 of the 107 available bytes.
 const KEPT_BYTES: usize = 56;
-/// Hexadecimal digits of the name's hash in a substitute.
+/// Number of hexadecimal digits of the real name's hash that a substitute name includes.
 const HASH_DIGITS: usize = 16;
-/// Attempts to take a name for which other processes of this user compete.
+/// How many times we try to acquire a socket name when other processes of the same user are racing
+/// for it.
 const ATTEMPTS: usize = 32;
-/// Maximum delay between these attempts, in microseconds.
+/// Upper bound in microseconds on the random backoff between attempts to acquire a socket name.
 const MAX_ATTEMPT_DELAY_US: u32 = 2000;
-/// Connections that wait for `accept`. In a longer queue, a peer would wait longer behind a flood.
+/// Length of the accept queue. A longer queue would only make legitimate peers wait longer behind a
+/// connection flood.
 const BACKLOG: i32 = 1024;
-/// Delay between attempts to get into the full queue of a listener.
+/// How long to wait before retrying when a listener's accept queue is full.
 const FULL_QUEUE_DELAY: Duration = Duration::from_millis(2);
 
-/// Listens on `name`, or on a substitute if another user has it.
+/// Listens on `name`, or on a randomized substitute name if another user has taken it.
 ///
 /// # Errors
-/// `AddrInUse` if this user has a listener for the name already.
+/// `AddrInUse` if this user is already listening on the name or on a substitute for it.
 pub fn listen(name: &str) -> io::Result<UnixListener> {
     for _ in 0..ATTEMPTS {
         if has_own_listener(name, None) {
             break;
         }
         let (socket, bound) = bind_or_substitute(name)?;
-        // Each process listens before it looks, so at least one of two sees the other.
+        // Another process of this user may be racing us. Each process starts listening before it
+        // checks for others, so at least one of the two sees the other and backs off.
         if !has_own_listener(name, Some(&bound)) {
             return Ok(socket);
         }
@@ -60,11 +64,11 @@ pub fn listen(name: &str) -> io::Result<UnixListener> {
     Err(Errno::ADDRINUSE.into())
 }
 
-/// Connects to a trusted user's listener for `name`. Waits until `deadline` while its queue is
-/// full.
+/// Connects to a trusted user's listener on `name` or on a substitute for it. While the listener's
+/// accept queue is full, retries until `deadline`.
 ///
 /// # Errors
-/// As for [`try_connect`].
+/// The same as for [`try_connect`].
 pub fn connect(
     name: &str,
     is_trusted: impl Fn(u32) -> bool,
@@ -84,10 +88,11 @@ pub fn connect(
     Ok(socket.into())
 }
 
-/// Connects to a trusted user's listener for `name`, without a wait. The socket does not block.
+/// Connects to a trusted user's listener on `name` or on a substitute for it, without waiting. The
+/// returned socket is non-blocking.
 ///
 /// # Errors
-/// `ConnectionRefused` if there is no such listener, and `WouldBlock` if its queue is full.
+/// `ConnectionRefused` if there is no such listener, and `WouldBlock` if its accept queue is full.
 pub fn try_connect(name: &str, is_trusted: impl Fn(u32) -> bool) -> io::Result<UnixStream> {
     if let Ok(socket) = connect_exactly(name, &is_trusted) {
         return Ok(socket);
@@ -106,7 +111,7 @@ pub fn try_connect(name: &str, is_trusted: impl Fn(u32) -> bool) -> io::Result<U
     Err(failure)
 }
 
-/// Listens on `name` itself.
+/// Listens on exactly `name`, without falling back to a substitute name if it is taken.
 pub(crate) fn bind_exactly(name: &str) -> io::Result<UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&address(name)?)?;
@@ -138,7 +143,8 @@ fn connect_exactly(name: &str, is_trusted: impl Fn(u32) -> bool) -> io::Result<U
     Ok(socket.into())
 }
 
-/// Whether this user listens for `name`, except on the socket with the name `known`.
+/// Whether our own user is listening on `name` or on a substitute for it. The socket named `known`
+/// is ignored.
 fn has_own_listener(name: &str, known: Option<&str>) -> bool {
     let is_own_user = |user| user == own_user();
     let is_own = |entry: &UnixEntry| match entry.user {
@@ -151,8 +157,8 @@ fn has_own_listener(name: &str, known: Option<&str>) -> bool {
         .any(is_own)
 }
 
-/// Listeners of all users on `name` and its substitutes. Without a table, only the name itself can
-/// be tried.
+/// Lists every user's listeners on `name` and its substitutes. If the kernel's socket table is
+/// unavailable, we can't discover substitutes, and return just `name` as a candidate to try.
 fn listeners(name: &str) -> Vec<UnixEntry> {
     let prefix = substitute_prefix(name);
     let listed = unix_listeners(|found| found == name || found.starts_with(&prefix));

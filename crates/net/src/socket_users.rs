@@ -1,25 +1,30 @@
-//! The users at both ends of a Unix socket. With them, the proof shows that no process stands
-//! between client and server.
+//! Detects relays on Unix sockets, so that direct connections can safely omit their MACs.
 //!
-//! No other process can change the bytes of a Unix socket, so its frames need no MAC. But a
-//! stranger could listen on the name of a server, relay the handshake, and then send frames of its
-//! own. So the client writes both users into its nonce, which the proof covers, and the server
-//! compares them with those of its own socket:
+//! No third process can tamper with the bytes on a Unix socket, so its frames wouldn't normally
+//! need MACs. However, an attacker could listen on the server's socket name, relay the handshake to
+//! the real server, and then inject frames. To detect this, the client puts the user IDs of both
+//! socket ends into its nonce, which the handshake authenticates. The server compares them with the
+//! user IDs on its own socket:
 //!
-//! | connection | the client sees | the server sees | frames |
+//! | connection | users that the client sees | users that the server sees | frames |
 //! |---|---|---|---|
 //! | direct | client, server | client, server | without MACs |
-//! | through a stranger | client, stranger | stranger, server | with MACs |
-//! | relayed to TCP | client, stranger | no users | with MACs |
+//! | relayed to a Unix socket | client, attacker | attacker, server | with MACs |
+//! | relayed to TCP | client, attacker | none | with MACs |
 //!
-//! Leaves out user namespaces that number the users differently. Their connections keep the MACs.
+//! If the server insists on MACs, the client keeps the connection only if the listener runs as root
+//! or as the client's own user. Otherwise, it falls back to TCP, because a relay could still read
+//! the frames.
+//!
+//! A client and server in user namespaces that map IDs differently also see different users, so
+//! their connections are treated like relayed ones.
 
 use mcomp_wire::control::{Hello, features};
 
 use crate::peer::{PeerProcess, own_user};
 use crate::stream::Stream;
 
-/// Users of a connection, as the kernel reports them to one side.
+/// The user IDs at both ends of a Unix socket, as seen from one side.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SocketUsers {
     client: u32,
@@ -27,7 +32,8 @@ pub(crate) struct SocketUsers {
 }
 
 impl SocketUsers {
-    /// Users of a socket that this process has connected. `None` for TCP.
+    /// Returns the users at both ends of a connection that we opened as the client, or `None` for
+    /// TCP.
     pub(crate) fn of_connected(stream: &Stream) -> Option<SocketUsers> {
         let listener = PeerProcess::of(stream).ok()?.user;
         Some(SocketUsers {
@@ -36,7 +42,8 @@ impl SocketUsers {
         })
     }
 
-    /// Users of a socket that this process has accepted. `None` for TCP.
+    /// Returns the users at both ends of a connection that we accepted as the server, or `None` for
+    /// TCP.
     fn of_accepted(stream: &Stream) -> Option<SocketUsers> {
         let client = PeerProcess::of(stream).ok()?.user;
         Some(SocketUsers {
@@ -45,19 +52,22 @@ impl SocketUsers {
         })
     }
 
-    /// Whether the listener can read the keys of the client anyway.
+    /// Whether the listener runs as root or as the client's own user. It could then read the
+    /// client's keys anyway, so it would gain nothing by relaying the connection.
     pub(crate) fn is_listener_trusted(self) -> bool {
         self.listener == self.client || self.listener == 0
     }
 
-    /// The beginning of the nonce.
+    /// Encodes the two user IDs as the prefix of the client's handshake nonce.
     pub(crate) fn emit(self) -> Vec<u8> {
         [self.client.to_le_bytes(), self.listener.to_le_bytes()].concat()
     }
 }
 
-/// Whether the sender of a proven `hello` wants frames without MACs, and is itself at the other end
-/// of the accepted `stream`.
+/// Whether a server can omit MACs on the accepted `stream`. `hello` must already be authenticated.
+///
+/// The client must have asked for this, and the user IDs in its nonce must match those on our Unix
+/// socket, which shows that no other user is relaying the connection.
 pub fn may_omit_macs(stream: &Stream, hello: &Hello) -> bool {
     let is_named = |users: SocketUsers| hello.auth.starts_with(&users.emit());
     hello.features & features::NO_MAC != 0 && SocketUsers::of_accepted(stream).is_some_and(is_named)

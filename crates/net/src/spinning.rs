@@ -1,4 +1,4 @@
-//! Polling a socket before a read blocks.
+//! Busy-polls a socket before a blocking read, to reduce latency.
 
 use std::hint::spin_loop;
 use std::io::{self, IoSliceMut, Read};
@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use crate::{SocketState, Stream};
 
-/// A socket that is polled for a while before a read blocks. Waking a thread costs far more than a
-/// small request. Polling avoids that, but keeps a core busy.
+/// A reader that busy-polls a socket for a while before blocking. Waking a blocked thread takes far
+/// longer than handling a small request. Polling avoids that delay, at the cost of keeping a core
+/// busy.
 #[derive(Debug)]
 pub struct BusyPollSocket<'a> {
     stream: &'a mut Stream,
@@ -15,13 +16,13 @@ pub struct BusyPollSocket<'a> {
 }
 
 impl<'a> BusyPollSocket<'a> {
-    /// Polls for `spin`. Zero means a plain read.
+    /// Creates a reader that polls for up to `spin` before each read. Zero disables polling.
     #[inline]
     pub fn new(stream: &'a mut Stream, spin: Duration) -> BusyPollSocket<'a> {
         BusyPollSocket { stream, spin }
     }
 
-    /// Polls until the socket has bytes or has ended, or `spin` is over.
+    /// Spins until the socket is readable or closed, or until `spin` has elapsed.
     fn poll(&self) {
         let until = Instant::now() + self.spin;
         while self.stream.socket_state() == SocketState::Nothing && Instant::now() < until {

@@ -1,4 +1,5 @@
-//! A connected socket over TCP, TLS or a Unix socket, and the endpoint that it connects to.
+//! [`Stream`], a common interface to connected TCP, TLS and Unix sockets, and [`Endpoint`], their
+//! address type.
 
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -23,13 +24,13 @@ use crate::socket::no_signal::{MAX_PARTS, NoSignal, receive_error};
 use crate::tls::{Tls, TlsStream};
 use crate::{CallError, Cancellation};
 
-/// Address to which a socket connects, or on which it listens.
+/// An address to connect to or listen on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Endpoint {
-    /// `host:port`.
+    /// A TCP address in the form `host:port`.
     Tcp(String),
-    /// Name in the abstract namespace of Unix sockets. It needs no file, and disappears with its
-    /// process.
+    /// A Unix socket name in the abstract namespace. It has no file, and disappears when its
+    /// process exits.
     Unix(String),
 }
 
@@ -42,17 +43,19 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Time to wait for the peer after the last frame.
+/// How long we keep draining a socket after sending our last frame, to give the peer time to read
+/// that frame and disconnect.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// A connected socket. It is closed when its last handle is dropped: see [`Stream::handle`].
+/// A connected socket. Several handles can share it (see [`Stream::handle`]), and it is closed when
+/// the last one is dropped.
 #[derive(Debug)]
 pub enum Stream {
-    /// TCP, with TCP_NODELAY.
+    /// A plain TCP connection, with `TCP_NODELAY` set.
     Tcp(Arc<Descriptor<TcpStream>>),
-    /// Unix socket.
+    /// A Unix stream socket.
     Unix(Arc<Descriptor<UnixStream>>),
-    /// TCP with TLS.
+    /// A TCP connection encrypted with TLS.
     Tls(Box<TlsStream>),
 }
 
@@ -68,18 +71,19 @@ impl From<UnixStream> for Stream {
     }
 }
 
-/// State of the receiving side of a socket.
+/// What a read from a socket would currently find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketState {
-    /// No bytes have arrived.
+    /// No data is available, so a read would block.
     Nothing,
-    /// There are bytes to read.
+    /// Data is available to read.
     Bytes,
-    /// The connection has ended.
+    /// The connection has been closed or has failed.
     End,
 }
 
-/// Evaluates an expression with the socket of any variant. For TLS, that is the TCP socket below.
+/// Evaluates an expression with `$socket` bound to a [`Stream`]'s socket, whichever variant it is.
+/// For TLS, this is the underlying TCP socket.
 macro_rules! on {
     ($stream:expr, $socket:ident => $do:expr) => {
         match $stream {
@@ -94,7 +98,8 @@ macro_rules! on {
 }
 
 impl Stream {
-    /// Connects within `timeout`. All addresses of a host name are tried.
+    /// Connects to `endpoint` within `timeout`. If a host name resolves to several addresses, they
+    /// are all tried.
     pub fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Stream> {
         let deadline = Instant::now() + timeout;
         let never = Cancellation::default();
@@ -111,8 +116,8 @@ impl Stream {
         }
     }
 
-    /// Adds TLS to a TCP connection if there are certificates, within `timeout`. Other connections
-    /// stay as they are.
+    /// Performs the client's TLS handshake within `timeout`, if this is a TCP connection and `tls`
+    /// is set. Any other connection is returned unchanged.
     pub(crate) fn secure(
         self,
         tls: Option<&Tls>,
@@ -129,8 +134,9 @@ impl Stream {
         }
     }
 
-    /// Performs the TLS handshake of an accepted connection, if it uses TLS. Must be called before
-    /// the first frame. If it fails, the peer has received the reason.
+    /// Performs the server's TLS handshake on an accepted connection, or does nothing if it doesn't
+    /// use TLS. Call this before reading the first frame. On failure, we have already tried to tell
+    /// the peer why.
     pub fn shake_hands(&mut self) -> io::Result<()> {
         let Stream::Tls(tls) = self else {
             return Ok(());
@@ -142,9 +148,10 @@ impl Stream {
         done
     }
 
-    /// Another handle of the same socket, to shut it down or check its state from another thread.
-    /// It needs no further file descriptor. With TLS it is the TCP socket below, so do not read or
-    /// write through it.
+    /// Returns another handle to the same socket, which lets another thread shut it down or check
+    /// its state. This doesn't use an extra file descriptor.
+    ///
+    /// For TLS, the handle refers to the underlying TCP socket, so don't read or write through it.
     pub fn handle(&self) -> Stream {
         match self {
             Stream::Tcp(socket) => Stream::Tcp(Arc::clone(socket)),
@@ -153,24 +160,30 @@ impl Stream {
         }
     }
 
-    /// Whether the descriptor still has this socket: see [`Descriptor::is_own`].
+    /// Whether this process opened the socket and its file descriptor still refers to it. This is
+    /// false in a forked child, or if the application has closed the descriptor behind our back.
+    /// See [`Descriptor::is_own`].
     pub fn is_own(&self) -> bool {
         on!(self, socket => socket.is_own())
     }
 
-    /// Checks the descriptor once for a call of the program: see [`Descriptor::begin_call`].
+    /// Checks that the file descriptor is still ours, and returns whether it is usable. In a forked
+    /// child, this saves repeating the check before every operation until [`Stream::end_call`]. See
+    /// [`Descriptor::begin_call`].
     #[inline]
     pub fn begin_call(&self) -> bool {
         on!(self, socket => socket.begin_call())
     }
 
-    /// Ends the effect of [`Stream::begin_call`].
+    /// Marks the end of the library call that [`Stream::begin_call`] started. A forked child goes
+    /// back to checking the file descriptor before every operation.
     #[inline]
     pub fn end_call(&self) {
         on!(self, socket => socket.end_call());
     }
 
-    /// Ends both directions. A thread that blocks in reading or writing wakes up.
+    /// Shuts the socket down in both directions, which wakes any thread that is blocked reading or
+    /// writing.
     pub fn shutdown(&self) {
         if self.is_own() {
             // An error means that the peer has already closed the connection.
@@ -178,7 +191,8 @@ impl Stream {
         }
     }
 
-    /// Ends the sending direction. The peer reads what was sent, and then the end of the stream.
+    /// Shuts down the sending direction. The peer can read everything that we have sent, followed
+    /// by end-of-file.
     pub fn finish_writing(&mut self) {
         if let Stream::Tls(tls) = self {
             tls.say_goodbye();
@@ -186,20 +200,21 @@ impl Stream {
         let _ = on!(self, socket => socket.shutdown(Shutdown::Write));
     }
 
-    /// Ends the receiving direction. A thread that blocks in reading wakes up. Bytes that wait to
-    /// be sent are still sent.
+    /// Shuts down the receiving direction, which wakes any thread that is blocked reading. Sending
+    /// is unaffected.
     pub fn finish_reading(&self) {
         let _ = on!(self, socket => socket.shutdown(Shutdown::Read));
     }
 
-    /// Closes the connection after the last frame. Ends the sending direction, and reads for a
-    /// moment, because closing a socket with unread bytes discards what was sent.
+    /// Prepares to close the connection after our last frame, by shutting down the sending
+    /// direction and briefly draining the input. Closing a socket that has unread input resets the
+    /// connection, which can discard what we sent.
     pub fn linger(&mut self) {
         self.finish_writing();
         self.drain();
     }
 
-    /// Reads and discards bytes for a moment.
+    /// Reads and discards input until the peer disconnects or about [`LINGER`] has passed.
     fn drain(&mut self) {
         if self.set_timeout(Some(LINGER)).is_err() {
             return;
@@ -213,7 +228,8 @@ impl Stream {
         }
     }
 
-    /// Receives and discards bytes. Do not read frames after this.
+    /// Reads and discards some input, using `buffer` as scratch space. Frames can't be read
+    /// afterwards.
     pub fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(socket) => NoSignal(socket).read(buffer),
@@ -230,12 +246,11 @@ impl Stream {
         })
     }
 
-    /// Limits how long sent bytes may stay unconfirmed by the peer's machine before the connection
-    /// fails.
+    /// Sets how long sent data can remain unacknowledged before the connection fails
+    /// (`TCP_USER_TIMEOUT`). Does nothing for Unix sockets.
     ///
-    /// Without this, the kernel repeats them at growing intervals. If the network fails for a
-    /// minute, it could take another minute to notice that it works again. Unix sockets do not need
-    /// this.
+    /// Without this limit, the kernel keeps retransmitting with exponential backoff. After a
+    /// one-minute network outage, it could take another minute to notice that the network is back.
     pub fn set_unconfirmed(&self, max: Duration) -> io::Result<()> {
         match self {
             Stream::Tcp(socket) => SockRef::from(&**socket).set_tcp_user_timeout(Some(max)),
@@ -244,8 +259,8 @@ impl Stream {
         }
     }
 
-    /// Sets how many sent bytes a Unix socket can hold, as far as the system allows it. For TCP the
-    /// kernel adapts this by itself.
+    /// Sets the send buffer size of a Unix socket, up to the system's limit. Does nothing for TCP,
+    /// where the kernel tunes the buffer automatically.
     pub fn set_unix_room(&self, bytes: usize) -> io::Result<()> {
         match self {
             Stream::Unix(socket) => SockRef::from(&**socket).set_send_buffer_size(bytes),
@@ -253,13 +268,13 @@ impl Stream {
         }
     }
 
-    /// Whether TLS has received bytes that were not read yet. poll(2) of the socket does not report
-    /// them.
+    /// Whether the TLS layer has buffered input that we haven't read yet. Check this before calling
+    /// poll(2) on the socket, which doesn't know about that input.
     pub fn has_buffered(&self) -> bool {
         matches!(self, Stream::Tls(tls) if tls.has_bytes())
     }
 
-    /// State of the receiving side. This neither blocks nor removes bytes.
+    /// Checks whether the socket is readable or closed, without blocking or consuming any data.
     pub fn socket_state(&self) -> SocketState {
         if self.has_buffered() {
             return SocketState::Bytes;
@@ -273,26 +288,29 @@ impl Stream {
         }
     }
 
-    /// Whether the socket accepts a few bytes without blocking: at least a quarter of its buffer is
-    /// free.
+    /// Whether a small write would succeed without blocking. The kernel reports this only when at
+    /// least a quarter of the send buffer is free.
     pub fn has_room(&self) -> bool {
         let mut events = [on!(self, socket => PollFd::new(socket, PollFlags::OUT))];
         poll(&mut events, Some(&Timespec::default())).is_ok()
             && events[0].revents().contains(PollFlags::OUT)
     }
 
-    /// Whether the peer has stopped sending, even if there are unread bytes. Does not block.
+    /// Whether the peer has closed its sending direction or the connection has failed, even if
+    /// unread data remains. Never blocks.
     pub fn has_ended(&self) -> bool {
         let flags = PollFlags::RDHUP;
         let mut events = [on!(self, socket => PollFd::new(socket, flags))];
-        // This does not block, so it is never interrupted. An error says nothing about the peer.
+        // With a zero timeout, `poll` is never interrupted. Any other error tells us nothing about
+        // the peer, so we assume that it is still connected.
         poll(&mut events, Some(&Timespec::default())).is_ok()
             && events[0]
                 .revents()
                 .intersects(flags | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
     }
 
-    /// Whether the peer runs on this machine: over a Unix socket or a loopback address.
+    /// Whether the peer is connected over a Unix socket or a loopback address, and must therefore
+    /// be on this machine.
     pub fn is_same_machine(&self) -> bool {
         match self {
             Stream::Unix(_) => true,
@@ -302,7 +320,7 @@ impl Stream {
         }
     }
 
-    /// Address of the peer, for logs and messages.
+    /// Describes the peer's address for logs and error messages.
     pub fn peer(&self) -> String {
         match self {
             Stream::Unix(_) => "unix".to_owned(),
@@ -312,8 +330,9 @@ impl Stream {
         }
     }
 
-    /// Writes as much of the parts as the socket accepts without blocking, and returns the number
-    /// of bytes. With TLS it writes nothing, because records must be written as a whole.
+    /// Writes as much of `parts` as the socket accepts without blocking, and returns the number of
+    /// bytes written. With TLS, this always writes nothing, because a TLS record must be written in
+    /// full.
     pub fn write_now(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let Some(socket) = self.open_socket() else {
             return Ok(0);
@@ -329,8 +348,8 @@ impl Stream {
         }
     }
 
-    /// Writes all bytes to a process of this machine, and passes a file descriptor with the first
-    /// one.
+    /// Writes all of `bytes` to a Unix socket, and passes the file descriptor `file` along with the
+    /// first byte.
     pub fn write_with_file(&mut self, bytes: &[u8], file: BorrowedFd<'_>) -> io::Result<()> {
         let Stream::Unix(socket) = self else {
             return Err(io::ErrorKind::Unsupported.into());
@@ -351,7 +370,8 @@ impl Stream {
         self.write_all(&bytes[sent..])
     }
 
-    /// Reads once, and returns the file descriptor that arrives with the bytes, if there is one.
+    /// Reads once from a Unix socket. If a file descriptor was passed along with the data, it is
+    /// stored in `file`.
     pub(crate) fn read_with_file(
         &self,
         buffer: &mut [u8],
@@ -379,7 +399,8 @@ impl Stream {
         Ok(received.bytes)
     }
 
-    /// The socket, if bytes written to it reach the peer unchanged. None with TLS.
+    /// Returns the raw socket if the caller can write to it directly. Returns `None` for TLS, where
+    /// all data must go through the encryption layer.
     pub fn open_socket(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Stream::Tcp(socket) => Some(socket.as_fd()),
@@ -388,7 +409,7 @@ impl Stream {
         }
     }
 
-    /// Addresses of this side and of the peer. `None` for a Unix socket.
+    /// Returns the local and the peer address of a TCP connection, or `None` for a Unix socket.
     pub(crate) fn addresses(&self) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
         let socket = match self {
             Stream::Unix(_) => return Ok(None),
@@ -398,7 +419,7 @@ impl Stream {
         Ok(Some((socket.local_addr()?, socket.peer_addr()?)))
     }
 
-    /// Address of the peer of a TCP connection.
+    /// Returns the peer's address. Fails for a Unix socket.
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Stream::Unix(_) => Err(io::ErrorKind::Unsupported.into()),
@@ -408,7 +429,7 @@ impl Stream {
     }
 }
 
-/// The socket, for poll(2). With TLS it is the TCP socket below.
+/// Exposes the socket for poll(2). For TLS, this is the underlying TCP socket.
 impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         on!(self, socket => socket.as_fd())
@@ -454,7 +475,8 @@ impl Write for Stream {
         }
     }
 
-    /// Sends what an interrupted write has left in the TLS session.
+    /// Sends any data that a timed-out write has left buffered in the TLS session. Does nothing for
+    /// other sockets.
     fn flush(&mut self) -> io::Result<()> {
         if let Stream::Tls(tls) = self {
             tls.flush()

@@ -1,14 +1,15 @@
-//! Encryption: TCP connections with mutual TLS 1.3, and the certificates that mcomp.cfg names.
+//! Encrypts TCP connections with mutual TLS 1.3, using the certificates configured in `mcomp.cfg`.
 //!
-//! - Each side shows a certificate, which must come from an authority that the other side accepts.
-//!   The server's certificate must also be for the host in its address.
-//! - Sessions are not resumed, so each connection checks both certificates.
-//! - A certificate only permits a connection. The keys of [`auth`](crate::auth) decide what a peer
-//!   may do.
-//! - Unix sockets do not use TLS, because the kernel lets no other process read them.
+//! - Each side presents a certificate, which must be issued by an authority that the other side
+//!   trusts. The server's certificate must also match the host in its address.
+//! - Session resumption is disabled, so every connection verifies both certificates.
+//! - A certificate only allows a peer to connect. The keys in [`auth`](crate::auth) determine what
+//!   it is allowed to do.
+//! - Unix sockets don't use TLS, because the kernel already prevents other processes from reading
+//!   them.
 //!
-//! Without the cargo feature `tls`, this module has the same names, but types without values. So
-//! other code is the same with and without TLS, and the types cost nothing.
+//! Without the `tls` cargo feature, this module exports the same names as uninhabited types. Other
+//! code therefore compiles unchanged, and its TLS branches are optimized away.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,63 +36,62 @@ pub(crate) use objection::{objection, problem_of_peer};
 #[cfg(feature = "tls")]
 pub use session::TlsStream;
 
-/// Reason why certificates cannot be loaded.
+/// Why the TLS certificates couldn't be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// This build has no TLS.
+    /// This binary was built without TLS support.
     #[error(
         "mcomp.cfg names certificates, but this build has no TLS: build it with the feature \
          `tls`, or remove security.tls_ca, tls_cert and tls_key"
     )]
     Absent,
-    /// A file cannot be read.
+    /// A certificate or key file couldn't be read.
     #[error("the {what} {path} cannot be read: {source}", path = path.display())]
     Io {
-        /// `authority`, `certificate` or `key`.
+        /// Which file this is: `authority`, `certificate` or `key`.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: io::Error,
     },
-    /// The content or the permissions of a file are wrong.
+    /// A certificate or key file has invalid contents or unsafe permissions.
     #[error("the {what} {path} {why}", path = path.display())]
     Bad {
-        /// `authority`, `certificate` or `key`.
+        /// Which file this is: `authority`, `certificate` or `key`.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Description of the error, to follow the path.
+        /// What is wrong, phrased so that it can follow the path in the error message.
         why: String,
     },
 }
 
 impl TlsError {
-    /// Whether the cause is an error of the operating system. Otherwise the configuration must be
-    /// corrected.
+    /// Whether this is an IO error, as opposed to a configuration mistake.
     pub fn is_io(&self) -> bool {
         matches!(self, TlsError::Io { .. })
     }
 }
 
-/// Reason to reject a certificate. The text follows the words "the certificate", as in "expired 2
-/// days ago".
+/// Why a certificate was rejected. The message is phrased to follow the words "the certificate", as
+/// in "expired 2 days ago".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateProblem {
     /// The certificate has expired, or is not valid yet.
     #[error("{0}")]
     Time(String),
-    /// The certificate comes from an authority that this side does not accept. The other side may
-    /// accept it.
+    /// The certificate was issued by an authority that we don't trust, although our peers might.
     #[error("{0}")]
     Authority(String),
-    /// The certificate is for another host or purpose, or breaks the rules.
+    /// The certificate was issued for another host or purpose, or is otherwise invalid.
     #[error("{0}")]
     Unfit(String),
 }
 
-/// Whether `error` is a TLS error: the peer broke the protocol, or one side rejected a certificate.
+/// Whether `error` came from the TLS layer, because the peer violated the protocol or one side
+/// rejected the other's certificate.
 pub fn is_tls(error: &io::Error) -> bool {
     objection(error).is_some()
 }

@@ -371,7 +371,7 @@ mod tests {
         stream
     }
 
-    /// Message of the only frame before the end of the stream.
+    /// Reads the only frame that is sent before the connection closes, and returns its message.
     fn reason(stream: &mut Stream) -> String {
         let mut input = ReceiveBuffer::new(512);
         let frame = loop {

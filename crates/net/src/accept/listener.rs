@@ -427,7 +427,7 @@ mod tests {
         assert!(!is_open("127.0.0.1:0"));
     }
 
-    /// RFC 5737 and RFC 3849 reserve the absent addresses for documentation.
+    /// The non-local addresses here are reserved for documentation (RFC 5737 and RFC 3849).
     #[test]
     fn all_addresses_of_this_machine_are_served() {
         if TcpListener::bind("[::1]:0").is_err() {

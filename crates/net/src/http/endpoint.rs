@@ -1,12 +1,18 @@
-//! HTTP endpoint for monitors, of servers and of snapshot processes.
+//! The HTTP endpoint through which monitoring systems such as Prometheus query a server or snapshot
+//! process.
 //!
-//! - One thread serves all connections, and no client can make it wait. If too many are open, the
-//!   address with most of them loses its oldest. So silent clients do not keep others from a
-//!   response.
-//! - The head of a request has a maximum length, and its body is ignored. Both directions have
-//!   deadlines.
-//! - There is no authentication: every client that reaches the endpoint gets a response. There are
-//!   no persistent connections, because a monitor sends a request every few seconds.
+//! - One thread serves all connections with non-blocking IO, so no client can stall it. When too
+//!   many connections are open, we close the oldest one from the address that has the most. Idle
+//!   clients therefore can't lock others out.
+//! - Request heads are limited in length, request bodies are ignored, and both receiving and
+//!   sending have timeouts.
+//! - There is no authentication: anyone who can reach the endpoint gets a response.
+//! - There are no persistent connections, because a monitoring system sends only one request every
+//!   few seconds.
+//!
+//! We build on the `httparse` parser instead of an existing HTTP server, because the servers for
+//! blocking threads can't be stopped, and a configuration reload has to restart the endpoint within
+//! the same process.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -23,14 +29,14 @@ use crate::Listener;
 /// Maximum number of open connections.
 const MAX_CONNECTIONS: usize = 16;
 
-/// Pause after a failed accept, for example when all file descriptors are in use.
+/// How long to back off after `accept` fails, for example because we are out of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Time for which the bytes of a client are discarded after the response. Closing a socket with
-/// unread bytes would discard the response.
+/// How long we keep reading and discarding a client's input after sending the response. Closing a
+/// socket that has unread input resets the connection, which can discard the response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// A running endpoint. Dropping it closes the listener.
+/// A running HTTP endpoint for monitoring. Dropping it closes the listener and stops its thread.
 pub struct MonitorEndpoint {
     shared: Arc<HttpState>,
     thread: Option<JoinHandle<()>>,
@@ -43,9 +49,10 @@ struct HttpState {
 }
 
 impl MonitorEndpoint {
-    /// Starts the thread with `spawn`. `respond` returns the response for a path, and must not
-    /// wait. `timeouts` are the time for a request head to arrive, and for the client to take the
-    /// response.
+    /// Starts serving on a thread that is created with `spawn`.
+    ///
+    /// `respond` maps a request path to its response, and must not block. The first of the
+    /// `timeouts` is for receiving the request's head, and the second for sending the response.
     pub fn start(
         listener: Listener,
         timeouts: [Duration; 2],
@@ -66,7 +73,7 @@ impl MonitorEndpoint {
         })
     }
 
-    /// The sockets of the endpoint.
+    /// Returns the listener that this endpoint accepts connections on.
     pub fn listener(&self) -> &Listener {
         &self.shared.listener
     }
@@ -84,7 +91,7 @@ impl Drop for MonitorEndpoint {
     fn drop(&mut self) {
         self.shared.listener.close();
         if let Some(thread) = self.thread.take() {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed its panic message.
             let _ = thread.join();
         }
     }
@@ -114,8 +121,8 @@ impl HttpState {
         }
     }
 
-    /// Waits for an event or a deadline. Returns whether each connection is ready, and then each
-    /// event of the listener.
+    /// Waits until a socket is ready or the earliest deadline passes. Returns one readiness flag
+    /// per connection, followed by one per poll entry of the listener.
     fn wait(&self, exchanges: &VecDeque<Exchange>) -> Vec<bool> {
         let of_exchanges = exchanges
             .iter()
@@ -123,7 +130,8 @@ impl HttpState {
         let mut events: Vec<_> = of_exchanges.chain(self.listener.events()).collect();
         let deadline = exchanges.iter().map(|exchange| exchange.deadline).min();
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        // One millisecond more, because the kernel may round down.
+        // Add a millisecond, so that we don't wake just before the deadline if the kernel rounds
+        // down.
         let timeout =
             timeout.and_then(|timeout| Timespec::try_from(timeout + Duration::from_millis(1)).ok());
         match poll(&mut events, timeout.as_ref()) {
@@ -131,17 +139,18 @@ impl HttpState {
                 .iter()
                 .map(|event| !event.revents().is_empty())
                 .collect(),
-            // A signal arrived, or the system has no memory for the call.
+            // `poll` was interrupted by a signal or ran out of memory. Report nothing as ready.
             Err(_) => Vec::new(),
         }
     }
 
-    /// Accepts as many connections as may be open. Those with a request get their response at once.
+    /// Accepts a batch of up to [`MAX_CONNECTIONS`] pending connections, and responds immediately
+    /// to those whose request has already arrived.
     fn accept(&self, exchanges: &mut VecDeque<Exchange>) {
         for _ in 0..MAX_CONNECTIONS {
             match self.listener.try_accept_socket().map(TcpStream::from) {
                 Ok(stream) => {
-                    // A peer that has left has no address.
+                    // This fails if the peer has already disconnected.
                     let Ok(peer) = stream.peer_addr() else {
                         continue;
                     };
@@ -156,7 +165,8 @@ impl HttpState {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(_) if self.listener.is_closed() => return,
-                // The process may have no free file descriptor.
+                // We are probably out of file descriptors. Free one by closing a connection, or
+                // back off if there is none to close.
                 Err(_) => {
                     if !make_room(exchanges) {
                         std::thread::sleep(RETRY_DELAY);
@@ -168,7 +178,8 @@ impl HttpState {
     }
 }
 
-/// Closes the oldest connection of the address that has most. Returns false if there is none.
+/// Closes the oldest connection from the address that has the most connections. Returns false if no
+/// connection is open.
 fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
     let count_from_same_peer = |at: &usize| {
         exchanges
@@ -183,7 +194,7 @@ fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
     true
 }
 
-/// A connection with its only request.
+/// An HTTP connection, which handles a single request and response.
 #[derive(Debug)]
 struct Exchange {
     stream: TcpStream,
@@ -194,11 +205,12 @@ struct Exchange {
 
 #[derive(Debug)]
 enum ExchangeStep {
-    /// Receives the request head, of which these bytes have arrived.
+    /// Receiving the request's head. Contains the bytes that have arrived so far.
     Receive(Vec<u8>),
-    /// Sends the response from this position on.
+    /// Sending the response. Contains its bytes and how many of them have been sent.
     Send(Vec<u8>, usize),
-    /// Discards a body or further requests.
+    /// The response has been sent. We discard any request body or further requests until the
+    /// connection closes.
     Linger,
 }
 
@@ -220,11 +232,13 @@ impl Exchange {
         }
     }
 
-    /// Does what is possible without waiting. Returns false at the end of the connection.
+    /// Makes as much progress as possible without blocking. Returns false if the connection is
+    /// finished and should be closed.
     fn advance(&mut self, state: &HttpState) -> bool {
         loop {
             match self.advance_once(state) {
-                // A client that sends without end must not keep the thread.
+                // Discard only one chunk per call, so that a client that never stops sending can't
+                // monopolize the thread.
                 Ok(true) if matches!(self.step, ExchangeStep::Linger) => return true,
                 Ok(true) => {}
                 Ok(false) => return false,
@@ -265,17 +279,17 @@ impl Exchange {
     }
 }
 
-/// The parts of a request head that matter here.
+/// The parts of an HTTP request that the monitoring endpoint cares about.
 #[derive(Debug, PartialEq, Eq)]
 struct HttpRequest<'a> {
-    /// Path without the query.
+    /// The request path, without the query string.
     path: &'a str,
-    /// Whether the response is without its body.
+    /// Whether this is a HEAD request, whose response omits the body.
     head_only: bool,
 }
 
-/// Parses a request head, or returns none while it is incomplete. The error is the response to a
-/// bad request.
+/// Parses a request's head, or returns `None` if it is still incomplete. For an invalid request,
+/// the error is the response to send.
 fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, HttpResponse> {
     let head = HttpHead::parse(bytes).map_err(|error| match error {
         HttpHeadError::Malformed => HttpResponse::text(400, "this is not an HTTP/1 request"),

@@ -1,5 +1,5 @@
-//! The text format 0.0.4 of Prometheus. Every monitor reads it, and `promtool check metrics` reads
-//! no other.
+//! Writes metrics in the Prometheus text format, version 0.0.4. We use this format because all
+//! monitoring systems understand it, and it is the only one that `promtool check metrics` accepts.
 
 use std::fmt::Display;
 
@@ -7,11 +7,11 @@ use mcomp_wire::printable;
 
 use super::HttpResponse;
 
-/// A response to `/metrics` that is being written. Each name gets the prefix `mcomp_`.
+/// Builds the response to a `/metrics` request. Every metric name is prefixed with `mcomp_`.
 #[derive(Debug, Default)]
 pub struct MetricsPage(String);
 
-/// A metric whose samples are being written.
+/// Writes the samples of one metric to a [`MetricsPage`].
 #[derive(Debug)]
 pub struct Metric<'a> {
     text: &'a mut String,
@@ -19,17 +19,17 @@ pub struct Metric<'a> {
 }
 
 impl MetricsPage {
-    /// Begins a gauge.
+    /// Starts a gauge metric.
     pub fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
         self.begin(name, "gauge", help)
     }
 
-    /// Begins a counter. Its name ends with `_total`.
+    /// Starts a counter metric. By Prometheus convention, `name` must end in `_total`.
     pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
         self.begin(name, "counter", help)
     }
 
-    /// Begins a histogram.
+    /// Starts a histogram metric.
     pub fn histogram<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
         self.begin(name, "histogram", help)
     }
@@ -44,24 +44,26 @@ impl MetricsPage {
 }
 
 impl Metric<'_> {
-    /// Writes the only sample.
+    /// Writes the metric as a single sample without labels.
     pub fn value(mut self, value: impl Display) {
         self.sample("", &[], value);
     }
 
-    /// Writes a sample for each value of one label.
+    /// Writes one sample for each value of the label `label`.
     pub fn by<'l>(mut self, label: &str, samples: impl IntoIterator<Item = (&'l str, u64)>) {
         for (word, value) in samples {
             self.sample("", &[(label, word)], value);
         }
     }
 
-    /// Writes the only sample, whose information is in its labels.
+    /// Writes a Prometheus info metric: a single sample with value 1, whose labels carry the
+    /// information.
     pub fn info(mut self, labels: &[(&str, &str)]) {
         self.sample("", labels, 1);
     }
 
-    /// Writes one histogram. A bucket has an upper bound, and a count that excludes lower buckets.
+    /// Writes one histogram. Each of `buckets` is an upper bound and the count for that bucket
+    /// alone, which we convert to the cumulative counts that Prometheus expects.
     pub fn buckets(&mut self, labels: &[(&str, &str)], buckets: &[(f64, u64)], sum: f64) {
         let mut total = 0;
         for (bound, count) in buckets {

@@ -1,17 +1,17 @@
-//! HTTP/1.1 responses and their bytes, for the gateway and for the endpoint that serves monitors.
+//! Builds and serializes HTTP/1.1 responses, for the gateway and the monitoring endpoint.
 
-/// Status, header fields and body of a response.
+/// An HTTP response: its status code, header fields and body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     /// Status code, such as 200.
     pub status: u16,
-    /// Bytes after the head.
+    /// The response body.
     pub body: Vec<u8>,
     fields: Vec<(&'static str, String)>,
 }
 
 impl HttpResponse {
-    /// A response with a body.
+    /// Creates a response with a body of the given content type.
     pub fn new(status: u16, content_type: &str, body: Vec<u8>) -> HttpResponse {
         HttpResponse {
             status,
@@ -20,7 +20,7 @@ impl HttpResponse {
         }
     }
 
-    /// A response without a body.
+    /// Creates a response without a body.
     pub fn empty(status: u16) -> HttpResponse {
         HttpResponse {
             status,
@@ -29,7 +29,7 @@ impl HttpResponse {
         }
     }
 
-    /// A response with a line of plain text.
+    /// Creates a response whose body is one line of plain text.
     pub fn text(status: u16, message: &str) -> HttpResponse {
         HttpResponse::new(
             status,
@@ -44,8 +44,8 @@ impl HttpResponse {
         self
     }
 
-    /// The bytes to send. `head_only` leaves out the body, as HEAD requires. Without `keep_alive`,
-    /// the response announces the end of the connection.
+    /// Serializes the response. `head_only` omits the body, as required for HEAD requests. Unless
+    /// `keep_alive` is set, the response includes `connection: close`.
     pub fn bytes(&self, head_only: bool, keep_alive: bool) -> Vec<u8> {
         let mut head = format!(
             "HTTP/1.1 {} {}\r\n",
@@ -55,14 +55,15 @@ impl HttpResponse {
         for (name, value) in &self.fields {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
-        // RFC 9110 gives these two neither a body nor a length.
+        // 204 and 304 responses have no body (RFC 9110), so they don't get a `content-length`.
         if !matches!(self.status, 204 | 304) {
             head.push_str(&format!("content-length: {}\r\n", self.body.len()));
         }
         if !keep_alive {
             head.push_str("connection: close\r\n");
         }
-        // Caches would return stale memory, and browsers must not guess the type of the bytes.
+        // Forbid caching, which would serve stale memory contents, and stop browsers from guessing
+        // the content type.
         head.push_str("cache-control: no-store\r\nx-content-type-options: nosniff\r\n\r\n");
         let mut bytes = head.into_bytes();
         if !head_only {
@@ -72,7 +73,7 @@ impl HttpResponse {
     }
 }
 
-/// The reason phrase of a status (RFC 9110).
+/// Returns the standard reason phrase for an HTTP status code (RFC 9110).
 pub fn reason_phrase(status: u16) -> &'static str {
     match status {
         200 => "OK",

@@ -1,5 +1,5 @@
-//! Connecting to TCP and Unix sockets, with a timeout for everything, also for the lookup of a
-//! name.
+//! Connects TCP and Unix sockets. Every step has a deadline and can be cancelled, including the DNS
+//! lookup.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -16,14 +16,14 @@ use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use crate::Cancellation;
 use crate::cancel::is_timeout;
 
-/// Longest time before the next address of a name is tried too, as in RFC 8305. So an address
-/// without a route costs little.
+/// The longest that we wait for one address before also trying the host's next one, as in Happy
+/// Eyeballs (RFC 8305). An unreachable address therefore causes only a short delay.
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
-/// Finds the addresses of `host:port`.
+/// Resolves `host:port` to socket addresses.
 ///
-/// The name service of the system has timeouts of its own, which can be longer. So a thread asks
-/// it, and is abandoned at the deadline.
+/// The system resolver has its own timeouts, which can exceed our deadline. We therefore run the
+/// lookup on a separate thread, and abandon that thread if the deadline passes.
 pub fn resolve(
     address: &str,
     deadline: Instant,
@@ -35,7 +35,7 @@ pub fn resolve(
     let (send, receive) = channel();
     let name = address.to_owned();
     thread::spawn(c"mcomp-resolve", move || {
-        // An error means that the caller has given up.
+        // Sending fails only if the caller has timed out or been cancelled.
         let _ = send.send(name.to_socket_addrs().map(Vec::from_iter));
     })?;
     let found = cancellation.wait(deadline, |time| match receive.recv_timeout(time) {
@@ -48,8 +48,8 @@ pub fn resolve(
     })
 }
 
-/// Connects to one of the addresses of a name. All are tried, each a little after the one before
-/// it.
+/// Connects to one of a host's addresses. We start staggered, concurrent attempts and return the
+/// first socket that connects.
 pub(crate) fn tcp(
     addresses: Vec<SocketAddr>,
     deadline: Instant,
@@ -67,7 +67,8 @@ pub(crate) fn tcp(
                 None if pending.is_empty() => return Err(last),
                 None => {}
             }
-            // Each remaining address gets its turn before the deadline.
+            // Shorten the delay if necessary, so that every remaining address is tried before the
+            // deadline.
             let share =
                 deadline.saturating_duration_since(Instant::now()) / (addresses.len() as u32 + 1);
             next_at = Instant::now() + NEXT_ADDRESS.min(share);
@@ -90,7 +91,8 @@ pub(crate) fn tcp(
     }
 }
 
-/// Begins to connect. The socket is writable when the result is known.
+/// Starts a non-blocking connect. The socket becomes writable when the attempt has succeeded or
+/// failed.
 fn begin(address: &SocketAddr) -> io::Result<Descriptor<TcpStream>> {
     let socket = open::<TcpStream>(Domain::for_address(*address))?;
     socket.set_nonblocking(true)?;
@@ -100,7 +102,7 @@ fn begin(address: &SocketAddr) -> io::Result<Descriptor<TcpStream>> {
     }
 }
 
-/// Index of a socket whose result is known. Waits for it at most for `time`.
+/// Waits up to `time` for one of the connection attempts to succeed or fail, and returns its index.
 fn first_ready(sockets: &[Descriptor<TcpStream>], time: Duration) -> Option<usize> {
     let mut events: Vec<_> = sockets
         .iter()
@@ -110,18 +112,19 @@ fn first_ready(sockets: &[Descriptor<TcpStream>], time: Duration) -> Option<usiz
         tv_sec: time.as_secs().cast_signed(),
         tv_nsec: time.subsec_nanos().into(),
     };
-    // After an error, such as an interruption, the caller tries again.
+    // On an error such as `EINTR`, we return `None` and the caller polls again.
     poll(&mut events, Some(&time)).ok()?;
     events.iter().position(|event| !event.revents().is_empty())
 }
 
+/// Checks the result of a non-blocking connect, and switches the socket back to blocking mode.
 fn finish(socket: Descriptor<TcpStream>) -> io::Result<Descriptor<TcpStream>> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
     socket.set_nonblocking(false)?;
-    // On loopback, a socket without a listener can connect to itself: the kernel may choose the
-    // destination port as its local one.
+    // Detect a TCP self-connection. If nothing is listening on a loopback port, the kernel can pick
+    // that same port as our source port, and the socket then connects to itself.
     if socket.local_addr()? == socket.peer_addr()? {
         return Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,
@@ -132,7 +135,7 @@ fn finish(socket: Descriptor<TcpStream>) -> io::Result<Descriptor<TcpStream>> {
     Ok(socket)
 }
 
-/// Connects to a name in the abstract namespace.
+/// Connects to the Unix socket `name` in the abstract namespace.
 pub(crate) fn unix(
     name: &str,
     deadline: Instant,
@@ -140,8 +143,9 @@ pub(crate) fn unix(
 ) -> io::Result<Descriptor<UnixStream>> {
     let socket = open::<UnixStream>(Domain::UNIX)?;
     let address = SockAddr::unix(format!("\0{name}"))?;
-    // `connect` waits for space in the listener's queue, which a frozen process never makes. The
-    // write timeout limits this wait: see unix(7), and SO_SNDTIMEO in socket(7).
+    // `connect` blocks while the listener's accept queue is full, which could be forever if that
+    // process is frozen. The socket's write timeout bounds this wait: see unix(7), and
+    // `SO_SNDTIMEO` in socket(7).
     let connected = cancellation.wait(deadline, |time| {
         let limited = socket.set_write_timeout(Some(time.max(Duration::from_millis(1))));
         match limited.and_then(|()| SockRef::from(&socket).connect(&address)) {

@@ -1,17 +1,19 @@
-//! Checks of addresses: those of this machine, and loopback.
+//! Determines whether an address is local or loopback, and derives the name of a server's Unix
+//! socket.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-/// Whether `address` belongs to this machine. The kernel binds a socket only to such addresses. The
-/// port does not matter, but a link-local address needs its scope.
+/// Whether `address` belongs to this machine, which we test by binding a socket to it. The port is
+/// ignored, but a link-local address needs its scope ID.
 ///
-/// With `net.ipv4.ip_nonlocal_bind`, every address of a machine counts. Servers then need `--id`,
-/// and clients try a Unix socket before TCP.
+/// If `net.ipv4.ip_nonlocal_bind` is set, every unicast address appears to be local. Servers then
+/// can't tell which configured address is theirs and need `--id`, and clients try a Unix socket
+/// before falling back to TCP.
 pub fn is_local(mut address: SocketAddr) -> bool {
     address.set_port(0);
     match address.ip().to_canonical() {
         ip if ip.is_loopback() => true,
-        // The kernel binds a socket to these too, but they name no machine.
+        // Binding to these addresses would succeed, but they don't identify a machine.
         ip if ip.is_unspecified() || ip.is_multicast() => false,
         IpAddr::V4(ip) => !ip.is_broadcast() && UdpSocket::bind((ip, 0)).is_ok(),
         IpAddr::V6(_) => UdpSocket::bind(address).is_ok(),
@@ -25,18 +27,19 @@ pub fn is_loopback(address: &str) -> bool {
         .is_ok_and(|mut addresses| addresses.all(|address| address.ip().is_loopback()))
 }
 
-/// Whether a socket that listens on `host:port` can be reached from other machines. False if the
-/// address does not resolve, because no socket can listen on it.
+/// Whether a socket listening on `host:port` would be reachable from other machines. Returns false
+/// if the address doesn't resolve, since nothing can listen on it then.
 pub fn is_open_to_others(address: &str) -> bool {
     address
         .to_socket_addrs()
         .is_ok_and(|mut addresses| addresses.any(|address| !address.ip().is_loopback()))
 }
 
-/// Name of the Unix socket of server `id`, in the abstract namespace. It contains the address, so
-/// two clusters of the same name in one network namespace have different sockets.
+/// Returns the name of server `id`'s Unix socket in the abstract namespace. The name includes the
+/// server's TCP address, so that two clusters with the same name can share a network namespace.
 pub fn unix_name(cluster: &str, id: u32, address: &str) -> String {
-    /// Space in `sockaddr_un` after the NUL with which an abstract name begins.
+    /// Maximum length of an abstract socket name: the 108 bytes of `sun_path`, minus the leading
+    /// NUL.
     const MAX: usize = 107;
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let mut name = format!("mcomp.{cluster}.{id}.{port}.{host}");

@@ -1,12 +1,12 @@
-//! Reads and writes of a socket that are independent of the program's signals.
+//! Socket reads and writes that work regardless of how the application handles signals.
 //!
-//! A closed socket is an error and no SIGPIPE, which would end a program in C. A timeout of the
-//! socket also expires under the signals of a timer or a profiler, although each repeated system
-//! call begins its timeout anew.
+//! Writing to a closed socket returns an error instead of raising `SIGPIPE`, which would kill a C
+//! program. Socket timeouts also still expire when a timer or profiler keeps sending signals, even
+//! though retrying an interrupted system call would normally restart its timeout.
 //!
-//! The system calls bypass the standard library. It calls the C library, which checks for thread
-//! cancellation before and after each of them. That takes longer than everything else on the way
-//! into the kernel.
+//! We make the system calls directly, bypassing the standard library and libc. The libc wrappers
+//! check for pthread cancellation before and after each call, which costs more than the rest of the
+//! path into the kernel.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -17,10 +17,11 @@ use rustix::io::{Errno, readv, retry_on_intr};
 use rustix::net::sockopt::{Timeout, socket_timeout};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, send, sendmsg};
 
-/// Maximum number of parts in one system call: `IOV_MAX` of limits.h.
+/// Maximum number of buffers in one vectored system call (`IOV_MAX` in `limits.h`).
 pub(crate) const MAX_PARTS: usize = 1024;
 
-/// A socket that raises no signal. The caller repeats a call after `Interrupted`.
+/// Wraps a socket so that writes never raise `SIGPIPE` and signals can't postpone timeouts forever.
+/// Callers should retry an operation that fails with `Interrupted`.
 pub(crate) struct NoSignal<S>(pub(crate) S);
 
 impl<S: AsFd> Read for NoSignal<S> {
@@ -60,9 +61,12 @@ impl<S: AsFd> Write for NoSignal<S> {
     }
 }
 
-/// Error of a system call that receives. After a signal, this first waits for bytes, at most for
-/// the timeout of the socket. Then the error is `Interrupted` if there are some, and `WouldBlock`
-/// otherwise.
+/// Converts the error from a receive system call, making sure that signals can't postpone the
+/// socket's timeout forever.
+///
+/// Retrying after `EINTR` would restart the timeout. So we first poll for up to one socket timeout,
+/// ignoring further signals. We then return `Interrupted` if the caller should retry because data
+/// has arrived, or `WouldBlock` if the wait timed out.
 #[cold]
 pub fn receive_error(socket: impl AsFd, errno: Errno) -> io::Error {
     if errno != Errno::INTR {
@@ -71,7 +75,7 @@ pub fn receive_error(socket: impl AsFd, errno: Errno) -> io::Error {
     finish_wait(socket.as_fd(), Timeout::Recv, PollFlags::IN).into()
 }
 
-/// Like [`receive_error`], for a system call that sends.
+/// Like [`receive_error`], but for a send system call.
 #[cold]
 fn send_error(socket: impl AsFd, errno: Errno) -> io::Error {
     if errno != Errno::INTR {
@@ -80,6 +84,8 @@ fn send_error(socket: impl AsFd, errno: Errno) -> io::Error {
     finish_wait(socket.as_fd(), Timeout::Send, PollFlags::OUT).into()
 }
 
+/// Polls an interrupted socket for `event` until the socket's timeout expires, ignoring signals.
+/// Returns `EAGAIN` on timeout, or `EINTR` if the system call should be retried.
 fn finish_wait(socket: BorrowedFd<'_>, timeout: Timeout, event: PollFlags) -> Errno {
     let Ok(Some(timeout)) = socket_timeout(socket, timeout) else {
         return Errno::INTR;

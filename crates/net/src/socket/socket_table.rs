@@ -1,9 +1,9 @@
-//! The kernel's table of TCP sockets, which names their users.
+//! Looks up TCP sockets in the kernel's socket table, to find out which user owns them.
 //!
-//! A TCP connection tells nothing about the process at its other end. If that process is on this
-//! machine, its socket is in the same table. sock_diag(7) finds one socket in microseconds.
-//! Sandboxes may forbid that, so the table in /proc is the fallback. Reading it takes several
-//! milliseconds, even if it is empty.
+//! Unlike a Unix socket, a TCP connection doesn't reveal the process at its other end. If that
+//! process is on this machine, though, its socket is listed in the kernel's table. sock_diag(7)
+//! finds a socket there in microseconds. Sandboxes may forbid it, so we fall back to
+//! `/proc/net/tcp`, which takes several milliseconds to read even when it is empty.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -13,27 +13,27 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
-/// State of a listening socket in the table: `TCP_LISTEN` of the kernel.
+/// The kernel's `TCP_LISTEN` socket state.
 const LISTEN: u8 = 10;
 
-/// One socket of this network namespace.
+/// A TCP socket in this network namespace, as listed in the kernel's socket table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketEntry {
-    /// Address of the socket.
+    /// The address that the socket is bound to.
     pub local: SocketAddr,
     remote: SocketAddr,
-    /// Whether it listens.
+    /// Whether this is a listening socket.
     pub is_listening: bool,
-    /// Effective user of the process that created the socket. `None` for a connection that no
-    /// process has.
+    /// The effective user ID of the process that created the socket. `None` if no process owns the
+    /// connection, because it has been closed or not accepted yet.
     user: Option<u32>,
-    /// Number of the socket in the links of /proc/PID/fd. It is 0 for a connection that no process
-    /// has.
+    /// The socket's inode number, as shown by the symlinks in `/proc/PID/fd`. It is 0 if no process
+    /// owns the connection.
     pub inode: u64,
 }
 
 impl SocketEntry {
-    /// Whether the socket is bound to `address`, or to all addresses of its port.
+    /// Whether the socket is bound to `address`, or to the wildcard address with the same port.
     pub fn is_bound_to(&self, address: SocketAddr) -> bool {
         let ip = self.local.ip();
         self.local.port() == address.port()
@@ -41,15 +41,16 @@ impl SocketEntry {
     }
 }
 
-/// All TCP sockets of this network namespace.
+/// Lists all TCP sockets in this network namespace.
 pub fn tcp_sockets() -> io::Result<impl Iterator<Item = SocketEntry>> {
     Ok(tables()?.flat_map(entries))
 }
 
-/// User of the process that has the other end of the connection between `local` and `peer`.
+/// Returns the user ID of the local process at the other end of the TCP connection between `local`
+/// and `peer`.
 ///
-/// `None` if there is no such process on this machine: it has closed its end, or has not accepted
-/// the connection yet.
+/// Returns `None` if no process on this machine owns that end, for example because it has been
+/// closed or not accepted yet.
 pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     let local = canonical(local);
     let peer = canonical(peer);
@@ -61,32 +62,33 @@ pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Optio
     Ok(tcp_sockets()?.find(is_peer).and_then(|entry| entry.user))
 }
 
-/// Like [`peer_user`], without the slow fallback.
+/// Like [`peer_user`], but without the slow fallback to `/proc`.
 pub(crate) fn quick_peer_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
     look_up(canonical(peer), canonical(local))
         .filter(|entry| !entry.is_listening)?
         .user
 }
 
-/// User of the process that listens on `address`. `None` if no process of this machine does.
+/// Returns the user ID of the local process that listens on `address`, or `None` if there is no
+/// such process.
 pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
     let address = canonical(address);
-    // No connection has port 0, so the kernel finds the listener.
+    // No established connection has remote port 0, so this lookup can only match the listener.
     if let Some(entry) = look_up(address, SocketAddr::new(address.ip(), 0)) {
         return Ok(entry.user);
     }
-    // Listening sockets come first, so this does not read the long rest of the table.
+    // Listening sockets come first in `/proc/net/tcp`, so we can skip the long rest of the table.
     let listeners =
         tables()?.flat_map(|table| entries(table).take_while(|entry| entry.is_listening));
     let bound = listeners.filter(|entry| entry.is_bound_to(address));
-    // A socket with the exact address gets the connection, before one for all addresses.
+    // Like the kernel, prefer a socket that is bound to the exact address over a wildcard one.
     Ok(bound
         .min_by_key(|entry| entry.local.ip().is_unspecified())
         .and_then(|entry| entry.user))
 }
 
-/// Asks the kernel for the socket that receives packets from `remote` to `local`. `None` if there
-/// is none, or no reply.
+/// Uses sock_diag(7) to find the socket that would receive packets sent from `remote` to `local`.
+/// Returns `None` if there is no such socket, or if the query fails.
 #[expect(
     clippy::host_endian_bytes,
     reason = "netlink uses the byte order of the processor"
@@ -107,15 +109,15 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
         IpAddr::V6(ip) => ip.octets(),
     };
     let request = [
-        // nlmsghdr, without a sequence number and a port
+        // `struct nlmsghdr`, with the sequence number and port ID set to zero.
         &REQUEST_BYTES.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
         &NLM_F_REQUEST.to_ne_bytes(),
         &[0; 8],
-        // inet_diag_req_v2, for all states
+        // `struct inet_diag_req_v2`, matching sockets in any state.
         &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
         &[0xff; 4],
-        // inet_diag_sockid, for any cookie
+        // `struct inet_diag_sockid`, matching any socket cookie.
         &local.port().to_be_bytes(),
         &remote.port().to_be_bytes(),
         &ip(local),
@@ -131,7 +133,8 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
     )
     .ok()?;
     send(&kernel, &request.concat(), SendFlags::empty()).ok()?;
-    // nlmsghdr and inet_diag_msg. The kernel has replied during the call above.
+    // The reply is a `struct nlmsghdr` followed by a `struct inet_diag_msg`. The kernel has already
+    // queued it during the `send`, so we don't have to wait.
     let mut reply = [0; 88];
     let (len, _) = recv(&kernel, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
     if len < reply.len() || reply[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
@@ -150,7 +153,8 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
     })
 }
 
-/// The tables for IPv4 and IPv6. The kernel may have no IPv6.
+/// Opens the IPv4 and IPv6 socket tables in `/proc`. The second is missing if the kernel doesn't
+/// support IPv6.
 fn tables() -> io::Result<impl Iterator<Item = File>> {
     Ok([File::open("/proc/net/tcp")?]
         .into_iter()
@@ -164,8 +168,11 @@ fn entries(table: File) -> impl Iterator<Item = SocketEntry> {
         .filter_map(|line| parse(&line))
 }
 
-/// Reads a line such as `0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000
-/// 1000 0 4711 …`.
+/// Parses a line of `/proc/net/tcp`, such as:
+///
+/// ```text
+/// 0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 4711 …
+/// ```
 fn parse(line: &str) -> Option<SocketEntry> {
     let mut fields = line.split_whitespace().skip(1);
     let local = address(fields.next()?)?;
@@ -182,7 +189,8 @@ fn parse(line: &str) -> Option<SocketEntry> {
     })
 }
 
-/// Reads an address of the table: words of the processor's byte order, and the port.
+/// Parses an `ip:port` field of `/proc/net/tcp`. Both parts are hexadecimal, and the IP address is
+/// printed as 32-bit words in host byte order, which we assume is little-endian.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at: usize| {
@@ -210,8 +218,8 @@ fn address(text: &str) -> Option<SocketAddr> {
     )))
 }
 
-/// IPv4 addresses in the form of IPv6 become plain ones, and the scope of link-local addresses is
-/// left out.
+/// Normalizes an address for comparison, by converting IPv4-mapped IPv6 addresses to IPv4 and
+/// dropping the scope ID of link-local addresses.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -1,8 +1,9 @@
-//! The kernel's table of Unix stream sockets that listen in the abstract namespace.
+//! Lists the Unix stream sockets that are listening in the abstract namespace.
 //!
-//! sock_diag(7) lists them with their users. Sandboxes may forbid that, so the table in /proc is
-//! the fallback. It has no users, and a name with a line break can forge a line in it. So only a
-//! connection proves the user of a listener.
+//! sock_diag(7) reports these sockets together with their owners. Sandboxes may forbid it, so we
+//! fall back to the table in `/proc`. That table doesn't show owners, and a socket name containing
+//! a newline can forge an entry in it. The only reliable way to learn a listener's user is
+//! therefore to connect to it.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -11,22 +12,22 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
-/// Length of `nlmsghdr`, and also of `unix_diag_msg`.
+/// The size of `struct nlmsghdr`, which is also the size of `struct unix_diag_msg`.
 const HEADER_BYTES: usize = 16;
-/// The most that the kernel sends at once.
+/// The largest netlink reply that the kernel sends in one datagram.
 const REPLY_BYTES: usize = 32 << 10;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
-/// A listening socket of this network namespace.
+/// A Unix socket that is listening in this network namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnixEntry {
-    /// Name without the NUL with which it begins.
+    /// The socket's abstract name, without the leading NUL.
     pub(crate) name: String,
-    /// User that has created the socket, if the kernel reports it.
+    /// The ID of the user who created the socket, if the kernel reports it.
     pub(crate) user: Option<u32>,
 }
 
-/// The listeners whose names satisfy `is_wanted`.
+/// Lists the listening abstract Unix sockets whose names satisfy `is_wanted`.
 pub(crate) fn unix_listeners(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     ask_kernel(&is_wanted).or_else(|_| read_proc(&is_wanted))
 }
@@ -42,12 +43,13 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     const LISTENING: u32 = 1 << 10;
     const SHOW_NAME_AND_USER: u32 = 0x41;
     let request = [
-        // nlmsghdr, without a sequence number and a port
+        // `struct nlmsghdr`, with the sequence number and port ID set to zero.
         &REQUEST_BYTES.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
         &NLM_F_REQUEST_DUMP.to_ne_bytes(),
         &[0; 8],
-        // unix_diag_req, without an inode and a cookie
+        // `struct unix_diag_req`, with the inode and cookie set to zero because we list all
+        // listeners.
         &[AddressFamily::UNIX.as_raw() as u8, 0, 0, 0],
         &LISTENING.to_ne_bytes(),
         &[0; 4],
@@ -64,7 +66,8 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     let mut reply = vec![0; REPLY_BYTES];
     let mut found = Vec::new();
     loop {
-        // The kernel has prepared this part during the call before.
+        // We don't have to wait, because the kernel queued this part of the reply during our
+        // previous `send` or `recv`.
         let (len, _) = recv(&kernel, &mut reply[..], RecvFlags::DONTWAIT)?;
         let mut rest = &reply[..len];
         while let Some((kind, body)) = take_message(&mut rest) {
@@ -79,7 +82,7 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     }
 }
 
-/// Removes the first netlink message from `bytes`, and returns its kind and body.
+/// Splits the first netlink message off `bytes`, and returns its type and payload.
 #[expect(
     clippy::host_endian_bytes,
     reason = "netlink uses the byte order of the processor"
@@ -92,8 +95,8 @@ fn take_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     Some((kind, body))
 }
 
-/// Reads a `unix_diag_msg` and its attributes. `None` for a socket of another type, or without an
-/// abstract name.
+/// Parses a `struct unix_diag_msg` and its attributes. Returns `None` unless it describes a stream
+/// socket with an abstract name.
 #[expect(
     clippy::host_endian_bytes,
     reason = "netlink uses the byte order of the processor"
@@ -133,7 +136,12 @@ fn read_proc(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     Ok(found)
 }
 
-/// Reads a line such as `0000000000000000: 00000002 00000000 00010000 0001 01 4711 @name`.
+/// Parses a line of `/proc/net/unix`, and returns `None` unless it describes a listening stream
+/// socket with an abstract name, such as:
+///
+/// ```text
+/// 0000000000000000: 00000002 00000000 00010000 0001 01 4711 @name
+/// ```
 fn parse_line(line: &[u8]) -> Option<UnixEntry> {
     let (numbers, name) = str::from_utf8(line).ok()?.split_once(" @")?;
     let is_stream_listener = numbers.contains(" 00010000 0001 ");
@@ -163,7 +171,7 @@ mod tests {
         let _datagrams = UnixDatagram::bind_addr(&address(b"two")).unwrap();
         let is_wanted = |name: &str| name.starts_with(&prefix);
         let name = format!("{prefix}one");
-        // The table is no snapshot, and other tests open sockets meanwhile.
+        // Reading the table isn't atomic, and other tests open sockets concurrently.
         let lists = |entry: UnixEntry, list: &dyn Fn() -> io::Result<Vec<UnixEntry>>| {
             (0..10).any(|_| list().unwrap() == [entry.clone()])
         };

@@ -1,4 +1,4 @@
-//! Explanations of TLS errors, with what to do.
+//! Translates rustls errors into messages that tell an operator what is wrong and how to fix it.
 
 use std::io;
 
@@ -8,8 +8,9 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use super::CertificateProblem;
 
-/// Explains `error` if it comes from TLS. The status is [`Status::Denied`] if one side rejects the
-/// other's certificate, and [`Status::Malformed`] if the bytes are invalid.
+/// Returns a status code and an explanation for a TLS error, or `None` for any other error. The
+/// status is [`Status::Denied`] if one side rejected the other's certificate, and
+/// [`Status::Malformed`] for a protocol error.
 pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
@@ -32,7 +33,8 @@ pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
     })
 }
 
-/// The reason, if `error` says that this side has rejected the certificate of its peer.
+/// If `error` means that we rejected the peer's certificate, returns what is wrong with that
+/// certificate.
 pub(crate) fn problem_of_peer(error: &io::Error) -> Option<CertificateProblem> {
     match error.get_ref()?.downcast_ref::<Error>()? {
         Error::InvalidCertificate(reason) => Some(explain(reason)),
@@ -40,12 +42,12 @@ pub(crate) fn problem_of_peer(error: &io::Error) -> Option<CertificateProblem> {
     }
 }
 
-/// Explains why a certificate is rejected.
+/// Explains why rustls rejected a certificate, and how to fix it.
 pub(super) fn explain(reason: &CertificateError) -> CertificateProblem {
     use CertificateError as Reason;
     match reason {
-        // Two authorities may have the same name, so a wrong signature also means an unknown
-        // authority.
+        // Two authorities can have the same name. A certificate from the wrong one then fails with
+        // a bad signature instead of an unknown issuer.
         Reason::UnknownIssuer | Reason::BadSignature => CertificateProblem::Authority(
             "does not come from an authority in security.tls_ca: use one that does, or add its \
              authority"
@@ -81,7 +83,8 @@ pub(super) fn explain(reason: &CertificateError) -> CertificateProblem {
     }
 }
 
-/// Names in a certificate, without what rustls writes around them, as in `DnsName("a.example")`.
+/// Formats a certificate's host names as a comma-separated list. rustls reports each name like
+/// `DnsName("a.example")`, so we strip the wrapper.
 fn names(presented: &[String]) -> String {
     let name = |text: &String| {
         let inner = text
@@ -92,7 +95,7 @@ fn names(presented: &[String]) -> String {
     presented.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Time span in its largest suitable unit.
+/// Formats the time between `from` and `to` in a readable unit, such as "3 hours".
 fn span(from: UnixTime, to: UnixTime) -> String {
     let (count, unit) = match to.as_secs().saturating_sub(from.as_secs()) {
         seconds @ 0..120 => (seconds, "seconds"),

@@ -1,9 +1,9 @@
-//! A TCP connection with TLS, which blocks like the others.
+//! A blocking TLS connection on top of a TCP socket.
 //!
-//! - A timeout covers the whole handshake or the whole read, even if the peer sends its records
-//!   slowly. On servers, the watchdog keeps the time, and shuts the socket down.
-//! - The stream ends with or without a `close_notify` of the peer. Frames have lengths, so the
-//!   caller detects a truncated one.
+//! - A timeout covers an entire handshake or read, so a peer can't extend it by trickling bytes. On
+//!   the server side, the watchdog enforces the timeouts by shutting the socket down.
+//! - We treat a closed socket as end-of-file even if the peer sent no `close_notify`. This is safe
+//!   because frames are length-prefixed, so the caller detects truncation.
 //! - After an error, the connection must be closed.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -30,32 +30,33 @@ use crate::{CallError, Cancellation};
 pub struct TlsStream {
     socket: Arc<Descriptor<TcpStream>>,
     session: Connection,
-    /// Decrypted bytes in the session that have not been read.
+    /// Number of decrypted bytes that are waiting to be read from the TLS session.
     waiting: usize,
-    /// Bytes of the socket that the session has not taken yet.
+    /// Encrypted bytes that we have read from the socket but not yet passed to the TLS session.
     received: Received,
 }
 
-/// Buffer for up to [`MAX_BYTES`] from the socket. The session alone would receive 4 KiB at a time,
-/// which is a quarter of a record.
+/// Buffers up to [`MAX_BYTES`] of encrypted input to save system calls. On its own, rustls would
+/// read only 4 KiB at a time, which is a quarter of a full TLS record.
 #[derive(Debug, Default)]
 struct Received {
     buffer: Vec<u8>,
     unread: Range<usize>,
 }
 
-/// Size for one small request or reply.
+/// The initial size of the input buffer, which is enough for one small request or reply.
 const FIRST_BYTES: usize = 4 << 10;
 
-/// Size for two records of maximum length.
+/// The maximum size of the input buffer, which is enough for two full TLS records.
 const MAX_BYTES: usize = 33 << 10;
 
 impl Received {
-    /// Receives once if there are no unread bytes. Returns the unread bytes, which are empty at the
-    /// end of the stream.
+    /// Returns the unread bytes, first reading from the socket if there are none. An empty result
+    /// means end-of-file.
     fn fill(&mut self, socket: &Descriptor<TcpStream>) -> io::Result<&[u8]> {
         while self.unread.is_empty() {
-            // If the last receive filled the buffer, it may have been too small.
+            // If the previous read filled the whole buffer, more data was probably waiting, so grow
+            // the buffer.
             let is_small = self.unread.end == self.buffer.len();
             let len = if is_small && !self.buffer.is_empty() {
                 MAX_BYTES
@@ -77,8 +78,8 @@ impl Received {
 }
 
 impl Tls {
-    /// Performs the client's handshake within `timeout`. The server's certificate must be for the
-    /// host of `address`.
+    /// Performs the client side of the TLS handshake within `timeout`. The server's certificate
+    /// must match the host in `address`.
     pub(crate) fn connect(
         &self,
         socket: Arc<Descriptor<TcpStream>>,
@@ -101,6 +102,7 @@ impl Tls {
             received: Received::default(),
         };
         stream.flush()?;
+        // Peek at the first byte to detect a server that replies with a plaintext frame.
         let mut first = [0];
         let peeked = stream.in_steps(deadline, timeout, cancellation, |stream| {
             peek(&stream.socket, &mut first)
@@ -117,7 +119,7 @@ impl Tls {
         Ok(stream)
     }
 
-    /// Creates the server's side. It neither sends nor receives anything yet.
+    /// Creates the server side of a TLS connection, without starting the handshake yet.
     pub(crate) fn accept(&self, socket: Arc<Descriptor<TcpStream>>) -> io::Result<TlsStream> {
         let session = ServerConnection::new(self.server.clone()).map_err(tls_error)?;
         Ok(TlsStream {
@@ -134,13 +136,13 @@ impl TlsStream {
         &self.socket
     }
 
-    /// Whether a read returns bytes without blocking, even if the socket has none.
+    /// Whether we have buffered input, decrypted or not, that polling the socket wouldn't reveal.
     pub(crate) fn has_bytes(&self) -> bool {
         self.waiting > 0 || !self.received.unread.is_empty()
     }
 
-    /// Receives and discards bytes, without waiting for the rest of a record. Do not read anything
-    /// after this.
+    /// Discards buffered input, or else reads and discards raw bytes from the socket without
+    /// waiting for a complete TLS record. The stream can't be read normally afterwards.
     pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let thrown =
             std::mem::take(&mut self.waiting) + std::mem::take(&mut self.received.unread).len();
@@ -151,12 +153,12 @@ impl TlsStream {
         }
     }
 
-    /// Performs the server's handshake. If it fails, the peer gets the reason. A peer without TLS
-    /// gets it unencrypted.
+    /// Performs the server side of the TLS handshake. On failure, we tell the peer why, using a
+    /// plaintext error frame if it doesn't speak TLS.
     pub(crate) fn shake_hands(&mut self) -> io::Result<()> {
         let result = self.try_handshake();
         if result.is_err() {
-            // An error means that the peer has left.
+            // An error means that the peer has already disconnected.
             let _ = self.socket.shutdown(Shutdown::Write);
         }
         result
@@ -186,13 +188,14 @@ impl TlsStream {
     pub(crate) fn say_goodbye(&mut self) {
         if !self.session.is_handshaking() {
             self.session.send_close_notify();
-            // The peer does not need it.
+            // Ignore errors, because our peers don't require a `close_notify`.
             let _ = self.flush();
         }
     }
 
-    // These functions are cold, so that the paths without TLS stay as short as in a build without
-    // it. Compared with the encryption of a record, the call costs nothing.
+    // The read and write functions are marked `#[cold]` to keep the callers' plaintext paths as
+    // short as in a build without TLS. The extra call is negligible compared with encrypting a
+    // record.
 
     #[cold]
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -224,8 +227,9 @@ impl TlsStream {
         Ok(all)
     }
 
-    /// Accepts bytes and sends them. After a timeout, the session keeps those that the socket did
-    /// not accept: the next write or [`TlsStream::flush`] sends them.
+    /// Encrypts and sends as much of `parts` as the TLS session accepts. If the socket times out,
+    /// the unsent data still counts as written: it stays buffered until the next write or
+    /// [`TlsStream::flush`].
     #[cold]
     pub(crate) fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         self.flush()?;
@@ -236,7 +240,7 @@ impl TlsStream {
         }
     }
 
-    /// Waits for decrypted bytes, or for the end of the stream.
+    /// Blocks until decrypted data is available or the stream has ended.
     fn wait_for_bytes(&mut self) -> io::Result<()> {
         let mut deadline = None;
         while self.waiting == 0 {
@@ -246,7 +250,8 @@ impl TlsStream {
             if !self.received.unread.is_empty() {
                 continue;
             }
-            // Only a part of a record has arrived. The timeout covers the whole record.
+            // Only part of a TLS record has arrived. Apply the socket's timeout to the record as a
+            // whole, so that a peer can't keep us waiting by trickling bytes.
             let Some(limit) = self.socket.read_timeout()? else {
                 continue;
             };
@@ -259,13 +264,15 @@ impl TlsStream {
         Ok(())
     }
 
-    /// Receives once, and processes the records. False at the end of the stream.
+    /// Passes one batch of input to the TLS session and processes its records. Returns false at
+    /// end-of-file.
     fn receive(&mut self) -> io::Result<bool> {
         let mut bytes = self.received.fill(&self.socket)?;
         let taken = self.session.read_tls(&mut bytes)?;
         self.received.unread.start += taken;
         let state = self.session.process_new_packets();
-        // This also sends the alert after an error, so the peer gets the reason.
+        // Flush before checking for an error, so that the peer receives the TLS alert that explains
+        // it.
         let sent = self.flush();
         let state = state.map_err(tls_error)?;
         sent?;
@@ -273,7 +280,7 @@ impl TlsStream {
         Ok(taken > 0 && !state.peer_has_closed())
     }
 
-    /// Sends the pending bytes of the session.
+    /// Writes all of the TLS session's pending output to the socket.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while self.session.wants_write() {
             match self.session.write_tls(&mut NoSignal(&self.socket)) {
@@ -285,7 +292,8 @@ impl TlsStream {
         Ok(())
     }
 
-    /// Repeats `read` after timeouts of the socket, until `deadline` or until the program cancels.
+    /// Calls `read` with short socket timeouts, retrying until it completes, `deadline` passes, or
+    /// the application cancels the call.
     fn in_steps<T>(
         &mut self,
         deadline: Instant,
@@ -306,7 +314,7 @@ impl TlsStream {
         Ok(result.ok_or(CallError::TimedOut(timeout))??)
     }
 
-    /// Limits the next read of the socket to `deadline`.
+    /// Sets the socket's read timeout to the time left until `deadline`, or fails if none is left.
     fn wait_at_most(&self, deadline: Instant, timeout: Duration) -> Result<(), CallError> {
         match deadline.checked_duration_since(Instant::now()) {
             Some(left) if !left.is_zero() => Ok(self.socket.set_read_timeout(Some(left))?),
@@ -314,8 +322,11 @@ impl TlsStream {
         }
     }
 
-    /// Explains a reply without TLS. Only BUSY is accepted from such a peer, because any process
-    /// may have sent it.
+    /// Builds the error for a server that answered our TLS handshake with a plaintext frame.
+    ///
+    /// An overloaded server rejects connections with a plaintext BUSY reply, so we pass that on. We
+    /// don't trust any other plaintext reply, because anyone could have forged it, and just report
+    /// that the server doesn't use TLS.
     fn plain_reply(&mut self, deadline: Instant, timeout: Duration) -> CallError {
         let mut input = ReceiveBuffer::new(limits::MAX_MESSAGE);
         let reply = loop {
@@ -345,7 +356,7 @@ impl TlsStream {
     }
 }
 
-/// Waits for the first bytes, and leaves them in the socket.
+/// Waits for data to arrive and copies it to `into`, without consuming it from the socket.
 fn peek(socket: &Descriptor<TcpStream>, into: &mut [u8]) -> io::Result<usize> {
     loop {
         match recv(socket, &mut *into, RecvFlags::PEEK)

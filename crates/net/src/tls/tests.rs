@@ -396,7 +396,7 @@ fn discard_does_not_block() {
     assert_eq!(far.socket_state(), SocketState::Nothing);
 }
 
-/// A silent peer, or one that sends other bytes, cannot block the server or make it panic.
+/// An idle peer, or one that sends other bytes, cannot block the server or make it panic.
 #[test]
 fn bytes_without_tls_end_the_handshake() {
     let authority = Authority::new();

@@ -3,7 +3,8 @@
 //!
 //! The allocator hands out contiguous ranges, called *runs*. Sizes up to half a 4 KiB page are
 //! rounded up to a size class and served from *slabs*, pages that are divided into equal slots
-//! (`class.rs`, `slabs.rs`). Larger sizes get whole pages (`pages/`), and can span servers:
+//! (`class.rs`, `slabs.rs`). Larger sizes get whole pages (`pages/`), and can span servers. The
+//! policy [`FitPolicy::Pack`] places them as follows:
 //! - If the number of pages is a power of two, we allocate as a binary buddy system does (Knowlton
 //!   1965). We take the smallest free block that fits, so that larger blocks stay intact.
 //! - Otherwise we use first fit, ignoring buddy boundaries. With buddies alone, runs of 73 pages
@@ -16,15 +17,15 @@
 //!   up to 1,024 bytes, at most 34 % up to 2,048 bytes, and less than a page above that. From 9
 //!   bytes on, it is always less than half.
 //! - **Free memory is found.** `allocate` succeeds whenever enough contiguous pages are free, even
-//!   across servers. A small run needs either a free page, or a free slot in an open slab of its
-//!   class.
+//!   across servers, unless [`FitPolicy::On`] confines it to one server. A small run needs either a
+//!   free page, or a free slot in an open slab of its class.
 //! - **History independence.** Every result depends only on the live runs and on which slabs are
 //!   closed ([`Allocator::close_slab`]). Buddies are derived from the set of free pages, empty
 //!   slabs are freed immediately, and ties go to the lowest address. So the allocator need not be
 //!   serialized: a new one behaves identically after reserving the same runs, in any order, and
 //!   closing the same slabs.
 //! - **Logarithmic time.** Operations take time logarithmic in the size of the address space.
-//!   Memory use is proportional to the number of live runs.
+//!   Memory use is proportional to the peak number of live runs.
 
 mod arena;
 mod class;

@@ -14,8 +14,8 @@ use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
 /// A new log starts its serial numbers (generations and fencing tokens) at the Unix time in
-/// milliseconds times this factor. No cluster consumes them that fast, so the tokens of any earlier
-/// log are lower.
+/// milliseconds times this factor. We assume that no cluster averages more than 16,000 serial
+/// numbers per second over its lifetime, so the tokens of any earlier log are lower.
 const SERIALS_PER_MS: u64 = 16;
 
 /// Returns the initial serial number for a log that is created at Unix time `unix_ms`.

@@ -158,9 +158,9 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Rejects a change to the cluster's size while a server is moving. The moved server arrives
-    /// without its memory, and resizing would leave a second server short of replicas at the same
-    /// time.
+    /// Rejects a change to the cluster's size while a server is moving. The moved server usually
+    /// arrives without its memory, and resizing would leave a second server short of replicas at
+    /// the same time.
     pub(crate) fn check_no_move(&self) -> Result<(), CommandError> {
         match &self.members.moving {
             Some(moving) => Err(being_replaced(moving.server)),

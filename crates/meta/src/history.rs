@@ -96,9 +96,10 @@ impl AllocationMap {
         self.complete_after
     }
 
-    /// Returns the undo records starting at `from`, a pair of log index and address. After log
-    /// entry `all_until`, we return only the first change to each address, since that is enough to
-    /// undo the later ones too.
+    /// Returns the undo records starting at `from`, a pair of log index and address.
+    ///
+    /// Up to log index `all_until`, every change is included. Among the changes beyond that index,
+    /// we include only the earliest for each address, because undoing it undoes the later ones too.
     pub(crate) fn changes(
         &self,
         from: (u64, u64),

@@ -101,9 +101,9 @@ impl MetadataState {
         Ok(CommandResult::Session { id, ttl_ms })
     }
 
-    /// Rejects a new session if its origin (a client address or local user) already has its quota.
-    /// The quota is a fraction of the slots that are still free, so some always remain for others,
-    /// however many origins are greedy.
+    /// Rejects a new session if its origin (a client address or local user) has reached its quota.
+    /// The quota is a fraction of the slots that are still free, but at least one. It shrinks as
+    /// the table fills, so greedy origins leave room for others.
     fn check_share(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
         let share = (limits::MAX_SESSIONS - self.sessions.len()) / limits::SESSION_SHARES;
         let count = self.origins.get(&origin).map_or(0, |usage| usage.sessions);

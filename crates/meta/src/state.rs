@@ -23,8 +23,8 @@ use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 ///   lease.
 /// - `retained` counts the references held by all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
-/// - Each session, lease and waiting command has one entry in `expiries`, at a deadline later than
-///   `now_ms`.
+/// - Each session, lease and waiting command has one entry in `expiries`, at a deadline no earlier
+///   than `now_ms`.
 /// - A lock has at least one holder, and at most one per permit. Commands wait only while all
 ///   permits are taken.
 /// - `space` and `members.shape` agree on the number of servers.
@@ -82,7 +82,8 @@ pub struct MetadataState {
     pub(crate) lock_links: usize,
     /// Estimated bytes used by all allocation names and labels.
     pub(crate) text_bytes: usize,
-    /// Estimated bytes used by all cached replies.
+    /// Estimated bytes used by the sessions' cached replies, skipped command numbers and
+    /// references.
     pub(crate) reply_bytes: usize,
 }
 

@@ -461,9 +461,9 @@ impl MetadataState {
         }
     }
 
-    /// Checks that `session` is allowed to resize or replace the allocation at `addr`. It must not
-    /// be split, or exclusively leased to another session, which would lose writes while the memory
-    /// is being copied.
+    /// Checks that `session` is allowed to resize or replace the allocation at `addr`. The
+    /// allocation must not be split into extents. Nor can another session hold an exclusive lease
+    /// on it, because that session would lose writes while the memory is being copied.
     fn check_changeable(
         &self,
         session: Uuid,

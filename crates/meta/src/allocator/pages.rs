@@ -11,8 +11,8 @@
 //! also makes every result independent of the order of past operations.
 //!
 //! An update walks down the tree once, and back up as far as the summaries change. There are six
-//! levels above the leaves for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. Memory use is
-//! proportional to the number of live runs, because uniform subtrees have no nodes.
+//! levels, including the leaves, for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. The
+//! number of nodes is proportional to the number of live runs, because uniform subtrees have none.
 
 mod bits;
 mod leaf;
@@ -96,7 +96,8 @@ impl PageTree {
         self.apply(pages, PageChange::Tail)
     }
 
-    /// Frees the tail of a run, or a slab's page.
+    /// Frees the last pages of a run that shrinks, or a slab's page. Returns how many of the two
+    /// adjacent pages are free.
     pub(super) fn free(&mut self, pages: Range<u64>) -> u64 {
         self.apply(pages, PageChange::Free)
     }

@@ -28,7 +28,8 @@ impl fmt::Display for Run {
 /// Where to place a new allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FitPolicy {
-    /// Prefer low addresses, which keeps large free ranges intact.
+    /// Keep large free ranges intact, by using the smallest buddy block that fits, or first fit if
+    /// the number of pages is not a power of two. Ties go to the lowest address.
     Pack,
     /// Use the lowest address on the server with the most free memory. If the allocation does not
     /// fit there, fall back to [`FitPolicy::Pack`].

@@ -20,7 +20,8 @@ pub enum PeerMessage {
     Raft(Box<RaftMessage>),
     /// A client's command, forwarded to the leader.
     Forward(CommandRequest),
-    /// Tells the receiver whether the sender has a Raft log. Sent on every new connection.
+    /// Tells the receiver whether the sender has a Raft log. Sent on every new connection, and
+    /// periodically while the sender has no log.
     Log(LogState),
     /// The sender has applied the effects of all entries up to this index to its shared memory.
     /// Handled by the server, and ignored by the Raft node.

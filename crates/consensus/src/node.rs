@@ -143,13 +143,18 @@ pub struct Node {
     /// leader yet.
     must_campaign: bool,
     /// The disk ID that the peer reported on each open connection, keyed by server ID and address.
+    /// A disk ID identifies the peer's log file, so a new one tells us that the peer has lost or
+    /// abandoned its log.
     reached: BTreeMap<(u32, String), u64>,
-    /// The latest change of voters ([`Voters::changed_at`]) that we have persisted.
-    /// `storing_change` is the one in the batch currently being written.
+    /// The log index of the latest change of voters ([`Voters::changed_at`]) that we have
+    /// persisted.
     stored_change: u64,
+    /// The value that `stored_change` will have once the batch in progress is on disk. `None`
+    /// unless that batch contains a snapshot.
     storing_change: Option<u64>,
-    /// The change of voters that, according to the leader, all servers have persisted. 0 while
-    /// [`Node::is_ready`] is false on the leader.
+    /// The log index of the current change of voters, if the leader has announced that every server
+    /// has persisted it and that no further voter needs to be added. Otherwise 0. Followers copy
+    /// this value from the leader's messages.
     ready_change: u64,
     /// What the leader last heard from each member. Empty on other servers.
     reports: BTreeMap<RaftPeer, MemberReport>,

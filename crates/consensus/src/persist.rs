@@ -117,7 +117,7 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The identity of the log file.
     pub disk: Disk,
-    /// Whether the log file has gone missing. We can tell because this server's shared memory shows
-    /// that log entries were applied to it.
+    /// Whether there is no log although this server has run before, as its shared memory or a used
+    /// write-ahead log might show. The cluster is then not new, and must not be bootstrapped again.
     pub is_lost: bool,
 }

@@ -17,9 +17,9 @@
 //! 4. The switch commits as entry 43. The target opens its gate, and the source's gate becomes
 //!    `Gone` for good.
 //!
-//! If the source stays closed for 2 s, it proposes to cancel attempt 40. Had the cancellation
-//! committed first, as entry 42, the source would have reopened, and entry 43 would have had no
-//! effect.
+//! If the source stays closed for 2 s (plus 4 ms per GiB), it proposes to cancel attempt 40. Had
+//! the cancellation committed first, as entry 42, the source would have reopened, and entry 43
+//! would have had no effect.
 //!
 //! # Rules
 //!
@@ -28,8 +28,8 @@
 //! 3. Only an open gate can close. So each attempt has one final copy phase, and at most one
 //!    complete target.
 //! 4. While its gate is closed, a segment executes no requests, takes no part in snapshots, and has
-//!    no log entries applied to it. A closed source answers retries from its reply cache, and all
-//!    other requests with `MOVED`.
+//!    no log entries applied to it. A closed source answers retries from its reply cache. Other
+//!    requests wait briefly for the log's decision, and get `MOVED` unless the gate reopens.
 //! 5. After the switch, the source's segment is never served again.
 //!
 //! This crate does no IO and has no clock; `server/src/moves.rs` does the copying. Replicated
@@ -60,7 +60,8 @@ pub struct Gate {
     /// How far the segment has progressed in the move.
     pub stage: Stage,
     /// The move attempt that led to this stage, identified by the index of the log entry that
-    /// announced it. 0 before the first attempt.
+    /// announced it. 0 before the first attempt. If the server was replaced without a move, this is
+    /// the log index at which the gate became `Gone`.
     pub attempt: u64,
 }
 

@@ -61,13 +61,15 @@ pub enum OpOutcome<O: Object> {
         /// The block's Lamport clock. The client must number its later operations above this.
         clock: u64,
     },
-    /// The write was not executed now, because it might have been executed before and its result is
-    /// no longer available.
+    /// The write is too old to execute safely: it might have been executed before and its result is
+    /// no longer available, or a later operation has fenced it off. We also report this if we have
+    /// to give up on a write that other replicas might have accepted.
     RetryExpired {
         /// Whether this coordinator might have executed the write in an earlier round. If false,
         /// the write can only have taken effect if the client also sent it to another coordinator.
         was_tried: bool,
-        /// The block's Lamport clock. The client must number its later operations above this.
+        /// The block's Lamport clock, or 0 if we gave up on the write. The client must number its
+        /// later operations above this.
         clock: u64,
     },
     /// The write was not executed, because [`Object::admits`] refused it. It can be retried with
@@ -75,14 +77,16 @@ pub enum OpOutcome<O: Object> {
     Rejected,
     /// The block's contents at some instant after the read began.
     Read(O),
-    /// The operation was not executed, and never will be.
+    /// This request was not executed, and never will be. That says nothing about other attempts
+    /// with the same operation ID.
     NotApplied,
 }
 
 /// What is known about the outcome of a cancelled operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelOutcome {
-    /// The operation was not executed, and never will be.
+    /// This request was not executed, and never will be. That says nothing about other attempts
+    /// with the same operation ID.
     NotDone,
     /// The operation might have been executed, or might still be.
     Unknown,
@@ -306,7 +310,9 @@ impl<O: Object> Coordinator<O> {
     /// Resends the current request to all replicas that have not replied.
     ///
     /// If any replica has rejected the round, we back off instead, because the missing replies
-    /// might never arrive. We also abandon a round whose operations have all been cancelled.
+    /// might never arrive. For the same reason, a read that has conflicting replies from a majority
+    /// stops waiting and writes the newest value back. We also abandon a round whose operations
+    /// have all been cancelled.
     pub fn resend(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let has_caller = match &self.round {
             Round::Idle | Round::BackedOff => return,

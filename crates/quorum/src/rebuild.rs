@@ -2,8 +2,8 @@
 //!
 //! The rebuild happens in a new membership epoch, which invalidates any votes still in flight from
 //! the lost memory. We collect the state of enough peers to overlap with every majority that the
-//! old replica was part of. The rebuilt replica therefore honors every promise, and knows every
-//! value, that the old replica helped to reach a majority.
+//! old replica was part of. So if a promise or a value reached a majority with the old replica's
+//! vote, the rebuilt replica keeps that promise, and stores that value or a newer one.
 
 use crate::acceptor::{Replica, ReplicaReply};
 use crate::group::{ReplicaGroup, Votes};

@@ -72,7 +72,8 @@ pub trait Value: Clone + Debug + Eq + Hash {
 pub enum Applied<A> {
     /// The operation was executed, now or before, with this result.
     Done(A),
-    /// The operation was not executed now, and we cannot tell whether it was executed before.
+    /// The operation was not executed now. Either we cannot tell whether it was executed before, or
+    /// a later operation has fenced it off ([`Object::expires_older`]).
     RetryExpired,
     /// The operation has never been executed, and [`Object::admits`] refuses it.
     Rejected,
@@ -244,7 +245,8 @@ impl<O: Object> Register<O> {
         history(Search::new(id, parts, self.origin))
     }
 
-    /// Executes an operation, unless it has or might have been executed before.
+    /// Executes an operation, unless it might already have been executed. A retry gets the original
+    /// result if this value still stores it.
     pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
         self.apply_knowing(id, op, |_| Recalled::Unknown)
     }

@@ -10,9 +10,9 @@ use crate::history::Origin;
 use crate::register::{Applied, Object, Register, Results, Value};
 use crate::{Ballot, Coordinator, mutant};
 
-/// The maximum number of writes per round, including retries. This bounds a round's duration,
-/// because each retry might search the whole history, and the caller can only cancel overdue writes
-/// between rounds.
+/// The maximum number of writes per round, including retries. This bounds the time spent computing
+/// a round's value: each retry might search the whole history, and the caller cannot cancel overdue
+/// writes meanwhile.
 const MAX_WRITES: usize = 256;
 
 impl<O: Object> Coordinator<O> {

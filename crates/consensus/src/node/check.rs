@@ -14,7 +14,7 @@ use crate::persist::{LogEntry, RaftSnapshot};
 use crate::voters::RaftPeer;
 
 /// How far a peer's term may be ahead of ours. Each election adds one to the term, so it would take
-/// years to fall this far behind.
+/// months of nonstop elections to fall this far behind.
 const MAX_TERM_RISE: u64 = 1 << 24;
 /// The limit for log indices, and for timestamps in milliseconds. No real log ever reaches it, and
 /// sums of values below it cannot overflow.

@@ -6,8 +6,8 @@ use super::Node;
 use crate::message::{DecodeError, PeerMessage, RaftMessage, kind};
 use crate::voters::RaftPeer;
 
-/// Caps the time that a peer can claim has passed since the last entry. While deadlines are
-/// pending, a leader logs entries at least twice this often.
+/// The upper limit for a peer's claim of how long ago it applied its last entry. While deadlines
+/// are pending, the leader logs an entry every `MAX_LAG_MS`, so twice that is a safe margin.
 const MAX_ELAPSED_MS: u64 = 2 * super::MAX_LAG_MS;
 
 impl Node {
@@ -110,10 +110,10 @@ impl Node {
         let is_heartbeat = message.kind == kind::HEARTBEAT;
         let last = self.raw.raft.raft_log.last_index();
         if is_heartbeat && message.commit > last {
-            // The leader never commits past what we have acknowledged. So either the message is
-            // bogus, or our log file is an old copy. We can rule out the copy if the file was
-            // already confirmed, or if its term is later than the leader's: it then contains all
-            // that we acknowledged to that leader.
+            // The commit index in a heartbeat never exceeds what we have acknowledged. So either
+            // the message is bogus, or our log file is an old copy. We can rule out the copy if the
+            // file was already confirmed, or if its term is later than the leader's: it then
+            // contains all that we acknowledged to that leader.
             if self.is_confirmed || !self.has_log() || message.term < self.raw.raft.term {
                 return Err(DecodeError::new(format!(
                     "it commits entry {}, and the last one is {last}",

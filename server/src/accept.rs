@@ -1,6 +1,8 @@
-//! Accepts connections up to the limits, and serves each on a thread of the pool.
+//! Accepts connections up to the configured limits, and serves each on its own thread from the
+//! pool.
 //!
-//! Rejected connections get an error message and are counted. Other connections are not affected.
+//! A connection over the limit receives an error message, and is counted as rejected. Established
+//! connections are not affected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,13 +57,14 @@ impl ConnectionHandler for ServerHandler {
             permit,
         }: Accepted<ConnectionGuard>,
     ) -> Result<(), AcceptError> {
-        // A stop shuts down all watched connections. This one may have been too late for that.
+        // A stopping server shuts down every connection that the watchdog knows, but this one may
+        // have been registered too late for that.
         if self.context.is_stopping() {
             return Ok(());
         }
         let context = Arc::clone(&self.context);
-        // Made on its own thread: dropping a `ServedConnection` shuts the socket down, and without
-        // a thread the peer could not get the reason.
+        // Construct the `ServedConnection` on its own thread. Dropping one shuts the socket down,
+        // so if we built it here and no thread could be started, we couldn't tell the peer why.
         let serve = move || ServedConnection::new(stream, permit, watch, context).run();
         self.pool
             .serve(Box::new(serve))

@@ -1,14 +1,15 @@
-//! One connection. Its thread receives a burst of requests, executes them, and sends the replies in
-//! one write.
+//! Serves one connection. The connection's thread receives a burst of requests, executes them, and
+//! sends all their replies in one write.
 //!
-//! - `handshake` authenticates the peer and agrees on features.
-//! - `data` executes data requests on the memory, `wait` sleeps until a word changes, `control`
-//!   executes all other requests.
-//! - `pager` serves the pagers of other machines.
-//! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large
-//!   transfers on one machine.
+//! - `handshake` authenticates the peer and negotiates features.
+//! - `data` executes *data requests*, which read or modify the memory.
+//! - `wait` sleeps until a word of memory meets a condition.
+//! - `pager` serves the pagers, which cache mapped memory on other machines.
+//! - `control` executes all other requests.
+//! - `deferred_write` and `pipelined_write` speed up small and large writes to replicated memory.
+//! - `zero_copy` speeds up large transfers for clients on the same machine.
 //!
-//! Replies leave in the order of the requests. Some are sent by another thread
+//! Replies are always sent in request order, even when another thread sends them
 //! ([`crate::session::deferred_reply`]). After an invalid frame, the server sends an error and
 //! closes the connection.
 
@@ -46,19 +47,19 @@ mod pipelined_write;
 mod wait;
 mod zero_copy;
 
-/// Maximum number of reads with which a stopping server discards what a peer still sends.
+/// The maximum number of socket reads that a stopping server spends on discarding unread input.
 const DISCARD_READS: usize = 64;
 
-/// Reason for the end of a connection.
+/// Why a connection ended.
 #[derive(Debug)]
 enum ConnectionEnd {
-    /// The peer has closed the connection, or said goodbye.
+    /// The peer closed the connection or sent BYE.
     Peer,
-    /// The socket has failed, or the watchdog has closed it.
+    /// The socket failed, or the watchdog closed it because the peer missed a deadline.
     Socket(io::Error),
-    /// The server has sent an error and reads nothing more.
+    /// The server queued a fatal error reply, and won't process any more input.
     Rejected,
-    /// The server is stopping. It has replied to everything that it received.
+    /// The server is stopping, and has replied to every request that it executed.
     Stopping,
 }
 
@@ -68,53 +69,57 @@ impl From<io::Error> for ConnectionEnd {
     }
 }
 
-/// State of a connection. It belongs to the connection's thread.
+/// The state of one connection, owned by the thread that serves it.
 pub(crate) struct ServedConnection {
     stream: Stream,
     input: ReceiveBuffer,
     out: SendBuffer,
     watch: Watch,
     counters: ConnectionCounters,
-    /// Share of the budget for the buffers into which requests are received. `out` has a share of
-    /// its own.
+    /// The part of the server's buffer budget that is reserved for our receive buffers. The send
+    /// buffer `out` has its own reservation.
     share: BudgetShare,
     session_id: Option<Uuid>,
     replies: ReplyCache,
-    /// Number of the session's progress record.
+    /// Index of the session's progress record, where the segment tracks how much of an ACCUMULATE
+    /// request has been applied.
     progress_record: Option<u32>,
     said_goodbye: bool,
-    /// Time at which the wait for a generation or a fencing token has failed, because this server
-    /// could not catch up.
+    /// When a request last gave up waiting for this server to catch up with the metadata log. The
+    /// requests right behind it then skip the wait.
     late_at: Option<Instant>,
-    /// The server that has opened the connection, as the server at its address has confirmed.
+    /// Set if the peer is another server and we have verified its identity.
     identified: Option<self::control::Identified>,
-    /// Incomplete message of another server about the metadata.
+    /// Reassembles a fragmented Raft message from another server.
     peer_inbox: PeerInbox,
-    /// Set if the peer is a pager.
+    /// Set if the peer is a pager, which caches our blocks on another machine.
     pager_link: Option<PagerLink>,
-    /// Whether `out` contains a reply to a data request. A cut may withhold it.
+    /// Whether `out` contains a reply that reveals or acknowledges memory contents. Such replies
+    /// are withheld during a snapshot cut.
     replies_to_data: bool,
-    /// Time of the last receive, if durations are measured.
+    /// When we last received bytes. `None` unless request latencies are being measured.
     received_at: Option<Instant>,
     role: Role,
-    /// Whether the peer accepts large reads in two parts.
+    /// Whether the peer accepts zero-copy replies to large reads: first the raw bytes, then
+    /// corrections for the blocks that changed while we were sending.
     accepts_corrections: bool,
-    /// Whether the peer may have a staging buffer.
+    /// Whether the handshake allowed the peer to request a staging buffer.
     may_stage: bool,
-    /// Boxed, because few connections have one.
+    /// The shared memory buffer through which a local client passes large writes. Boxed, because
+    /// few connections have one.
     staging: Option<Box<Staging>>,
-    /// Number of servers in the peer's mcomp.cfg, or 0.
+    /// The number of servers that the peer believes the cluster has, or 0 if it didn't say.
     listed: u32,
     encoder: FrameEncoder,
-    /// Set while another thread sends the reply to the last request, which had this header. That
-    /// thread then has `encoder`.
+    /// Set while another thread is responsible for replying to the last request. Contains the frame
+    /// encoder that we lent to that thread, and the request's header.
     lent: Option<(Arc<LentEncoder>, Header)>,
-    /// Large writes in progress. While there are some, no encoder is lent, and `out` has no reply
-    /// to a later request.
+    /// Large replicated writes that are still in flight. To keep replies in order, we neither lend
+    /// out the encoder nor queue a reply to a later request until they have finished.
     pipelined: PipelinedWrites,
     unproven_bytes: UnprovenBytes,
-    // Dropped in this order: a stopped server waits for the last permit, which is in `guard`, and
-    // then needs its segment.
+    // `context` must be dropped before `guard`. A stopping server waits until the last guard is
+    // gone, and then expects that no connection still references the segment.
     context: Arc<ServerContext>,
     guard: ConnectionGuard,
 }
@@ -158,13 +163,15 @@ impl ServedConnection {
         }
     }
 
-    /// Serves the peer until it leaves, sends an invalid frame, or is too slow.
+    /// Serves the peer until it disconnects, sends an invalid frame or misses a deadline, or until
+    /// the server stops.
     pub(crate) fn run(mut self) {
         let Err(end) = self
             .secure()
             .and_then(|()| self.shake_hands())
             .and_then(|()| self.serve());
-        // The connection counts as busy until all its operations have ended.
+        // Wait for operations that are still in flight, because the connection must count as busy
+        // until they have finished.
         self.collect_replies();
         self.context.counters.add(&mut self.counters);
         match end {
@@ -178,8 +185,8 @@ impl ServedConnection {
     }
 
     fn serve(&mut self) -> Result<std::convert::Infallible, ConnectionEnd> {
-        // Whether the watchdog times an incomplete frame, or the next fragment of a message. The
-        // time starts with the first byte and is never extended.
+        // Whether the watchdog's deadline is running for a partially received frame or Raft
+        // message. A frame's deadline starts with its first byte, and is never extended.
         let mut is_timed = false;
         loop {
             while let Some(frame) = self.next_frame()? {
@@ -208,7 +215,8 @@ impl ServedConnection {
         }
     }
 
-    /// Takes a received frame. An invalid frame ends the connection.
+    /// Returns the next complete frame from the receive buffer, if there is one. An invalid frame
+    /// ends the connection.
     #[inline(always)]
     fn next_frame(&mut self) -> Result<Option<ReceivedFrame>, ConnectionEnd> {
         let frame = match self.input.take() {
@@ -231,8 +239,8 @@ impl ServedConnection {
         self.end_with(Header::default(), &Rejection::of_frame(error))
     }
 
-    /// Receives once, after it has reserved budget for the buffer that the frame needs. A stopping
-    /// server receives nothing more.
+    /// Reads from the socket once, after reserving buffer budget if the incoming frame needs a
+    /// larger buffer. A stopping server reads nothing more.
     fn receive(&mut self) -> Result<(), ConnectionEnd> {
         if self.context.is_stopping() {
             return Err(ConnectionEnd::Stopping);
@@ -240,7 +248,7 @@ impl ServedConnection {
         let growth = self.input.growth();
         if growth > 0 && !self.share.grow_to(self.buffer_bytes() + growth) {
             self.collect_replies();
-            // The buffers of pipelined writes may be enough.
+            // Freeing the buffers of finished pipelined writes may release enough budget.
             self.pipelined.shrink();
             self.share.shrink_to(self.buffer_bytes());
             if !self.share.grow_to(self.buffer_bytes() + growth) {
@@ -260,7 +268,8 @@ impl ServedConnection {
         }
     }
 
-    /// Sends all gathered replies. Replies to data requests first wait for the end of a hold.
+    /// Sends all queued replies. If they include replies to data requests and a snapshot cut is
+    /// withholding those, waits for the cut to release them first.
     fn flush(&mut self) -> Result<(), ConnectionEnd> {
         if self.out.bytes.is_empty() {
             return Ok(());
@@ -272,7 +281,8 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Waits until the gathered replies may leave, and calls `send` to send them.
+    /// Calls `send` to send the queued replies, under the watchdog's write deadline, and updates
+    /// the statistics. First waits if a snapshot cut is withholding the replies.
     #[inline]
     fn send_with<T>(
         &mut self,
@@ -296,7 +306,8 @@ impl ServedConnection {
         Ok(sent)
     }
 
-    /// Sends all gathered replies within the time of the current phase.
+    /// Writes the queued replies to the socket, under whichever watchdog deadline is already
+    /// running.
     fn send(&mut self) -> io::Result<()> {
         self.stream.write_all(&self.out.bytes)?;
         self.unproven_bytes.sent(self.out.bytes.len());
@@ -304,7 +315,7 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Bytes of the buffers into which requests are received.
+    /// Returns how many bytes of receive buffers count against the server's buffer budget.
     fn buffer_bytes(&self) -> usize {
         let staging = self
             .staging
@@ -372,15 +383,16 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Whether another thread may send the next reply. It must be the next one to leave, and must
-    /// leave in plain text and at once. A peer may send many requests before it reads a reply, and
-    /// only the connection's thread may wait for it.
+    /// Whether we can let another thread send the reply to the current request. That requires that
+    /// no earlier reply is queued, that the connection doesn't use TLS, and that the socket has
+    /// room. The other thread must never block, and a peer might send many requests before it reads
+    /// any reply.
     fn can_defer(&self) -> bool {
         self.out.bytes.is_empty() && self.stream.open_socket().is_some() && self.stream.has_room()
     }
 
-    /// Lends the encoder to a deferred reply to `request`. `on_timeout` is sent if there is no
-    /// result.
+    /// Lends our frame encoder to a [`DeferredReply`], so that another thread can answer `request`.
+    /// If no result arrives, the peer receives `on_timeout` instead.
     fn defer_reply(&mut self, request: Header, on_timeout: TimeoutReply) -> DeferredReply {
         let header = self.context.reply_header(&request, Status::Ok);
         let encoder = std::mem::take(&mut self.encoder);
@@ -391,7 +403,8 @@ impl ServedConnection {
         reply
     }
 
-    /// Waits for all outstanding replies. This precedes everything else that is sent.
+    /// Waits until all earlier requests have had their replies sent or queued. Call this before
+    /// sending anything else, to keep replies in request order.
     #[inline]
     fn collect_replies(&mut self) {
         if self.owes_replies() {
@@ -399,14 +412,14 @@ impl ServedConnection {
         }
     }
 
-    /// Whether an earlier request has no reply yet.
+    /// Whether a deferred or pipelined request is still waiting for its reply.
     #[inline]
     fn owes_replies(&self) -> bool {
         self.lent.is_some() || !self.pipelined.is_empty()
     }
 
-    /// Like [`ServedConnection::collect_replies`], unless the next request may begin before the
-    /// earlier ones have ended.
+    /// Like [`ServedConnection::collect_replies`], but doesn't wait if `next` is a large write that
+    /// can join the pipelined writes already in flight.
     #[inline(never)]
     fn collect_replies_before(&mut self, next: &Header) {
         if self.pipelined.is_empty() || !self.may_pipeline(next) {
@@ -424,7 +437,7 @@ impl ServedConnection {
         let Some((lent, request)) = self.lent.take() else {
             return;
         };
-        // The peer is not late while the server waits for others.
+        // Cancel the peer's deadline, since it isn't to blame while we wait for other servers.
         self.watch.enter(Phase::Idle);
         let (encoder, was_sent) = lent.wait();
         self.encoder = encoder;
@@ -436,13 +449,13 @@ impl ServedConnection {
         }
     }
 
-    /// Appends an error reply and counts the rejection.
+    /// Queues an error reply and counts the rejection.
     fn reject(&mut self, request: Header, status: Status, message: &str) {
         self.context.counters.count_status(status);
         self.reply_error(request, status, message);
     }
 
-    /// Rejects a request because the budget for buffers is used up.
+    /// Rejects a request because the server's buffer budget is exhausted.
     fn reject_buffers(&mut self, request: Header) {
         self.context
             .counters
@@ -451,7 +464,7 @@ impl ServedConnection {
         self.reply_error(request, Status::Busy, message);
     }
 
-    /// Appends an error reply. The caller counts the rejection.
+    /// Queues an error reply. The caller must count the rejection.
     fn reply_error(&mut self, request: Header, status: Status, message: &str) {
         self.out.make_room(limits::MAX_MESSAGE + MAC_LEN);
         let max = self.unproven_bytes.max_message_len(self.out.bytes.len());
@@ -470,7 +483,8 @@ impl ServedConnection {
         ConnectionEnd::Rejected
     }
 
-    /// Sends the last reply, and lets the peer read it before the socket is closed.
+    /// Sends the final error reply, then lingers so that the peer can read it before the socket
+    /// closes.
     fn drain_and_close(&mut self) {
         if self.flush().is_ok() {
             self.watch.enter(Phase::Write);
@@ -478,12 +492,13 @@ impl ServedConnection {
         }
     }
 
-    /// Sends a last frame after all replies, which says that the server is stopping. So the client
-    /// knows that no request without a reply was executed. A peer without authentication gets none:
-    /// it has sent no request, and may have sent fewer bytes than the frame has.
+    /// Sends a final frame, after all replies, to say that the server is stopping. It tells the
+    /// client that none of its unanswered requests was executed. An unauthenticated peer doesn't
+    /// get this frame: it hasn't sent any request, and we never send such a peer more bytes than it
+    /// has sent us.
     ///
-    /// Never inlined: its stack frame contains a buffer, and an idle connection keeps the deepest
-    /// stack that it ever used.
+    /// Never inlined, because its stack frame contains a 4 KiB buffer, and stack pages that a
+    /// connection's thread has touched stay resident while it is idle.
     #[inline(never)]
     fn announce_stop(&mut self) {
         if self.unproven_bytes.awaits_proof() {
@@ -503,8 +518,9 @@ impl ServedConnection {
             return;
         }
         self.stream.finish_writing();
-        // A socket that is closed with unread bytes may discard the last frame. So read them, but
-        // do not wait for the peer: a restart would take as long.
+        // Closing a socket with unread input resets the connection, which could discard our final
+        // frame. So read whatever has arrived, but don't wait for more, because that would delay a
+        // restart.
         let mut unread = [0; 4096];
         for _ in 0..DISCARD_READS {
             if self.stream.socket_state() != SocketState::Bytes
@@ -515,6 +531,8 @@ impl ServedConnection {
         }
     }
 
+    /// Counts a lost connection if it failed because of a missed deadline or a TLS error, and
+    /// otherwise only logs it.
     fn report(&self, error: &io::Error) {
         if let Some(cause) = self.watch.overdue().and_then(RejectionCause::of_overdue) {
             self.context.counters.count_cause(cause);
@@ -527,13 +545,16 @@ impl ServedConnection {
 }
 
 impl Drop for ServedConnection {
-    /// Returns what other connections wait for, also after a panic. The cut comes last, and only
-    /// for nodes, because only they begin cuts: its lock is held while shadow pages are freed, and
-    /// returning clients must not wait for that.
+    /// Releases everything that other connections might be waiting for, even after a panic.
+    ///
+    /// The snapshot cut is cleaned up last, because its lock can be held for a long time while
+    /// shadow pages are freed, and a reconnecting client must not wait for that. Only peers with
+    /// the node role can start a cut, so other connections skip that step.
     fn drop(&mut self) {
         self.context.restores.connection_closed(self.guard.id);
         if let Some(id) = self.session_id {
-            // First, because the next connection of the session waits only for the replies.
+            // Release the progress record before the reply cache. When the client reconnects, it
+            // waits only for the reply cache, and then expects the record to be available too.
             if self.progress_record.is_some() {
                 self.context.progress_records.release(id, self.said_goodbye);
             }

@@ -1,4 +1,5 @@
-//! Open connections of a server, their limits, and whether each is executing a request.
+//! Tracks a server's open connections, enforces the connection limits, and lets a thread wait until
+//! all currently running requests have finished.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -12,32 +13,37 @@ use parking_lot::Mutex;
 
 use crate::preflight;
 
-/// Open connections.
+/// The set of a server's open connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// Permits of all connections. There are a few more than clients may have, so that other
-    /// servers and snapshot processes can always connect. A connection needs one before it says
-    /// what it is.
+    /// Limits the total number of connections, including those that haven't told us their role yet.
+    /// This limit is a little higher than the one for clients, so that other servers and snapshot
+    /// processes can always connect.
     all: Arc<ConnectionLimiter>,
-    /// Permits of clients and admins.
+    /// Limits the connections of clients and admins.
     clients: Arc<ConnectionLimiter>,
-    /// Number of connections of other servers and snapshot processes. Relaxed: it is a count.
+    /// The number of connections from other servers and snapshot processes. Relaxed, because it is
+    /// only a statistic.
     nodes: AtomicUsize,
     configured: usize,
     next_id: AtomicU64,
-    /// Guards the set. Taken last, for a map operation.
+    /// The busy marker of each open connection, by connection ID. No other lock is acquired while
+    /// this one is held.
     open: Mutex<HashMap<u64, Arc<Activity>>>,
 }
 
-/// Counter that is odd while a connection executes a data request.
+/// Marks a connection as busy: this counter is odd while the connection is executing a data
+/// request.
 ///
-/// `begin` is SeqCst, and so is the close of the restore gate. So either the connection sees the
-/// closed gate, or the closing thread sees the odd counter and waits for the request.
+/// A request calls `begin` and then checks whether the memory is closed, for example for a restore.
+/// The closing thread does the reverse, and all these accesses are SeqCst. So either the request
+/// sees that the memory is closed, or the closing thread sees the odd counter and waits for the
+/// request.
 ///
-/// The connection's thread begins a request, and the thread that replies may end it
-/// (`deferred_reply`). Both load the counter before they change it. This is safe because a
-/// connection executes one request at a time, or several large writes that count as one. The next
-/// request begins after the connection has its frame encoder back.
+/// `begin` runs on the connection's thread, but `end` can run on another thread that sends a
+/// deferred reply. Neither increments atomically. That is safe because the calls never overlap: a
+/// connection executes one request at a time (pipelined writes count as one), and starts the next
+/// only after it has taken its frame encoder back from the other thread.
 #[derive(Debug, Default)]
 pub(crate) struct Activity(AtomicU64);
 
@@ -54,16 +60,19 @@ impl Activity {
             .store(self.0.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
-    /// Number of the request that is being executed now, if any.
+    /// Returns the counter value that identifies the running request, or `None` if the connection
+    /// is idle.
     pub(crate) fn current(&self) -> Option<u64> {
         Some(self.0.load(Ordering::SeqCst)).filter(|count| count % 2 == 1)
     }
 
-    /// Waits for the end of the request with this number, while `may_wait` holds.
+    /// Waits until the request identified by this counter value has finished, or until `may_wait`
+    /// returns false.
     fn wait(&self, request: u64, may_wait: impl Fn() -> bool) {
         let mut tries = 0u64;
         while self.0.load(Ordering::Acquire) == request && may_wait() {
-            // Most requests take microseconds. One that waits for another machine may take seconds.
+            // Yield at first, because most requests take microseconds. Then sleep, because a
+            // request that waits for another machine can take seconds.
             if tries < 1000 {
                 std::thread::yield_now();
             } else {
@@ -74,26 +83,28 @@ impl Activity {
     }
 }
 
-/// An open connection. Dropping it removes the connection from the set.
+/// Registers a connection as open until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     pub(crate) id: u64,
     pub(crate) activity: Arc<Activity>,
     pub(crate) origin: PeerOrigin,
-    /// The last generation that was accepted, with the last entry that the server knew then.
+    /// The last allocation generation that passed validation on this connection, and the index of
+    /// the last applied log entry at that time. While both stay the same, we can skip the lookup.
     pub(crate) accepted: Cell<Option<(Generation, u64)>>,
-    /// Permit of a client or an admin.
+    /// Counts against the limit on client connections. Set if the peer is a client or an admin.
     client: Option<ConnectionPermit>,
     is_node: bool,
     connections: Arc<Connections>,
-    // Dropped last, so that the set is empty once all permits are returned.
+    // Dropped last, so that once all permits have been returned, no connection is registered any
+    // more.
     _permit: ConnectionPermit,
 }
 
 impl Connections {
-    /// Limits the connections of clients to `configured` in total and to `per_address` for each
-    /// address, or to fewer if the process may not open so many files. `nodes` further ones are for
-    /// other servers and snapshot processes.
+    /// Allows `configured` client connections in total, or fewer if the process can't open that
+    /// many files, and `per_address` from any one address. Another `nodes` connections are reserved
+    /// for other servers and snapshot processes.
     pub(crate) fn new(configured: u32, per_address: Option<u32>, nodes: u32) -> Arc<Connections> {
         let per_address = per_address.unwrap_or(configured) as usize;
         let nodes = nodes as usize;
@@ -108,15 +119,15 @@ impl Connections {
         })
     }
 
-    /// Adds a connection from `origin`, unless a limit is reached. Another one in its handshake may
-    /// have to end for it.
+    /// Registers a new connection from `origin`, unless a limit is reached. To make room, we may
+    /// close another connection that is still in its handshake.
     pub(crate) fn enter(
         self: &Arc<Connections>,
         origin: PeerOrigin,
         watchdog: &Watchdog,
     ) -> Result<ConnectionGuard, LimitReached> {
         let permit = self.all.take_or_evict(origin, watchdog)?;
-        // Relaxed: the number only has to be unique.
+        // Relaxed, because the ID only has to be unique.
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let activity = Arc::<Activity>::default();
         self.open.lock().insert(id, Arc::clone(&activity));
@@ -132,36 +143,40 @@ impl Connections {
         })
     }
 
-    /// Number of open connections, except those of other servers and snapshot processes.
+    /// Returns the number of open connections, excluding those from other servers and snapshot
+    /// processes.
     pub(crate) fn count(&self) -> usize {
         self.all
             .count()
             .saturating_sub(self.nodes.load(Ordering::Relaxed))
     }
 
-    /// Maximum number of connections of clients.
+    /// Returns the effective limit on client connections.
     pub(crate) fn max(&self) -> usize {
         self.clients.max()
     }
 
-    /// Configured maximum. The limit of open files may allow fewer.
+    /// Returns the configured limit on client connections. The effective limit is lower if the
+    /// process can't open that many files.
     pub(crate) fn configured(&self) -> usize {
         self.configured
     }
 
-    /// Waits for the end of all requests that other connections than `own` are executing now.
+    /// Waits until the requests that are currently running have finished, except on the connection
+    /// with ID `own`.
     pub(crate) fn wait_for_requests(&self, own: u64) {
         self.wait_for_running(Some(own), || true);
     }
 
-    /// Waits for the end of all requests that are executed now, while `may_wait` holds.
+    /// Waits until the requests that are currently running have finished, or until `may_wait`
+    /// returns false.
     pub(crate) fn wait_for_requests_while(&self, may_wait: impl Fn() -> bool) {
         self.wait_for_running(None, may_wait);
     }
 
     fn wait_for_running(&self, except: Option<u64>, may_wait: impl Fn() -> bool) {
-        // All are noted before the first wait. Otherwise later requests would count too, and the
-        // waits would add up.
+        // Collect all running requests before we wait for any. Otherwise we would also wait for
+        // requests that started in the meantime, and the waits would add up.
         let running: Vec<_> = {
             let open = self.open.lock();
             let others = open.iter().filter(|&(&id, _)| Some(id) != except);
@@ -178,20 +193,21 @@ impl Connections {
         }
     }
 
-    /// Waits until no connection is open. Returns false if there still are some after `timeout`.
+    /// Waits until all connections have closed. Returns false if some are still open after
+    /// `timeout`.
     pub(crate) fn wait_until_none(&self, timeout: Duration) -> bool {
         self.all.wait_until_none(timeout)
     }
 }
 
 impl ConnectionGuard {
-    /// Counts the connection as one of a client or an admin, unless a limit is reached.
+    /// Counts this as a client or admin connection. Fails if their limit is reached.
     pub(crate) fn register_client(&mut self) -> Result<(), LimitReached> {
         self.client = Some(self.connections.clients.take(self.origin)?);
         Ok(())
     }
 
-    /// Counts the connection as one of another server or a snapshot process.
+    /// Counts this as a connection from another server or a snapshot process.
     pub(crate) fn register_node(&mut self) {
         self.is_node = true;
         self.connections.nodes.fetch_add(1, Ordering::Relaxed);
@@ -203,8 +219,8 @@ impl Drop for ConnectionGuard {
         if self.is_node {
             self.connections.nodes.fetch_sub(1, Ordering::Relaxed);
         }
-        // A panic in the middle of a request ends the request as well. Otherwise a restore would
-        // wait for it for ever.
+        // If the thread panicked in the middle of a request, mark the request as finished.
+        // Otherwise a restore would wait for it forever.
         if self.activity.0.load(Ordering::Relaxed) % 2 == 1 {
             self.activity.end();
         }

@@ -1,4 +1,5 @@
-//! State that all threads of a server share.
+//! The state shared by all threads of a server, and the checks that decide whether a handshake or a
+//! data request is accepted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,18 +40,19 @@ use crate::session::reply_cache::ReplyCaches;
 use crate::session::waiters::Waiters;
 use crate::threads::SpawnThread;
 
-/// Shared state of a server.
+/// The state shared by all threads of a server.
 #[derive(Debug)]
 pub(crate) struct ServerContext {
     pub(crate) id: u32,
-    /// See [`OpenLog::is_removed`].
+    /// Whether this server had already been removed from the cluster when it started. See
+    /// [`OpenLog::is_removed`].
     pub(crate) is_removed: bool,
     pub(crate) segment: Arc<Segment>,
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
     pub(crate) restores: Restores,
     pub(crate) moves: Arc<MoveState>,
-    /// The copy that the target of a move is making.
+    /// The state of the copy, while this server's memory is being moved to another process.
     pub(crate) outgoing: Mutex<Option<OutgoingCopy>>,
     pub(crate) on_invited: Option<OnInvited>,
     pub(crate) reply_caches: ReplyCaches,
@@ -59,49 +61,52 @@ pub(crate) struct ServerContext {
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
     pub(crate) connector: PeerConnector,
-    /// Set if blocks are replicated.
+    /// Replicates blocks between servers. `None` if the memory is unreplicated.
     pub(crate) replicas: Option<Arc<Replicas>>,
-    /// Set unless blocks are replicated.
+    /// Serves programs that map the memory. `None` if the memory is replicated.
     pub(crate) pager: Option<Arc<Pager>>,
     pub(crate) counters: Arc<LiveCounters>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) watchdog: Watchdog,
     pub(crate) oplog: Option<OpLog>,
-    /// Keys that clients must prove. Set if there is a secret.
+    /// The keys that peers authenticate with. `None` if the cluster has no secret.
     pub(crate) keyring: Option<Arc<Keyring>>,
-    /// Time for which a connection polls for the next request before its thread sleeps.
+    /// How long a connection's thread busy-polls for the next request before it blocks.
     pub(crate) spin: Duration,
     pub(crate) cluster: String,
-    /// Place of the memory after a stop, if the segment cannot get its name again.
+    /// Where we save the memory on disk at shutdown, if the segment's file in `/dev/shm` was
+    /// deleted and can't be recreated.
     pub(crate) saved: SavedMemory,
-    /// The address space. It excludes a server that is still being added.
+    /// The cluster's address space, excluding any server that is still being added.
     pub(crate) space: Space,
-    /// Number of replicas of each block.
+    /// The number of replicas of each block.
     replica_count: u32,
-    /// Number of servers, with one that is being added.
+    /// The number of servers, including one that is still being added.
     servers: u32,
-    /// The certificate, and the address for which it must be valid.
+    /// Our TLS certificate, and the address that it must be valid for.
     pub(crate) certificate: Option<(Tls, String)>,
     pub(crate) launch: Launch,
-    /// Cluster versions that this server can run.
+    /// The cluster versions that this server supports.
     pub(crate) versions: VersionRange,
-    /// Whether this server had all committed entries of the metadata after its start, and after
-    /// each time without a leader. Relaxed: it guards nothing.
+    /// Whether this server has caught up with the committed metadata log since it started, or since
+    /// it was last without a Raft leader. Relaxed, because it guards no other data.
     pub(crate) has_caught_up: AtomicBool,
-    /// Whether the files of the settings are those of a rejected reload. Relaxed: it guards
-    /// nothing.
+    /// Whether the configuration files on disk were rejected by the last reload. Relaxed, because
+    /// it guards no other data.
     pub(crate) has_rejected_reload: AtomicBool,
     pub(crate) started: Instant,
-    /// Time since 1970.
+    /// When the server started, as time since the Unix epoch.
     pub(crate) started_unix: Duration,
-    /// Relaxed: a hint to leave a loop whose socket was closed.
+    /// Set once the server is stopping. Relaxed, because it only tells threads to leave their loops
+    /// after their sockets have been closed.
     pub(crate) stopping: AtomicBool,
-    /// Guards no data; it only belongs to `resume`. Taken alone.
+    /// The mutex for the `resume` condition variable, which wakes sleeping threads at shutdown and
+    /// when the memory's state changes. It guards no data.
     pub(crate) pause: Mutex<()>,
     pub(crate) resume: Condvar,
 }
 
-/// Files that a server opens and reads before it serves.
+/// The files that a server opens or loads before it starts serving.
 pub(crate) struct OpenedFiles {
     pub(crate) oplog: Option<OpLog>,
     pub(crate) keyring: Option<Arc<Keyring>>,
@@ -109,17 +114,19 @@ pub(crate) struct OpenedFiles {
     pub(crate) log: OpenLog,
 }
 
-/// Rights of a request to the memory of its allocation, and to fenced memory.
+/// The credentials that a data request presents for the memory that it accesses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Rights {
-    /// The generation and the fencing token in the request, if any. `known` is the last entry that
-    /// this server had applied before it checked them.
+    /// An ordinary request, with the generation (unique ID) of its allocation and its fencing
+    /// token, if it carries them. `known` is the index of the last log entry that this server had
+    /// applied before validating them.
     Client {
         generation: Option<Generation>,
         fence: Option<Fence>,
         known: u64,
     },
-    /// The request belongs to a restore, which ends every lease.
+    /// The request is part of a restore. A restore revokes all leases, so it needs no fencing
+    /// token.
     Restorer,
 }
 
@@ -159,7 +166,7 @@ impl ServerContext {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,
             write: limits.write_timeout,
-            // A client may be idle between requests for any time.
+            // Clients are allowed to stay idle between requests indefinitely.
             request: Duration::MAX,
         };
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
@@ -177,8 +184,8 @@ impl ServerContext {
                 )?)
             }
         };
-        // Before the memory is used: programs and pagers may hold blocks of the server before this
-        // one.
+        // Start the pager before anything uses the memory, because programs and remote pagers may
+        // still hold blocks that our predecessor on this segment granted them.
         let mapping = config.mapping();
         let rules = LeaseRules {
             lease: mapping.lease,
@@ -207,7 +214,7 @@ impl ServerContext {
         let metadata = match Metadata::start(config, log, context, connector.clone(), spawn) {
             Ok(metadata) => metadata,
             Err(error) => {
-                // Otherwise the replica threads would keep the segment open.
+                // Stop the replication threads, which would otherwise keep the segment open.
                 if let Some(replicas) = &replicas {
                     replicas.stop();
                 }
@@ -278,7 +285,8 @@ impl ServerContext {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Whether the memory is new, accepted by the metadata, or has replaced lost memory.
+    /// Returns whether this server's memory is new, has been accepted by the cluster, or replaces
+    /// memory that was lost.
     pub(crate) fn memory_state(&self) -> MemoryState {
         match &self.replicas {
             Some(_) if self.segment.life() == ReplicaState::Unknown => MemoryState::New,
@@ -286,7 +294,7 @@ impl ServerContext {
         }
     }
 
-    /// Whether some blocks of this server have lost most of their replicas.
+    /// Whether a majority of the replicas of some of this server's blocks has been lost.
     pub(crate) fn has_lost_replicas(&self) -> bool {
         let Some(replicas) = &self.replicas else {
             return false;
@@ -300,8 +308,8 @@ impl ServerContext {
         })
     }
 
-    /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute
-    /// the request.
+    /// Checks whether a replica whose own memory is missing or incomplete can still coordinate a
+    /// request, relying on the other replicas.
     #[cold]
     fn admit_without_memory(&self, rights: Rights) -> Result<(), RequestError> {
         let reason = if !self.knows_restore_epoch() {
@@ -314,16 +322,18 @@ impl ServerContext {
         Err(RequestError::new(Status::Unavailable, reason.message()))
     }
 
-    /// Ends the mappings of a removed server. Programs would go on with bytes that belong to no
-    /// address.
+    /// Revokes all mappings after this server was removed from the cluster. Otherwise, programs
+    /// would keep using memory that is no longer part of the address space.
     pub(crate) fn end_mappings_of_removed(&self) {
-        // A mapping that remains is rejected when it registers.
+        // We can ignore a failure, because any mapping that we missed is rejected when its program
+        // registers it with us.
         if let Some(pager) = &self.pager {
             let _ = pager.revoke_all("its server was removed");
         }
     }
 
-    /// Sleeps until the duration is over or the server stops.
+    /// Sleeps for up to `duration`. Wakes up early if the server stops or the memory's state
+    /// changes.
     pub(crate) fn pause(&self, duration: Duration) {
         let mut guard = self.pause.lock();
         if !self.is_stopping() {
@@ -331,7 +341,8 @@ impl ServerContext {
         }
     }
 
-    /// Rejects a client that expects another cluster, server or address space.
+    /// Rejects a peer that expects a different cluster, server or memory layout, or that uses a
+    /// secret when we have none. A stopping server rejects every peer.
     pub(crate) fn check_hello(&self, hello: &Hello) -> Result<(), RequestError> {
         if self.is_stopping() {
             return Err(RequestError::new(Status::Busy, "this server is stopping"));
@@ -350,7 +361,9 @@ impl ServerContext {
         }
     }
 
-    /// The first difference between `hello` and this server.
+    /// Returns the first difference between what `hello` expects and this server's configuration. A
+    /// peer that only uses us as a seed, to discover the cluster, doesn't have to know our ID or
+    /// the cluster's name.
     fn mismatch(&self, hello: &Hello) -> Option<Mismatch> {
         let is_seed = hello.features & features::SEED != 0;
         if is_seed && hello.cluster.is_empty() {
@@ -383,7 +396,8 @@ impl ServerContext {
         sizes.differ().then_some(Mismatch::Size(sizes))
     }
 
-    /// The values that this server tells as a seed.
+    /// Returns the cluster's basic parameters, for a client that knows nothing but this server's
+    /// address.
     pub(crate) fn introduction(&self) -> Introduction {
         let cluster = self.cluster.clone();
         let address = self.connector.book.own_address().to_owned();
@@ -395,11 +409,14 @@ impl ServerContext {
         }
     }
 
-    /// Checks whether a data request may be executed now. The connection must have begun its
-    /// activity before, so that a restore, a new fencing token or the end of an allocation either
-    /// is seen here or waits for the request.
+    /// Checks whether a data request is currently allowed to execute.
     ///
-    /// Items of a batch with a generation of their own are checked when they are executed.
+    /// The connection must already be marked as busy. That way, if a restore starts, a fencing
+    /// token is revoked or an allocation is freed concurrently, either we see the change here or it
+    /// waits for this request to finish.
+    ///
+    /// Batch items that carry their own allocation generation are checked later, as they are
+    /// executed.
     #[inline(always)]
     pub(crate) fn admit(
         &self,
@@ -458,21 +475,21 @@ impl ServerContext {
         }
     }
 
-    /// Whether this server knows the epoch that data requests must carry. A replica with new memory
-    /// learns it when it joins.
+    /// Whether this server knows the current restore epoch, which data requests must carry. A
+    /// replica that starts with new memory learns the epoch when it joins the other replicas.
     #[inline]
     pub(crate) fn knows_restore_epoch(&self) -> bool {
         self.replicas.is_none() || self.segment.life() != ReplicaState::Unknown
     }
 
-    /// Number of replicas of each block.
+    /// Returns the number of replicas of each block, which is 1 for unreplicated memory.
     pub(crate) fn copies(&self) -> u32 {
         self.replicas
             .as_ref()
             .map_or(1, |replicas| replicas.count())
     }
 
-    /// Placement of the blocks on the servers, also without replicas.
+    /// Returns which servers store which blocks. Unreplicated memory counts as having one replica.
     pub(crate) fn placement(&self) -> ReplicaPlacement {
         if let Some(replicas) = &self.replicas {
             return replicas.placement();
@@ -484,12 +501,12 @@ impl ServerContext {
         ReplicaPlacement::new(size, 1).expect("a valid size")
     }
 
-    /// Number of servers.
+    /// Returns the number of servers, including one that is still being added.
     pub(crate) fn servers(&self) -> u32 {
         self.servers
     }
 
-    /// Counts a rejected connection, and returns the message for the client.
+    /// Counts a rejected connection, and returns the error message to send to the client.
     pub(crate) fn reject_connection(&self, error: &AcceptError) -> String {
         self.counters.count_cause(error.cause());
         tracing::debug!(%error, "connection rejected");
@@ -520,16 +537,17 @@ impl ServerContext {
     }
 }
 
-/// Connections of snapshot processes: for the cut, for the copy, for the allocation table, and one
-/// that is still closing.
+/// Connections reserved for snapshot processes: one each for coordinating the cut, copying blocks
+/// and reading the allocation table, plus one that is still closing.
 const SNAPSHOT_CONNECTIONS: u32 = 4;
 
-/// Number of connections for other servers and snapshot processes, in addition to those of clients.
-/// So the memory is saved however many clients there are.
+/// Returns how many connections to reserve for other servers and snapshot processes, so that
+/// replication and snapshots keep working however many clients there are.
 ///
-/// Another server has one connection for the metadata, and one to ask for the list of servers. With
-/// replicas it has one more for blocks. For each one with messages it briefly has another one, to
-/// confirm a connection of this server. A server that is being replaced has as many again.
+/// Every other server needs one connection for Raft messages and one to ask for the server list.
+/// With replicas, it needs a third for block messages. For each kind of message, it also briefly
+/// opens a connection to verify our identity. The count for replicated memory includes one extra
+/// server, to allow for a server that is being replaced.
 fn node_connections(config: &Config) -> u32 {
     let of_servers = match config.replicas() {
         1 => (config.n() - 1) * 3,

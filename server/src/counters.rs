@@ -1,9 +1,9 @@
-//! Counters of a server, and histograms of durations.
+//! A server's request counters and latency histograms.
 //!
-//! Each connection has counters of its own and adds them to the totals once per burst. So a small
-//! request touches each shared cache line at most once. Durations are measured only for metrics,
-//! the slow log or a monitor; otherwise no clock is read for them. Names and text of the metrics
-//! are in `metrics`.
+//! Each connection counts locally, and adds its counts to the shared totals once per burst of
+//! requests. A small request therefore touches each shared cache line at most once. We read the
+//! clock only if something needs the latencies: the metrics endpoint, the slow request log or a
+//! monitor. The names and descriptions of the metrics are in `monitoring::metrics`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,13 +13,14 @@ use mcomp_wire::control::{ByteCounters, Counters as Report, SnapshotCounters};
 use mcomp_wire::{Kind, Status, limits};
 use parking_lot::Mutex;
 
-/// Data requests have numbers below this: see [`Kind::is_data`].
+/// The size of arrays indexed by request kind. All data requests have kind numbers below this; see
+/// [`Kind::is_data`].
 const KINDS: usize = 32;
 
-/// Minimum time between two lines of the slow log.
+/// The minimum time between two log messages about slow requests.
 const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Totals since the start of the server. Relaxed everywhere: counts order nothing.
+/// Totals since the server started. All atomics are Relaxed, because they are only statistics.
 #[derive(Debug)]
 pub(crate) struct LiveCounters {
     ops: [AtomicU64; KINDS],
@@ -28,42 +29,43 @@ pub(crate) struct LiveCounters {
     written_bytes: AtomicU64,
     snapshots_ok: AtomicU64,
     snapshots_aborted: AtomicU64,
-    /// Durations for which cuts withheld replies.
+    /// How long snapshot cuts have withheld replies.
     holds: Histogram,
-    /// Durations of requests by kind, if they are measured.
+    /// Request latencies by request kind. Only updated while `wants_durations` is set.
     durations: Box<[Histogram; KINDS]>,
     wants_durations: AtomicBool,
-    /// Duration from which a request is slow.
+    /// Requests that take at least this long count as slow.
     slow_from: Duration,
     slow: AtomicU64,
-    /// Time of the last line about a slow request. Taken alone.
+    /// When we last logged a slow request. No other lock is acquired while this one is held.
     slow_logged: Mutex<Option<Instant>>,
-    /// Taken alone, for the copy of a string.
+    /// Locked only briefly, to copy the error message.
     last_snapshot: Mutex<LastSnapshot>,
 }
 
-/// The last snapshots that this server took part in.
+/// The outcome of the recent snapshots that this server took part in.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LastSnapshot {
-    /// Whether the newest one was aborted.
+    /// Whether the most recent snapshot failed.
     pub(crate) has_failed: bool,
-    /// Reason for the last aborted one; empty if there was none.
+    /// Why the last failed snapshot failed, even if a later one succeeded. Empty if none has
+    /// failed.
     pub(crate) error: String,
 }
 
-/// Counts of one connection since it last added them to the totals.
+/// What one connection has counted since it last added its counts to the server's totals.
 #[derive(Debug)]
 pub(crate) struct ConnectionCounters {
     ops: [u32; KINDS],
     read_bytes: u64,
     written_bytes: u64,
-    /// Bit set of the kinds with a count above zero. The lowest bit is kind 0.
+    /// A bitmap of the request kinds whose count is non-zero. Bit 0 stands for kind 0.
     kinds: u32,
 }
 
 const _: () = assert!(KINDS <= u32::BITS as usize, "each kind has a bit");
 
-/// Number of requests by kind whose replies are sent together.
+/// The number of requests of each kind in a burst, whose replies are sent together.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Burst {
     ops: [u32; KINDS],
@@ -102,7 +104,7 @@ impl Default for ConnectionCounters {
 }
 
 impl ConnectionCounters {
-    /// Returns the requests counted since the counts were last added to the totals.
+    /// Returns the requests that were counted since we last updated the server's totals.
     pub(crate) fn burst(&self) -> Burst {
         Burst {
             ops: self.ops,
@@ -128,7 +130,7 @@ impl LiveCounters {
         }
     }
 
-    /// Adds the counts of a connection to the totals and resets them.
+    /// Adds a connection's counts to the totals, and resets them to zero.
     pub(crate) fn add(&self, counters: &mut ConnectionCounters) {
         if counters.kinds == 0 {
             return;
@@ -145,13 +147,14 @@ impl LiveCounters {
         );
     }
 
-    /// Whether durations of requests are measured.
+    /// Whether request latencies are being measured.
     #[inline]
     pub(crate) fn wants_durations(&self) -> bool {
         self.wants_durations.load(Ordering::Relaxed)
     }
 
-    /// Measures durations from now on, and returns the number of requests in each bucket.
+    /// Turns on latency measurement for good, and returns the number of requests in each latency
+    /// bucket, summed over all request kinds.
     pub(crate) fn watch_durations(&self) -> Vec<u64> {
         self.wants_durations.store(true, Ordering::Relaxed);
         (0..=BOUNDED)
@@ -164,7 +167,8 @@ impl LiveCounters {
             .collect()
     }
 
-    /// Counts each request of a burst with the duration of the whole burst.
+    /// Records the latency of a burst of requests. Each request is charged the duration of the
+    /// whole burst.
     pub(crate) fn add_burst(&self, burst: &Burst, duration: Duration, origin: PeerOrigin) {
         for kind in bits(burst.kinds) {
             self.durations[kind].observe(duration, burst.ops[kind].into());
@@ -199,40 +203,40 @@ impl LiveCounters {
         );
     }
 
-    /// Number of slow requests.
+    /// Returns the number of slow requests.
     pub(crate) fn slow(&self) -> u64 {
         load(&self.slow)
     }
 
-    /// Counts the end of a hold.
+    /// Records how long a snapshot cut withheld replies.
     pub(crate) fn add_hold(&self, duration: Duration) {
         self.holds.observe(duration, 1);
     }
 
-    /// Counts a rejection under the status of its reply.
+    /// Counts a rejected request, by the status in its reply.
     pub(crate) fn count_status(&self, status: Status) {
         self.rejections.count_status(status);
     }
 
-    /// Counts a rejection under its cause.
+    /// Counts a rejection, by its cause.
     pub(crate) fn count_cause(&self, cause: RejectionCause) {
         self.rejections.count_cause(cause);
     }
 
-    /// Counts a rejection under its cause, or else under its status.
+    /// Counts a rejection by its cause if it has one, and otherwise by its status.
     pub(crate) fn count_rejection(&self, rejection: &Rejection) {
         self.rejections.count(rejection);
     }
 
-    /// Notes why a snapshot has failed before or after its cut.
+    /// Records why a snapshot failed, when no cut was in progress on this server.
     pub(crate) fn failed_outside_cut(&self, reason: &str) {
         let mut last = self.last_snapshot.lock();
         last.has_failed = true;
         limits::cut_message(reason).clone_into(&mut last.error);
     }
 
-    /// Counts the end of a cut. `failure` is the reason why there is no snapshot. It may come from
-    /// another process and be as long as a control body, so it is shortened to fit into a status
+    /// Counts a finished snapshot cut. `failure` is the reason if the snapshot failed. That text
+    /// can come from another process and be very long, so we truncate it to fit into a status
     /// reply.
     pub(crate) fn cut_ended(&self, failure: Option<&str>) {
         let mut last = self.last_snapshot.lock();
@@ -250,7 +254,7 @@ impl LiveCounters {
         self.last_snapshot.lock().clone()
     }
 
-    /// Returns the counters of a status reply.
+    /// Returns the counters for a status reply. The caller fills in the block counts.
     pub(crate) fn report(&self) -> Report {
         let [(_, read), (_, written)] = self.bytes();
         let [(_, ok), (_, aborted)] = self.cuts();
@@ -271,12 +275,12 @@ impl LiveCounters {
         }
     }
 
-    /// Data requests by kind.
+    /// Returns the number of data requests of each kind.
     pub(crate) fn ops(&self) -> impl Iterator<Item = (&'static str, u64)> {
         data_kinds().map(|kind| (kind.word(), load(&self.ops[kind as usize])))
     }
 
-    /// Bytes by direction.
+    /// Returns the number of bytes read and written.
     pub(crate) fn bytes(&self) -> [(&'static str, u64); 2] {
         [
             ("read", load(&self.read_bytes)),
@@ -284,12 +288,12 @@ impl LiveCounters {
         ]
     }
 
-    /// Rejections by status and by cause.
+    /// Returns the number of rejections for each status and each cause.
     pub(crate) fn rejected(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.rejections.counts()
     }
 
-    /// Cuts by outcome.
+    /// Returns the number of successful and aborted snapshot cuts.
     pub(crate) fn cuts(&self) -> [(&'static str, u64); 2] {
         [
             ("ok", load(&self.snapshots_ok)),
@@ -301,13 +305,13 @@ impl LiveCounters {
         &self.holds
     }
 
-    /// Durations of data requests by kind.
+    /// Returns the latency histogram for each kind of data request.
     pub(crate) fn durations(&self) -> impl Iterator<Item = (&'static str, &Histogram)> {
         data_kinds().map(|kind| (kind.word(), &self.durations[kind as usize]))
     }
 }
 
-/// Numbers of the set bits.
+/// Returns the positions of the set bits, lowest first.
 fn bits(mut set: u32) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let lowest = set.trailing_zeros();
@@ -316,8 +320,8 @@ fn bits(mut set: u32) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Kinds of data requests that have a counter. A staged write counts as a write: see
-/// [`crate::memory::count`].
+/// Returns the kinds of data requests that have their own counter. Writes through a staging buffer
+/// are counted as ordinary writes; see [`crate::memory::count`].
 fn data_kinds() -> impl Iterator<Item = Kind> {
     Kind::ALL
         .iter()
@@ -329,11 +333,11 @@ fn load(count: &AtomicU64) -> u64 {
     count.load(Ordering::Relaxed)
 }
 
-/// Number of buckets with an upper bound: 1 µs, 2 µs, 4 µs and so on to 2^23 µs, which is 8.4 s.
+/// The number of histogram buckets with a finite upper bound. The bounds are 1 µs, 2 µs, 4 µs and
+/// so on, up to 2^23 µs (8.4 s).
 const BOUNDED: usize = 24;
 
-/// Histogram of durations. Threads count without waiting for each other. Relaxed everywhere: counts
-/// order nothing.
+/// A lock-free histogram of durations. All atomics are Relaxed, because they are only statistics.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     /// The last bucket counts durations above all bounds.
@@ -341,16 +345,17 @@ pub(crate) struct Histogram {
     sum_ns: AtomicU64,
 }
 
-/// Values of a histogram. The buckets are read one after the other, while other threads may count.
+/// A copy of a histogram's values. It isn't an atomic snapshot, because other threads can keep
+/// counting while we read the buckets.
 #[derive(Debug, PartialEq)]
 pub(crate) struct HistogramValues {
     pub(crate) sum_s: f64,
-    /// Upper bound in seconds and count of each bucket. Counts of lower buckets are not included.
+    /// Each bucket's upper bound in seconds, and its count. The counts are not cumulative.
     pub(crate) buckets: Vec<(f64, u64)>,
 }
 
 impl Histogram {
-    /// Counts `count` events of this duration.
+    /// Records `count` events that each took `duration`.
     pub(crate) fn observe(&self, duration: Duration, count: u64) {
         let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(ns.div_ceil(1000))].fetch_add(count, Ordering::Relaxed);
@@ -371,7 +376,7 @@ impl Histogram {
     }
 }
 
-/// First bucket with a bound of at least `us`.
+/// Returns the index of the first bucket whose upper bound is at least `us` microseconds.
 fn bucket(us: u64) -> usize {
     let doublings = u64::BITS - us.saturating_sub(1).leading_zeros();
     (doublings as usize).min(BOUNDED)

@@ -1,19 +1,25 @@
-//! This server's part of a cut across the cluster.
+//! This server's part in a *cut*: the protocol that makes a snapshot capture the memory of all
+//! servers at one instant. The snapshot *master* leads every server through these steps:
 //!
-//! The master *prepares* every server. Then it *switches* every server: from then on, writes belong
-//! to the new epoch, and the server withholds replies. Once all servers have switched, the master
-//! *releases* them. So no client can see a write that is missing in the snapshot, and then make one
-//! that is in it. The snapshot is the memory at one instant of real time.
+//! 1. *Drain* (optional). The server recalls dirty blocks from the pagers that cache them on other
+//!    machines. Pagers that keep dirtying many blocks are paused from now on.
+//! 2. *Prepare*. The server pauses all pagers and recalls their remaining dirty blocks.
+//! 3. *Switch*. The server starts a new snapshot epoch, in which the first write to a block saves
+//!    its old contents in a *shadow page*. It also starts withholding replies, which we call the
+//!    *hold*.
+//! 4. *Release*. Once all servers have switched, the hold ends. Thanks to the hold, no client can
+//!    observe a write that is missing from the snapshot and then make a write that is included.
+//! 5. *End*. After the snapshot has been copied, the server frees the shadow pages.
 //!
-//! Before that, the master may let every server *drain* its pagers. Pagers with many stores wait
-//! from then on, and all others only from the preparation.
+//! With replicated memory, the switch quiesces all block operations instead of withholding replies.
+//! The master then has the servers *sync* their replicas, and the new epoch starts at the release.
 //!
-//! Writers never wait for a dead master. A hold ends by itself after `hold_max`. A cut ends when
-//! its connection closes or its time is up. In both cases the snapshot has failed. The master
-//! learns this from the reply to its next message.
+//! Writers never wait indefinitely for a dead master. A hold times out after `hold_max`, and a cut
+//! is aborted if its connection closes or it exceeds its time limit. The snapshot has then failed,
+//! which the master learns from the reply to its next message.
 //!
-//! The metadata continues during a cut. The server only notes its positions in the log
-//! ([`CutLog`]), from which the master finds the allocations of the cut.
+//! The metadata log keeps running during a cut. Each server only records its log positions
+//! ([`CutLog`]), from which the master works out which allocations existed at the cut.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,81 +39,92 @@ use crate::memory::RequestError;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
-/// Time from the drain or the preparation to the master's next message, if programs that map the
-/// memory wait meanwhile.
+/// How long we wait for the master's next message after the drain or prepare step, if programs that
+/// map the memory are blocked in the meantime.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cut cannot be interrupted right now, because one of its steps is executing.
+/// The snapshot cut can't be interrupted right now, because one of its steps is executing.
 #[derive(Debug, thiserror::Error)]
 #[error("a snapshot is being prepared")]
 pub(crate) struct CutBusy;
 
-/// Cuts of a server, one at a time.
+/// Executes this server's part of snapshot cuts, one cut at a time.
 #[derive(Debug)]
 pub(crate) struct CutParticipant {
     segment: Arc<Segment>,
-    /// Set if blocks are replicated. A cut then quiesces them instead of withholding replies.
+    /// Set if the memory is replicated. A cut then quiesces block operations instead of withholding
+    /// replies.
     replicas: Option<Arc<Replicas>>,
-    /// Set otherwise. Programs of other machines cannot store from the drain or the preparation
-    /// until the release.
+    /// Set if the memory is unreplicated. We use it to block stores by programs on other machines,
+    /// from the cut's drain or prepare step until its release.
     pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
-    /// The last applied entry of the metadata.
+    /// The index of the last applied entry in the metadata log.
     log_index: Arc<AtomicU64>,
     hold_max: Duration,
     time_limit: Duration,
-    /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while
-    /// shadow pages are freed, while replicated blocks become quiet, and while pagers return
-    /// blocks. So data requests never take it.
+    /// The cut in progress. Acquire this before `hold` and the locks in `Replicas`. It stays locked
+    /// during slow steps (freeing shadow pages, quiescing replicas, recalling blocks from pagers),
+    /// so data requests must never acquire it.
     control: Mutex<Control>,
-    /// Guards the hold. Taken before the locks of `Replicas`; never held across anything slow.
+    /// Whether replies are being withheld, and the cut's deadlines. Acquire this before the locks
+    /// in `Replicas`, and never do anything slow while it is locked.
     hold: Mutex<Hold>,
-    /// Connection that has begun the last cut. Relaxed: only the thread of that connection must
-    /// find its own number.
+    /// The ID of the connection over which the snapshot master started the last cut. Relaxed,
+    /// because it only matters that this connection's thread sees its own ID here.
     master: AtomicU64,
-    /// Whether the server is stopping. No cut begins then. Relaxed: a flag that is read again soon.
+    /// Set once the server is stopping, after which no new cut can start. Relaxed, because the flag
+    /// is polled and guards no other data.
     stopping: AtomicBool,
-    /// Signalled when a hold ends.
+    /// Signalled when a cut stops withholding replies.
     released: Condvar,
-    /// Signalled when a deadline is set or removed.
+    /// Wakes the timer thread when a deadline changes.
     timer: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Control {
     current: Option<Cut>,
-    /// The last cut that this server has ended, and the reason.
+    /// The ID of the last cut that this server aborted, and the reason, which we report when the
+    /// master next refers to that cut.
     lost: Option<(Uuid, String)>,
 }
 
 #[derive(Debug, Default)]
 struct Cut {
     id: Uuid,
-    /// Connection of the master. Only messages over it continue the cut.
+    /// The ID of the snapshot master's connection. Only messages on this connection can advance the
+    /// cut.
     connection: u64,
-    /// Whether all stores of pagers are here. False after the drain alone.
+    /// Whether all dirty blocks have been recalled from the pagers. Still false after the drain
+    /// step, which recalls only most of them.
     is_prepared: bool,
-    /// Whether the switch was done. It is done once.
+    /// Whether the server has executed the cut's switch step, which must happen only once.
     switched: bool,
-    /// Epoch that begins with the switch, or for replicated memory with the release.
+    /// The new snapshot epoch. It starts at the switch step, or for replicated memory at the
+    /// release step.
     epoch: u64,
-    /// Duration of the hold. Set by the release.
+    /// How long replies were withheld. `None` until the master releases them.
     held: Option<Duration>,
-    /// Positions in the log that were noted so far.
+    /// The positions in the metadata log that we have recorded for this cut so far.
     log: CutLog,
-    /// Whether replicated blocks were updated. The positions are final then.
+    /// Whether the sync step, which brings our replicas up to date, has run. If so, `log` is final.
     is_synced: bool,
 }
 
+/// The state of the *hold*, during which a snapshot cut withholds replies, and the deadlines that
+/// the timer thread enforces.
 #[derive(Debug, Default)]
 struct Hold {
+    /// When we started withholding replies, or `None` if we aren't withholding them.
     since: Option<Instant>,
-    /// Whether the last hold has timed out. The timer then ends the cut.
+    /// Whether we had to release the withheld replies because `hold_max` passed. The timer thread
+    /// then aborts the cut.
     timed_out: bool,
-    /// The cut in progress and its deadline.
+    /// The ID of the cut in progress, and the time by which it must have finished.
     cut_ends: Option<(Uuid, Instant)>,
-    /// Time at which a cut before its switch ends if there are pagers. Set as long as pagers may be
-    /// paused.
+    /// When we abort a cut that hasn't switched yet, if it is blocking programs that map the
+    /// memory. This is set for as long as any pager might be paused.
     switch_due: Option<Instant>,
     stop: bool,
 }
@@ -144,7 +161,8 @@ impl CutParticipant {
         })
     }
 
-    /// Waits for the end of a hold. Called before replies to data requests are sent.
+    /// Blocks while a snapshot cut is withholding replies. Call this before sending replies to data
+    /// requests.
     #[inline]
     pub(crate) fn wait_for_release(&self) {
         if self.segment.held() != 0 {
@@ -157,8 +175,8 @@ impl CutParticipant {
         mutant!(ColourOnly, return);
         let mut hold = self.hold.lock();
         while let Some(since) = hold.since {
-            // The timer ends an overdue hold. So does each waiting thread, because a starved timer
-            // must not block writers.
+            // The timer thread releases the replies after `hold_max`. Each waiting thread also does
+            // so itself, so that a starved timer thread can't block writers.
             if self
                 .released
                 .wait_until(&mut hold, since + self.hold_max)
@@ -169,8 +187,9 @@ impl CutParticipant {
         }
     }
 
-    /// Joins the cut, and fetches most stores of pagers. A repetition only renews the time for the
-    /// next message.
+    /// Joins a snapshot cut, and recalls most dirty blocks from the pagers while their programs
+    /// keep running. Repeating this request only extends the deadline for the master's next
+    /// message.
     pub(crate) fn drain(&self, connection: u64, request: &CutPrepare) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         if !control.is_drained(connection, request.cut) {
@@ -182,19 +201,21 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Joins the cut, and fetches all stores of programs.
+    /// Joins a snapshot cut, and collects all stores that programs have made through mappings, so
+    /// that the segment is up to date for the switch to the new epoch.
     pub(crate) fn prepare(
         &self,
         connection: u64,
         request: &CutPrepare,
     ) -> Result<CutPrepared, RequestError> {
-        // This sends requests to other servers and may take long, so it happens without the lock.
+        // Do this before locking, because it talks to other servers and can take a long time.
         if let Some(replicas) = &self.replicas {
             replicas.sync_before_cut(|| self.stopping.load(Ordering::Relaxed));
         }
         let mut control = self.control.lock();
         self.join(&mut control, connection, request.cut, || {
-            // Programs store to few of these blocks again before the switch, so that is short.
+            // Write-protect the blocks that local programs have mapped. The switch has to do this
+            // again, but few blocks become writable in between, so it will be quick.
             self.segment
                 .take_back_all()
                 .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
@@ -215,10 +236,10 @@ impl CutParticipant {
         })
     }
 
-    /// Makes the cut `id` the current one, if `step` succeeds. Otherwise no cut is in progress, and
-    /// no pager is paused.
+    /// Runs `step`, and makes `id` the current cut if it succeeds. If it fails, no cut is in
+    /// progress afterwards and no pager remains paused.
     ///
-    /// Any other cut ends first: its master has restarted, or another one has taken over.
+    /// Any other cut is aborted first, since its master must have restarted or been replaced.
     fn join(
         &self,
         control: &mut Control,
@@ -227,7 +248,8 @@ impl CutParticipant {
         step: impl FnOnce() -> Result<(), RequestError>,
     ) -> Result<(), RequestError> {
         if control.is_drained(connection, id) {
-            // The master has sent its next message, however long the step takes.
+            // The master's next message has arrived in time. Extend its deadline, so that the timer
+            // doesn't abort the cut just because `step` is slow.
             self.hold.lock().switch_due = Some(Instant::now() + self.time_limit);
         } else {
             self.end_current(control, "another snapshot was started");
@@ -246,7 +268,7 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Fails if the memory cannot be saved now.
+    /// Fails if the memory can't be snapshotted right now.
     fn check_open(&self) -> Result<(), RequestError> {
         if self.segment.is_restoring() {
             return Err(RequestError::new(
@@ -266,7 +288,8 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Runs a step that may pause pagers. They continue after an error.
+    /// Runs a step that recalls dirty blocks from pagers and may pause them. If the step fails, the
+    /// pagers are resumed.
     fn recall(&self, step: fn(&Pager) -> Result<(), NotReturned>) -> Result<(), RequestError> {
         let Some(pager) = &self.pager else {
             return Ok(());
@@ -278,16 +301,17 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Limits the time for which pagers wait for the next message of the master.
+    /// Sets a deadline for the master's next message, so that pagers don't stay paused for long.
     fn await_master(&self) {
         self.hold.lock().switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
         self.timer.notify_all();
     }
 
-    /// Begins the new epoch. From now on replies are withheld.
+    /// Starts the new snapshot epoch, and withholds replies from now on.
     ///
-    /// The gate of a restore is read after the epoch has begun, and both accesses are SeqCst. So a
-    /// restore that is not seen here has not written yet, and none of it is in the snapshot.
+    /// We check for a restore after starting the epoch, and both accesses are SeqCst. If we see no
+    /// restore, then any concurrent restore had not written anything when the epoch started, and
+    /// none of its writes are in the snapshot.
     pub(crate) fn switch(&self, connection: u64, request: &CutSwitch) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
@@ -312,8 +336,9 @@ impl CutParticipant {
         self.segment
             .switch(request.epoch)
             .map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
-        // The segment is switched first, under this lock. A thread that sees the hold there waits
-        // for the lock, and then for the release.
+        // We have switched the segment before setting `hold.since`, but both happen under the lock.
+        // A thread that sees in the segment that replies are withheld therefore blocks on the lock
+        // first, and then finds `since` set.
         self.note_switch(cut);
         hold.since = Some(Instant::now());
         hold.timed_out = false;
@@ -327,8 +352,8 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Switches replicated memory: no operation begins from now on. The epoch begins with the
-    /// release.
+    /// The switch step for replicated memory: blocks new operations, and waits for the running ones
+    /// to finish. The new snapshot epoch starts later, at the release step.
     fn quiesce(
         &self,
         control: &mut Control,
@@ -353,8 +378,8 @@ impl CutParticipant {
             (_, _, true) => "a restore has begun: the memory is incomplete",
             _ => "operations in progress have not ended in time",
         };
-        // The timer may have ended the hold before the replicas were quiesced, so they must resume
-        // here.
+        // Resume the replicas explicitly. If the timer ended the hold just before we quiesced them,
+        // nothing else would.
         replicas.resume();
         self.end_current(control, reason);
         Err(RequestError::new(Status::CutAborted, reason))
@@ -365,12 +390,13 @@ impl CutParticipant {
         cut.log.first = self.log_index.load(Ordering::SeqCst);
     }
 
-    /// Updates this server's replicas of the blocks that will be copied from it. Every server has
-    /// switched.
+    /// Brings our replicas of the requested blocks up to date, so that the snapshot can copy them
+    /// from this server. The master requests this after every server has switched.
     pub(crate) fn sync(&self, connection: u64, request: &CutSync) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
-        // All servers have switched and none has released, so one position serves as both ends.
+        // All servers have switched and none has been released yet, so the current log index serves
+        // as both the lower and the upper bound for the cut's position in the log.
         let index = self.log_index.load(Ordering::SeqCst);
         cut.log.first = index;
         cut.log.last = index;
@@ -388,7 +414,8 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the hold, because every server has switched.
+    /// Stops withholding replies. The master requests this once every server has switched to the
+    /// new snapshot epoch.
     pub(crate) fn release(
         &self,
         connection: u64,
@@ -420,8 +447,8 @@ impl CutParticipant {
                 self.time_out_hold(&mut hold);
                 Err(RequestError::new(Status::CutAborted, self.hold_message()))
             }
-            // The hold has timed out and the timer is about to end the cut, or there never was a
-            // switch.
+            // Either the hold has timed out and the timer is about to abort the cut, or the cut
+            // never switched.
             None => Err(RequestError::new(
                 Status::CutAborted,
                 "this cut holds no replies: the hold has timed out, or there was no switch",
@@ -429,8 +456,9 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the cut and counts it. Fails if this server has given the cut up, because that explains
-    /// the failure of the copy.
+    /// Ends the cut after the snapshot has been copied or has failed, and counts the outcome. If
+    /// this server had already aborted the cut, returns the reason as an error, which tells the
+    /// master why its copy failed.
     pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
         if request.cut.is_nil()
             && let Some(reason) = &request.failure
@@ -444,9 +472,10 @@ impl CutParticipant {
         ended.map_err(|error| RequestError::new(Status::Full, error.to_string()))
     }
 
-    /// Ends the cut that was begun on a closed connection.
+    /// Aborts the current cut if it was started over this connection, which has now closed.
     pub(crate) fn connection_closed(&self, connection: u64) {
-        // Other connections must not wait for a drain, which may take minutes.
+        // Check this before locking. Recalling blocks for a cut can hold the lock for minutes, and
+        // unrelated connections must not wait for that.
         if self.master.load(Ordering::Relaxed) != connection {
             return;
         }
@@ -460,8 +489,8 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the cut in progress, and calls `close` before another one can begin. Fails during a
-    /// step of a cut, which may take long.
+    /// Aborts the current snapshot cut, if any, and calls `close` before another one can start. If
+    /// a step of a cut is executing, we fail instead of waiting, because it can take a long time.
     pub(crate) fn interrupt<E: From<CutBusy>>(
         &self,
         reason: &str,
@@ -472,7 +501,7 @@ impl CutParticipant {
         close()
     }
 
-    /// Ends the cut in progress and the timer.
+    /// Aborts the current cut, if any, and stops the timer thread.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.end_current(&mut self.control.lock(), "the server was stopped");
@@ -480,7 +509,8 @@ impl CutParticipant {
         self.timer.notify_all();
     }
 
-    /// Main function of the timer's thread, which ends holds and cuts that last too long.
+    /// The timer thread's main loop. It releases withheld replies and aborts cuts when they exceed
+    /// their deadlines.
     pub(crate) fn run_timer(&self) {
         let mut hold = self.hold.lock();
         while !hold.stop {
@@ -530,7 +560,8 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the overdue cut, unless it is over by now. A newer cut is not affected.
+    /// Aborts a cut that has missed a deadline, unless it has ended in the meantime. A newer cut is
+    /// not affected.
     fn end_overdue(&self, cut: Uuid, reason: &str) {
         let mut control = self.control.lock();
         if control
@@ -545,13 +576,13 @@ impl CutParticipant {
     fn end_current(&self, control: &mut Control, reason: &str) {
         if let Some(cut) = &control.current {
             control.lost = Some((cut.id, reason.to_owned()));
-            // The error is logged, and the snapshot has failed for another reason.
+            // `finish` has logged the error, and the snapshot has already failed anyway.
             let _ = self.finish(control, Some(reason));
         }
     }
 
-    /// Ends the cut in progress: replies are released, writers stop saving shadow pages, and their
-    /// memory is freed.
+    /// Ends the current cut: releases any withheld replies, tells writers to stop saving old block
+    /// contents in shadow pages, and frees those pages.
     fn finish(&self, control: &mut Control, failure: Option<&str>) -> Result<(), ShmError> {
         control.current = None;
         let mut hold = self.hold.lock();
@@ -571,14 +602,15 @@ impl CutParticipant {
         ended
     }
 
-    /// Simulates a long wait for the end of a cut.
+    /// Holds the control lock, to simulate a cut that takes a long time to end.
     #[cfg(test)]
     pub(crate) fn keep_busy(&self) -> impl Sized + '_ {
         self.control.lock()
     }
 
     fn time_out_hold(&self, hold: &mut Hold) {
-        // Otherwise the hold has ended meanwhile, and the next cut may be prepared.
+        // If the hold has already ended, do nothing. The next cut might be under way by now, and we
+        // must not abort it.
         if hold.since.is_some() {
             hold.timed_out = true;
             self.end_hold(hold);
@@ -614,14 +646,16 @@ impl CutParticipant {
 }
 
 impl Control {
-    /// Whether this cut is in progress on this connection, and is not prepared yet.
+    /// Whether this cut is in progress on this connection, and has completed the drain step but not
+    /// yet the prepare step.
     fn is_drained(&self, connection: u64, id: Uuid) -> bool {
         self.current
             .as_ref()
             .is_some_and(|cut| cut.id == id && cut.connection == connection && !cut.is_prepared)
     }
 
-    /// Returns the cut in progress, if it has this id and was begun on this connection.
+    /// Returns the current cut if it has this ID and was started on this connection. If we have
+    /// aborted that cut, the error contains the reason.
     fn current_mut(&mut self, connection: u64, id: Uuid) -> Result<&mut Cut, RequestError> {
         match (&mut self.current, &self.lost) {
             (Some(cut), _) if cut.id == id && cut.connection == connection => Ok(cut),

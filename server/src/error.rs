@@ -1,4 +1,4 @@
-//! Errors that keep a server from starting.
+//! Errors that prevent a server from starting.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,33 +11,34 @@ use mcomp_net::{Endpoint, ListenError};
 use mcomp_shm::ShmError;
 use mcomp_wire::versions::VersionRange;
 
-/// Error that keeps a server from starting. Such a start leaves nothing behind.
+/// An error that prevents a server from starting. A failed start leaves no threads or newly created
+/// segment behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The id is not in mcomp.cfg.
+    /// mcomp.cfg doesn't list a server with this ID.
     #[error("server {id} does not exist: mcomp.cfg has servers 0 to {last}")]
     NoSuchServer {
-        /// Requested id.
+        /// The requested server ID.
         id: u32,
-        /// Highest id in mcomp.cfg.
+        /// The highest server ID in mcomp.cfg.
         last: u32,
     },
-    /// The segment cannot be opened or created.
+    /// The shared memory segment can't be opened or created.
     #[error(transparent)]
     Segment(#[from] ShmError),
-    /// Another process serves the segment.
+    /// Another process is already serving this server's shared memory segment.
     #[error(
         "server {id} is already running as process {pid}, which serves {path}: to restart it, \
          stop it with `kill {pid}`, wait for it to exit, and try again; its memory is kept",
         path = path.display()
     )]
     AlreadyRunning {
-        /// The server.
+        /// The server's ID.
         id: u32,
-        /// File of the segment.
+        /// The path of the shared memory segment.
         path: PathBuf,
-        /// Process that serves it.
+        /// The ID of the process that is serving the segment.
         pid: u32,
     },
     /// The server cannot listen on its address.
@@ -46,14 +47,14 @@ pub enum StartError {
         mcomp_net::listen_advice(source)
     )]
     Listen {
-        /// The server.
+        /// The server's ID.
         id: u32,
-        /// The address.
+        /// The address that the server tried to listen on.
         endpoint: Endpoint,
-        /// Error of the operating system.
+        /// The underlying operating system error.
         source: io::Error,
     },
-    /// The segment is larger than the largest file that this process may create.
+    /// The segment would exceed this process's file size limit.
     #[error(
         "the segment needs a file of {needed} ({needed_bytes} bytes), and this process may create \
          files up to {limit} ({limit_bytes} bytes): raise the limit on file sizes \
@@ -61,29 +62,30 @@ pub enum StartError {
         needed = format_size(*needed_bytes), limit = format_size(*limit_bytes)
     )]
     FileSize {
-        /// Size of the segment with its shadow area.
+        /// The size of the segment's file, including the space reserved for snapshots.
         needed_bytes: u64,
-        /// Limit of the process.
+        /// The process's file size limit (`RLIMIT_FSIZE`).
         limit_bytes: u64,
     },
     /// The operation log cannot be opened.
     #[error("the operation log {path} cannot be opened: {source}", path = path.display())]
     OpLog {
-        /// File of the log.
+        /// The path of the operation log.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying operating system error.
         source: io::Error,
     },
-    /// The metadata cannot be read.
+    /// The metadata on disk can't be read.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// The secret cannot be read.
+    /// The cluster's secret can't be loaded.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// The certificates cannot be read.
+    /// The TLS certificates can't be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Other machines could reach the server, and it has no secret to authenticate clients.
+    /// The server would be reachable from other machines, but has no secret to authenticate clients
+    /// with.
     #[error(
         "server {id} listens on {address}, which is not a loopback address, and there is no \
          secret: every client that reaches it could read and change the memory. Make one with \
@@ -91,24 +93,25 @@ pub enum StartError {
          = \"mcomp.secret\""
     )]
     Exposed {
-        /// The server.
+        /// The server's ID.
         id: u32,
-        /// The address.
+        /// The non-loopback address.
         address: String,
     },
-    /// Other machines could read the metrics of the server, and it has no secret.
+    /// The HTTP metrics endpoint would be reachable from other machines, but the server has no
+    /// secret configured.
     #[error(
         "server {id} answers HTTP on {address}, which is not a loopback address, and there is no \
          secret: every client that reaches it could read the metrics. Write http = \
          \"127.0.0.1:PORT\", or make a secret with `mcomp secret create`"
     )]
     ExposedHttp {
-        /// The server.
+        /// The server's ID.
         id: u32,
-        /// The address.
+        /// The non-loopback HTTP address.
         address: String,
     },
-    /// Programs cannot map the memory.
+    /// The socket through which local programs map the memory can't be opened.
     #[error("the socket for programs that map the memory cannot be opened: {0}")]
     Pager(io::Error),
     /// A thread cannot be started.
@@ -117,7 +120,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Error of server `id`, which does not listen on `endpoint`.
+    /// Converts the failure of server `id` to listen on `endpoint`.
     pub(crate) fn listen(id: u32, endpoint: &Endpoint, error: ListenError) -> StartError {
         match error {
             ListenError::Exposed => StartError::Exposed {
@@ -133,19 +136,19 @@ impl StartError {
     }
 }
 
-/// Error of the metadata on disk.
+/// An error in opening or reading a server's on-disk copy of the cluster metadata.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
-    /// The database reports an error.
+    /// The database that stores the metadata reported an error.
     #[error("the metadata in {path} cannot be opened: {source}", path = path.display())]
     Store {
-        /// File of the database.
+        /// The path of the metadata database.
         path: PathBuf,
-        /// Error of the database.
+        /// The underlying database error.
         source: redb::Error,
     },
-    /// The bytes of the file are not those that were written.
+    /// The database file is physically damaged: it doesn't contain the bytes that were written.
     #[error(
         "{path} is damaged: {source}; move it away and start the server again: if most of the \
          other servers still have their metadata, they send it to this one. Otherwise \
@@ -153,79 +156,82 @@ pub enum MetadataError {
         path = path.display()
     )]
     Damaged {
-        /// File of the database.
+        /// The path of the metadata database.
         path: PathBuf,
-        /// Error of the database.
+        /// The underlying database error.
         source: redb::Error,
     },
-    /// The folder, or a file in it, cannot be used.
+    /// The metadata folder, or a file in it, can't be accessed.
     #[error(
         "{path} is needed for the metadata, but cannot be used: {source}; repair that, or choose \
          another folder with `dir` in [metadata]",
         path = path.display()
     )]
     Folder {
-        /// The folder or file.
+        /// The path of that folder or file.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying operating system error.
         source: io::Error,
     },
-    /// The contents of the file contradict each other or the configuration.
+    /// The stored metadata is inconsistent with itself or with the configuration.
     #[error("{path}: {source}", path = path.display())]
     Corrupt {
-        /// File of the database.
+        /// The path of the metadata database.
         path: PathBuf,
-        /// The contradiction.
+        /// The inconsistency that was found.
         source: CorruptState,
     },
-    /// This build cannot run the active cluster version.
+    /// This build doesn't support the format version that the cluster currently uses.
     #[error(
         "the cluster has version {active}, and this release runs only {versions}: {}",
         version_remedy(*active, *versions)
     )]
     Version {
-        /// The active version.
+        /// The cluster's active version.
         active: u16,
-        /// The versions of this build.
+        /// The cluster versions that this build supports.
         versions: VersionRange,
     },
-    /// The server had another id before, which its memory has still.
+    /// The server at this address used to have a different ID, and its memory still exists under
+    /// that ID.
     #[error(
         "{address} is server {id} in mcomp.cfg, and was server {former} before: put the servers \
          back into their order, or discard the memory of server {former} on this machine with \
          `mcomp purge {former}`"
     )]
     OtherServer {
-        /// Id of the server.
+        /// The server's ID according to mcomp.cfg.
         id: u32,
-        /// Id with which it was started before.
+        /// The ID that the server was previously started with.
         former: u32,
-        /// Its address.
+        /// The server's address.
         address: String,
     },
-    /// The file belongs to another cluster than the memory.
+    /// The metadata database and the server's memory belong to different clusters.
     #[error(
         "{path} belongs to another cluster than the memory of this server: start with the \
          mcomp.cfg of that cluster, or delete the memory with `mcomp purge`",
         path = path.display()
     )]
     OtherCluster {
-        /// File of the database.
+        /// The path of the metadata database.
         path: PathBuf,
     },
-    /// The log has another address for this server, and a process of it runs there.
+    /// The metadata database was copied from a server that is still running at another address, for
+    /// example by cloning its machine.
     #[error(
         "{path} is a copy of the metadata of the server that runs at {address}: to move that \
          server here, run `mcomp purge` on this machine first",
         path = path.display()
     )]
     Copy {
-        /// File of the database.
+        /// The path of the metadata database.
         path: PathBuf,
-        /// The recorded address.
+        /// The address where the original server is running.
         address: String,
     },
-    /// The file is missing, and the one that belongs to the memory is in another folder.
+    /// The configured metadata database doesn't exist, but the one that belongs to the server's
+    /// memory was found in another folder.
     #[error(
         "there is no {path}, and the metadata of the existing memory is in {found}: start with the \
          previous mcomp.cfg, or move that file here, with its .journal; or delete the memory with \
@@ -233,9 +239,9 @@ pub enum MetadataError {
         path = path.display(), found = found.display()
     )]
     Elsewhere {
-        /// File that mcomp.cfg names.
+        /// The database path according to mcomp.cfg.
         path: PathBuf,
-        /// File that belongs to the memory.
+        /// The path of the database that belongs to the existing memory.
         found: PathBuf,
     },
 }

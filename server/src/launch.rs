@@ -1,5 +1,5 @@
-//! The way in which this server was started. Remedies need it, because their commands must fit the
-//! installation.
+//! Detects how this server was started. Health reports need this to suggest commands that fit the
+//! installation, such as `systemctl` for a systemd service.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use mcomp_config::Config;
 use mcomp_net::own_user;
 use mcomp_wire::control::Launch;
 
-/// Describes the start of this process.
+/// Describes how this process was started.
 pub(crate) fn describe(config: &Config) -> Launch {
     let (file, base_dir) = config.location();
     let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -19,8 +19,8 @@ pub(crate) fn describe(config: &Config) -> Launch {
     }
 }
 
-/// The system unit whose main process this is. Children of a unit inherit its variables and its
-/// control group.
+/// Returns the name of the systemd service whose main process we are, if any. We compare process
+/// IDs because a service's child processes inherit its environment and its cgroup.
 fn own_unit() -> Option<String> {
     let main_pid: u32 = std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()?;
     if main_pid != std::process::id() {
@@ -30,7 +30,8 @@ fn own_unit() -> Option<String> {
     unit_in(&groups)
 }
 
-/// The service that a list of control groups names, unless it belongs to the manager of a user.
+/// Extracts the name of the systemd system service from the contents of `/proc/self/cgroup`. User
+/// services are ignored.
 fn unit_in(groups: &str) -> Option<String> {
     let of_system = groups.lines().filter(|line| !line.contains("/user@"));
     let mut leaves = of_system.filter_map(|line| line.rsplit('/').next());

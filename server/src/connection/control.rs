@@ -1,4 +1,5 @@
-//! Control requests, and messages of other servers. Each is checked against the role of the peer.
+//! Executes control requests (status, snapshots, restores, metadata commands and so on), and
+//! receives the messages of other servers. Each is checked against the peer's role.
 
 use mcomp_consensus::RaftPeer;
 use mcomp_net::{PeerOrigin, ReceivedFrame, begin_frame};
@@ -13,7 +14,8 @@ use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::session::deferred_reply::METADATA_TIMEOUT;
 
-/// The two ends of a connection between servers, as IDENTIFY has named them.
+/// Who is at each end of a connection between two servers, as established by IDENTIFY. A disk ID
+/// identifies a server's copy of the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identified {
     peer: RaftPeer,
@@ -21,7 +23,8 @@ pub(super) struct Identified {
 }
 
 impl ServedConnection {
-    /// Executes a control request and appends its reply.
+    /// Executes a control request and queues its reply. The reply to a metadata command may instead
+    /// be sent later by another thread.
     pub(super) fn control(
         &mut self,
         kind: Kind,
@@ -183,8 +186,9 @@ impl ServedConnection {
         })
     }
 
-    /// Rejects a request for the whole memory if the peer has another number of servers, or if a
-    /// server is being added.
+    /// Checks that a cluster-wide operation, such as a snapshot or a restore, would cover every
+    /// server. Fails if the peer assumes a different number of servers, or if a server is being
+    /// added or removed.
     fn check_servers(&self) -> Result<(), RequestError> {
         let listed = self.listed;
         let servers = self.context.servers();
@@ -205,7 +209,8 @@ impl ServedConnection {
         }
     }
 
-    /// Decodes a command and checks that this peer may send it.
+    /// Decodes a metadata command and checks that this peer is allowed to send it. A command that
+    /// opens a session is rewritten to include the peer's IP address or local user ID.
     fn command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
         let mut request = decode_with(self.input.body(frame), CommandRequest::decode)?;
         self.context.moves.check_present()?;
@@ -273,7 +278,8 @@ impl ServedConnection {
         }
     }
 
-    /// Asks the server that claims to have opened this connection whether it has.
+    /// Handles IDENTIFY, in which the peer claims to be a certain server. We verify the claim by
+    /// connecting to that server's known address and asking whether it opened this connection.
     pub(super) fn identify(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let claim: Identify = decode(self.input.body(frame))?;
         let addresses = self.context.connector.addresses_of(claim.server);
@@ -302,8 +308,8 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Rejects a message if another server than its sender has opened the connection, or an unknown
-    /// process.
+    /// Checks that `from`, the sender named in a message, is the server that identified itself on
+    /// this connection.
     fn check_sender(&self, from: u32) -> Result<Identified, RequestError> {
         match self.identified {
             Some(identified) if identified.peer.server == from => Ok(identified),
@@ -314,7 +320,7 @@ impl ServedConnection {
         }
     }
 
-    /// Takes a fragment of another server's message about the metadata. There is no reply.
+    /// Receives one fragment of a Raft message from another server. There is no reply.
     pub(super) fn peer(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let fragment = PeerFragment::parse(self.input.body(frame));
         let fragment =
@@ -335,12 +341,13 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Takes messages of another replica. Replies leave over this server's own connection to it.
+    /// Receives block replication messages from another server. Any replies are sent over our own
+    /// outgoing connection to that server, not over this one.
     pub(super) fn replicas(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         match &self.context.replicas {
             Some(replicas) => {
                 let body = self.input.body(frame);
-                // `receive` reports a malformed envelope.
+                // If the envelope is malformed, `receive` below reports the error.
                 if let Ok((envelope, _)) = Envelope::parse(body) {
                     self.check_sender(envelope.from)?;
                 }
@@ -353,7 +360,7 @@ impl ServedConnection {
         }
     }
 
-    /// Decodes the body of a control request that only `role` may send.
+    /// Decodes the body of a control request, after checking that the peer has the required `role`.
     pub(super) fn read_control<T: DeserializeOwned>(
         &self,
         frame: &ReceivedFrame,
@@ -369,10 +376,11 @@ impl ServedConnection {
         decode(self.input.body(frame))
     }
 
-    /// Appends the reply to a control request.
+    /// Queues a successful reply to a control request.
     pub(super) fn reply_to_control(&mut self, request: Header, body: &[u8]) {
-        // Other replies fit into a buffer without budget, and only one connection gets the parts of
-        // a move.
+        // We append the reply even if the buffer budget is exhausted. Ordinary control replies are
+        // small enough not to need any budget. The only large ones carry the blocks of a server
+        // that is being moved, and those go to a single connection.
         self.out.make_room(body.len());
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);
@@ -388,7 +396,7 @@ fn being_removed() -> RequestError {
     )
 }
 
-/// Decodes a control body.
+/// Decodes the body of a control request, enforcing the size limit.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
     decode_with(body, control::decode)
 }

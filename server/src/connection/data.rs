@@ -1,4 +1,12 @@
-//! Data requests. A repeated request gets its stored reply, and a new one is executed.
+//! Executes data requests, which read or modify the memory.
+//!
+//! A request that modifies memory takes effect at most once, because a duplicate is answered from
+//! the session's reply cache. Replicated blocks instead deduplicate requests themselves, by retry
+//! ID.
+//!
+//! A request can carry a *generation*, which identifies its allocation, and a fencing token. Both
+//! are issued through the metadata log, so this server may have to catch up with the log before it
+//! can validate them.
 
 use std::time::{Duration, Instant};
 
@@ -16,18 +24,22 @@ use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
 use crate::session::reply_cache::CachedReply;
 
-/// Time that a request waits until this server has applied its generation and its fencing token.
+/// How long a request waits for this server to apply the log entry that issued the request's
+/// allocation generation or fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of times that it looks at the gate of a move meanwhile.
+/// We split `FENCE_TIMEOUT` into this many steps, and check before each step whether the server's
+/// memory has moved to another process.
 const LATE_STEPS: u32 = 25;
-/// Further time for that without replicas, while the server catches up. Both are below the default
-/// timeout of clients.
+/// How much longer a request waits after `FENCE_TIMEOUT`, while we catch up with the Raft leader.
+/// This applies only to unreplicated memory, where no other server could answer. The two timeouts
+/// together stay below the clients' default timeout.
 const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask
-/// another one.
+/// How long we try to catch up with the metadata log before we reject a write to leased memory.
+/// With replicas, a client waits only 500 ms before it tries another server.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The fields before the body of a data request.
+/// The optional fields that precede the body of a data request. Flags in the header say which of
+/// them are present.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Prefix {
     pub(super) fence: Option<Fence>,
@@ -35,7 +47,8 @@ pub(super) struct Prefix {
     pub(super) retry_id: Option<Attempt>,
 }
 
-/// Retry id of a request, and whether a replica may have executed the request before.
+/// A request's retry ID, by which replicas deduplicate it, and whether some replica might already
+/// have executed the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
     id: RetryId,
@@ -43,7 +56,7 @@ pub(super) struct Attempt {
 }
 
 impl ServedConnection {
-    /// Executes a data request and appends its reply.
+    /// Executes a data request and queues its reply.
     pub(super) fn data(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         let header = frame.header;
         if self.context.segment.is_closed() {
@@ -61,7 +74,7 @@ impl ServedConnection {
             generation,
             retry_id,
         } = prefix;
-        // Replicated blocks store the results themselves, by retry id.
+        // Replicated blocks don't need the reply cache, because they remember results by retry ID.
         let is_cached =
             self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
         if is_cached && let Some(reply) = self.replies.find(header.request_id) {
@@ -118,8 +131,8 @@ impl ServedConnection {
             && matches!(status, Status::Busy | Status::Unavailable)
             && self.context.is_stopping()
         {
-            // The stop has ended a wait of the request. Without a reply, the client sends it to the
-            // next server.
+            // The request was waiting for something and was interrupted by the shutdown. If we send
+            // no reply, the client resends the request to the server that succeeds us.
             out.truncate(at);
             return Err(ConnectionEnd::Stopping);
         }
@@ -147,7 +160,8 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Returns the rights of a request with this generation and this fencing token.
+    /// Returns the access rights of a request that carries this allocation generation and fencing
+    /// token. During a restore, an admin's requests bypass both checks.
     pub(super) fn rights(&self, generation: Option<Generation>, fence: Option<Fence>) -> Rights {
         match self.role {
             Role::Admin if self.context.segment.is_restoring() => Rights::Restorer,
@@ -159,7 +173,8 @@ impl ServedConnection {
         }
     }
 
-    /// Appends the stored reply to a repeated request.
+    /// Answers a duplicate request with its cached reply, or with an error if that reply has been
+    /// evicted.
     fn repeat_reply(
         &mut self,
         header: Header,
@@ -177,7 +192,8 @@ impl ServedConnection {
             return Ok(());
         };
         if !self.out.make_room(body.len()) {
-            // Alone, it fits into a buffer without budget.
+            // Send the queued replies first. On its own, a cached reply is small enough not to need
+            // any buffer budget.
             self.flush()?;
             self.out.make_room(body.len());
         }
@@ -190,7 +206,9 @@ impl ServedConnection {
     }
 }
 
-/// Waits until this server knows the generation or the fencing token with this number.
+/// Waits until this server has applied the log entry that issued `number`, which is an allocation
+/// generation or a fencing token. Returns after a timeout in any case, and the request is then
+/// rejected when it is validated.
 #[inline]
 pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     if !context.metadata.fences.has_applied(number) {
@@ -198,7 +216,9 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
     }
 }
 
-/// Of several requests that arrive together, only the first waits in vain.
+/// The slow path of [`wait_for_serial`]. If unreplicated memory fails to catch up with the log, we
+/// record the time in `late_at`, so that the other requests of the same burst don't each wait for
+/// the full timeout again.
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     context.metadata.hurry();
@@ -220,8 +240,8 @@ fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<In
     }
 }
 
-/// Executes a request, counts it and appends the body of its reply. Returns the status, and whether
-/// the request was executed.
+/// Executes a data request, counts it and appends the body of its reply to `out`. Returns the
+/// reply's status, and whether the request was executed rather than rejected beforehand.
 #[inline(always)]
 pub(super) fn execute(
     context: &ServerContext,
@@ -257,9 +277,10 @@ pub(super) fn execute(
                     );
                 }
             };
-            // A malformed staged write counts as not executed: the client may send the same write
-            // with its bytes instead. A client also repeats an accumulation that has met a busy
-            // block before its first change.
+            // Two errors count as not executed, so that they aren't cached and the client can
+            // resend the request. `Malformed` means that a write through the staging buffer failed,
+            // and can be resent with its bytes inline. `Busy` means that the request, for example
+            // an accumulation, found a block unavailable before it changed anything.
             executed.map_err(|error| match error.status {
                 Status::Malformed | Status::Busy => DataError::NotExecuted(error),
                 _ => DataError::Executed(error),
@@ -270,8 +291,8 @@ pub(super) fn execute(
 
 /// Executes a request on replicated blocks and counts it.
 ///
-/// Never inlined: its stack frame contains a batch, and an idle connection keeps the deepest stack
-/// that it ever used.
+/// Never inlined, because its stack frame is large, and stack pages that a connection's thread has
+/// touched stay resident while it is idle.
 #[inline(never)]
 fn execute_replicated(
     replicas: &Replicas,
@@ -287,8 +308,8 @@ fn execute_replicated(
             requester(rights, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
         match replicas.execute(request, requester, check_item, out) {
             Ok(()) => break,
-            // The server's own retry id had expired. It now knows the clock of the block, so its
-            // next id is newer.
+            // The client sent no retry ID, and the block rejected the ID that we generated as too
+            // old. We have now learned the block's clock, so try again with a newer ID.
             Err(error) if retry_id.is_none() && error.status == Status::RetryExpired => {
                 out.truncate(body)
             }
@@ -299,8 +320,9 @@ fn execute_replicated(
     Ok(())
 }
 
-/// Returns the retry id and the fencing token with which replicas execute an admitted request.
-/// Makes a retry id if the client sent none.
+/// Collects what the replicas need to execute a request: its retry ID, its fencing token, and the
+/// log position at which we validated it. Generates a retry ID if the client sent none. Fails if
+/// this server is shutting down.
 pub(super) fn requester(
     rights: Rights,
     retry_id: Option<Attempt>,
@@ -340,8 +362,9 @@ pub(super) fn requester(
     })
 }
 
-/// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the
-/// status, and whether the request was executed.
+/// Checks that the request is currently allowed, and if so, calls `execute` to append the body of
+/// its reply. The connection is marked as busy throughout. Returns the reply's status, and whether
+/// the request was executed.
 #[inline(always)]
 pub(super) fn execute_admitted(
     context: &ServerContext,
@@ -374,7 +397,8 @@ pub(super) fn execute_admitted(
     }
 }
 
-/// Checks a request again after the log has decided the move, or after a while.
+/// Re-checks a request that was rejected because the memory is being moved to another process.
+/// First waits briefly for the metadata log to commit or cancel the move.
 #[cold]
 #[inline(never)]
 fn admit_after_decision(
@@ -384,7 +408,8 @@ fn admit_after_decision(
     request: &Request<'_>,
     rights: Rights,
 ) -> Result<Rights, DataError> {
-    // The last copy waits for the activity.
+    // Don't count as busy while we wait, because the move's final copy pass can't start until all
+    // running requests have finished.
     guard.activity.end();
     let held = context.moves.hold();
     guard.activity.begin();
@@ -393,8 +418,9 @@ fn admit_after_decision(
     Ok(rights)
 }
 
-/// Checks a request again with the latest leases. The one that has rejected it may have ended long
-/// ago, if this server is late. Returns the rights with what the server knows then.
+/// Re-checks a request that was rejected because of a lease, after catching up with the metadata
+/// log. If this server lags behind, that lease may have expired long ago. Returns the rights with
+/// the updated log position.
 #[cold]
 #[inline(never)]
 fn admit_after_catching_up(
@@ -405,11 +431,12 @@ fn admit_after_catching_up(
     mut rights: Rights,
 ) -> Result<Rights, DataError> {
     let fences = &context.metadata.fences;
-    // A token that has ended never becomes valid again.
+    // A revoked fencing token never becomes valid again, so catching up wouldn't help in that case.
     if let Rights::Client { fence, known, .. } = &mut rights
         && !fence.is_some_and(|fence| fences.has_ended(fence))
     {
-        // New fences wait for the activity.
+        // Don't count as busy while we catch up, because applying new fencing tokens waits for all
+        // running requests and would therefore wait for us.
         guard.activity.end();
         let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
         guard.activity.begin();
@@ -427,8 +454,8 @@ fn admit_after_catching_up(
     Ok(rights)
 }
 
-/// Maximum length of the reply's body, including the error messages of the request or of batch
-/// items.
+/// Returns an upper bound on the size of the reply's body, allowing for error messages from the
+/// request or from the items of a batch.
 fn max_reply_len(request: &Request<'_>) -> usize {
     let of_items = if let Request::Batch(_) = request {
         limits::MAX_BATCH_ERROR_TEXTS
@@ -438,8 +465,8 @@ fn max_reply_len(request: &Request<'_>) -> usize {
     request.reply_len() as usize + of_items + limits::MAX_MESSAGE
 }
 
-/// Parses a data request. Always inlined: a call would cost a small request 3 % of its
-/// instructions.
+/// Parses a data request. Always inlined, because the call would add 3 % to the instruction count
+/// of a small request.
 #[inline(always)]
 pub(super) fn parse<'a>(
     header: &Header,

@@ -1,9 +1,10 @@
-//! Small writes to replicated memory. The thread that learns that a majority has stored one also
-//! sends the reply.
+//! A fast path for small writes to replicated memory: whichever thread learns that a quorum has
+//! stored the write also sends the reply.
 //!
-//! So the connection's thread is not woken only to send a few bytes. It waits for the next request
-//! instead, see [`crate::session::deferred_reply`]. Leaves out requests that touch many blocks or
-//! are followed by another request: the connection's thread waits for those.
+//! This saves waking the connection's thread just to send a few bytes. That thread goes straight
+//! back to waiting for the next request; see [`crate::session::deferred_reply`]. If a write touches
+//! many blocks or another request has already arrived behind it, the connection's thread waits for
+//! the result as usual.
 
 use std::sync::Arc;
 
@@ -17,10 +18,12 @@ use crate::memory;
 use crate::replica::{PreparedWrite, is_one_round};
 use crate::session::deferred_reply::WRITE_UNKNOWN;
 
-/// Maximum size. For larger writes, waking one more thread makes no difference.
+/// The largest write whose reply is deferred. For larger writes, the cost of waking one more thread
+/// is negligible.
 const MAX_BYTES: u64 = 64 << 10;
 
-/// A write that was admitted, and that the connection's activity already counts as in progress.
+/// A write that has passed all checks but hasn't been started. Its connection is already marked as
+/// busy.
 #[derive(Debug)]
 pub(super) struct DeferredWrite {
     prepared: PreparedWrite,
@@ -28,11 +31,12 @@ pub(super) struct DeferredWrite {
 }
 
 impl ServedConnection {
-    /// Prepares a request whose reply another thread may send. Returns `None` for all others, and
-    /// for requests with an error: [`ServedConnection::data`] then executes or rejects them.
+    /// Prepares a small replicated write whose reply another thread can send. Returns `None` if the
+    /// request doesn't qualify or would fail, in which case [`ServedConnection::data`] executes or
+    /// rejects it as usual.
     ///
-    /// The result is boxed, and the function never inlined, because an idle connection keeps the
-    /// deepest stack that it ever used.
+    /// We box the result and never inline this function to keep the caller's stack frame small,
+    /// because stack pages that a connection's thread has touched stay resident while it is idle.
     #[inline(never)]
     pub(super) fn deferrable_write(
         &self,
@@ -42,14 +46,15 @@ impl ServedConnection {
         retry_id: Option<Attempt>,
     ) -> Option<Box<DeferredWrite>> {
         let replicas = self.context.replicas.as_ref()?;
-        // Without a retry id, the write may have to be repeated with another one.
+        // The client must have sent a retry ID. An ID that we generate can be rejected as too old,
+        // and only the ordinary path can then retry the write with a new one.
         let retry_id = Some(retry_id?);
         let is_small_write =
             is_one_round(request) && (1..=MAX_BYTES).contains(&request.access().writes.total());
         if !is_small_write || self.input.is_mid_frame() || !self.can_defer() {
             return None;
         }
-        // The operation log needs the result.
+        // Only the ordinary path can record the result in the operation log.
         if self.context.oplog.is_some() {
             return None;
         }
@@ -71,7 +76,8 @@ impl ServedConnection {
         Some(Box::new(DeferredWrite { prepared, counters }))
     }
 
-    /// Begins a write. The thread that learns its result replies to `request`.
+    /// Starts a prepared write without waiting for it. Whichever thread learns the result sends the
+    /// reply to `request`.
     #[inline(never)]
     #[expect(
         clippy::boxed_local,
@@ -107,7 +113,8 @@ impl ServedConnection {
                 totals.add_burst(&burst, received_at.elapsed(), origin);
             }
         });
-        // Usually `flush` does this, but nothing is sent here.
+        // Free large buffers if the budget is running low. `flush` normally does this, but it has
+        // nothing to send after a deferred write.
         if self.share.budget().is_pressed() {
             self.shrink_buffers();
         }

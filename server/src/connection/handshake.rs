@@ -1,7 +1,8 @@
-//! Handshake of a connection: authentication, role, session and features.
+//! The connection handshake: authenticates the peer, then establishes its role, session and
+//! features.
 //!
-//! [`Admission`] authenticates the peer. The server changes no state before that: only an
-//! authenticated client gets a session.
+//! [`Admission`] does the authentication. The server changes no state until that has succeeded, so
+//! only an authenticated client can create or resume a session.
 
 use mcomp_net::{Admission, AdmissionStep, Phase, ReceivedFrame, admit_without_secret};
 use mcomp_wire::control::{Hello, Welcome, encode, features};
@@ -13,7 +14,7 @@ use crate::memory::RequestError;
 use crate::session::progress_records::InUse;
 
 impl ServedConnection {
-    /// Performs the TLS handshake, if the connection has TLS.
+    /// Performs the TLS handshake, if the connection uses TLS.
     pub(super) fn secure(&mut self) -> Result<(), ConnectionEnd> {
         Ok(self.stream.shake_hands()?)
     }
@@ -26,7 +27,8 @@ impl ServedConnection {
             welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
         self.input.set_max_body(limits::MAX_BODY);
         self.reply_to_control(last, &encode(&welcome));
-        // The reply above has a MAC in any case, because that is the server's proof.
+        // Turn MACs off only now. The reply above must carry one, because it proves to the peer
+        // that the server knows the secret.
         if welcome.features & features::NO_MAC != 0 {
             self.encoder.signer = None;
             self.input.omit_macs();
@@ -38,8 +40,8 @@ impl ServedConnection {
         self.flush()
     }
 
-    /// Counts the connection. Other servers and snapshot processes are always accepted; only
-    /// clients have a limit here.
+    /// Counts the connection under its role, and rejects a client or an admin if their connection
+    /// limit is reached. Other servers and snapshot processes are exempt from that limit.
     fn register_role(&mut self, request: Header, hello: &Hello) -> Result<(), ConnectionEnd> {
         if hello.role == Role::Node {
             self.guard.register_node();
@@ -53,8 +55,8 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Receives frames until the peer may have its role. Returns its HELLO, and the header of the
-    /// frame that gets the reply.
+    /// Exchanges frames until the peer has been authenticated for the role that it asked for.
+    /// Returns the peer's HELLO, and the header of its last frame, which we still have to answer.
     fn authenticate(&mut self) -> Result<(Hello, Header), ConnectionEnd> {
         let keyring = self.context.keyring.clone();
         let mut admission = Admission::new(keyring.as_deref());
@@ -72,8 +74,8 @@ impl ServedConnection {
                 AdmissionStep::Challenge(challenge) => {
                     self.out.make_room(challenge.len());
                     self.out.bytes.extend_from_slice(&challenge);
-                    // `flush` would end the phase of the watchdog, but the deadline is for the
-                    // whole handshake.
+                    // Don't use `flush`, which would cancel the watchdog's deadline. That deadline
+                    // has to cover the whole handshake.
                     self.send()?;
                 }
                 AdmissionStep::Proven(hello, keys) => {
@@ -98,7 +100,8 @@ impl ServedConnection {
         }
     }
 
-    /// Counts a peer that has closed the connection. A timeout is counted elsewhere.
+    /// Updates the rejection counters if the peer hung up during authentication. Timeouts are
+    /// counted elsewhere.
     fn count_leaving(&self, admission: &Admission<'_>, end: &ConnectionEnd) {
         let has_left = matches!(end, ConnectionEnd::Peer) && self.watch.overdue().is_none();
         if has_left && let Some(cause) = admission.cause_of_leaving() {
@@ -106,6 +109,8 @@ impl ServedConnection {
         }
     }
 
+    /// Checks the HELLO of an authenticated peer, creates or resumes its session, and returns our
+    /// reply.
     fn accept_hello(&mut self, hello: &Hello) -> Result<Welcome, RequestError> {
         self.context.check_hello(hello)?;
         if hello.role != Role::Node && self.context.replicas.is_none() {

@@ -1,5 +1,6 @@
-//! Connections of pagers, and requests for blocks that pagers hold. Crate `pager` has the meaning
-//! of the messages.
+//! Serves the connections of pagers, which cache this server's blocks for programs on other
+//! machines, and recalls those blocks when a data request needs them. The `pager` crate interprets
+//! the messages themselves.
 
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -23,7 +24,7 @@ impl From<LinkError> for RequestError {
 }
 
 impl ServedConnection {
-    /// Makes this connection the link of a pager, and appends the reply.
+    /// Handles PAGER_ATTACH, which dedicates this connection to a pager, and queues the reply.
     pub(super) fn attach_pager(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let attach: Attach = decode(self.input.body(frame))?;
         let Some(pager) = &self.context.pager else {
@@ -34,7 +35,8 @@ impl ServedConnection {
         };
         let link = pager.attach(&attach, self.guard.origin)?;
         if !attach.resumes {
-            // Requests that began on a server without pagers have not pinned their blocks.
+            // Requests don't pin their blocks while the server has no pagers. Wait for any such
+            // requests to finish before the new pager can fetch a block that they are using.
             self.context.connections.wait_for_requests(self.guard.id);
         }
         self.reply_to_control(frame.header, &encode(&link.attached()));
@@ -42,7 +44,7 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Takes the messages of a pager, and appends the reply.
+    /// Processes a batch of messages from the pager, and queues the reply.
     pub(super) fn exchange(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         let Some(link) = &mut self.pager_link else {
             let message = "an exchange needs PAGER_ATTACH first";
@@ -55,7 +57,8 @@ impl ServedConnection {
         self.emit_to_pager(frame.header)
     }
 
-    /// Waits for the next request of a pager, and sends it the messages that arise meanwhile.
+    /// Waits for the pager's next request. Meanwhile, pushes messages to the pager as they arise,
+    /// such as recalls of its blocks.
     #[cold]
     pub(super) fn push_until_request(&mut self) -> Result<(), ConnectionEnd> {
         while !self.input.is_mid_frame()
@@ -92,15 +95,17 @@ impl ServedConnection {
             at,
             self.context.reply_header(&request, Status::Ok),
         );
-        // A grant shows memory, so a cut withholds it like the reply to a read.
+        // The message can carry the contents of blocks, so a snapshot cut must withhold it just
+        // like the reply to a read.
         self.replies_to_data = true;
         Ok(())
     }
 }
 
 impl ServerContext {
-    /// Recalls the blocks of a request from pagers. The connection has begun its activity, see
-    /// `attach_pager`.
+    /// Recalls the blocks that a request needs from any pagers that cache them, and reserves the
+    /// blocks until the returned pin is dropped. The connection must already be marked as busy, so
+    /// that a pager that attaches concurrently waits for the request (see `attach_pager`).
     #[inline]
     pub(super) fn pin(&self, request: &Request<'_>) -> Result<Option<Pin<'_>>, DataError> {
         let Some(pager) = &self.pager else {
@@ -122,19 +127,21 @@ impl ServerContext {
         }
     }
 
-    /// Whether a pager may have changed a block of a span.
+    /// Whether a pager has write access to any block in `span`, so that our copy may be stale.
     pub(super) fn is_exclusive(&self, span: Span) -> bool {
         self.pager.as_ref().is_some_and(|pager| pager.has_pagers())
             && blocks(span).any(|block| self.segment.is_exclusive(block))
     }
 
-    /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the
-    /// block leaves meanwhile.
+    /// Returns the blocks that a request must pin, with the access that it needs to them. Returns
+    /// `None` for a read of a single block whose local copy is current, because that read is
+    /// correct even if a pager acquires the block concurrently.
     #[cold]
     fn ranges_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
         if let Request::Accumulate(..) = request {
-            // The result depends on the old bytes, also in a block that is covered as a whole.
+            // An accumulation depends on the old bytes, so it needs a block's current contents even
+            // if it covers the whole block.
             let ranges = self.block_ranges(writes).filter(|range| !range.is_empty());
             return Some(ranges.map(|range| (range, Need::Write)).collect());
         }
@@ -157,7 +164,8 @@ impl ServerContext {
         self.spans(ranges).map(blocks)
     }
 
-    /// The execution rejects the ranges that are left out.
+    /// Converts address ranges to spans of the segment. Invalid ranges are skipped here, and
+    /// rejected later when the request is executed.
     fn spans(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Span> {
         ranges
             .iter()

@@ -1,13 +1,12 @@
-//! Large writes to replicated memory. The next one is received while other servers store the ones
-//! before.
+//! Pipelines large writes to replicated memory: we receive the next write while other servers are
+//! still storing the previous ones.
 //!
-//! The bytes of a write stay in the buffer into which they were received, until a majority has
-//! stored them. The connection receives the next write into another buffer. Replies leave in the
-//! order of the requests. Other requests wait until all these writes have ended, because they may
-//! depend on them.
+//! A write's bytes stay in their receive buffer until a quorum has stored them, and the connection
+//! receives the next write into a different buffer. Replies are sent in request order. Any other
+//! kind of request waits until all pipelined writes have finished, because it might depend on them.
 //!
-//! Leaves out small writes (`deferred_write`), and those that may be rejected or need a second
-//! attempt: `data` executes them.
+//! Small writes are handled by `deferred_write`. Writes that would be rejected or might need a
+//! second attempt take the ordinary path in `data`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,24 +18,26 @@ use super::data::{parse, requester};
 use super::{ConnectionEnd, ServedConnection};
 use crate::replica;
 
-/// Minimum size. Copying fewer bytes costs less than sharing the buffer.
+/// Only writes larger than this are pipelined. Copying a smaller one is cheaper than sharing its
+/// receive buffer.
 const MIN_BYTES: usize = 64 << 10;
-/// Maximum number of writes in progress.
+/// The maximum number of pipelined writes in flight per connection.
 const MAX_WRITES: usize = 4;
 
-/// Large writes of a connection without a reply.
+/// A connection's large replicated writes that haven't been answered yet, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct PipelinedWrites {
     writes: VecDeque<PipelinedWrite>,
-    /// Buffers that are free for the next writes.
+    /// Receive buffers of finished writes, kept for reuse.
     spare: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
 struct PipelinedWrite {
     request: Header,
-    /// Buffer with the bytes of the write, and their number.
+    /// The receive buffer that contains the write, shared with the threads that replicate it.
     received: Arc<Vec<u8>>,
+    /// The number of bytes being written.
     len: usize,
     ops: replica::StartedOps,
 }
@@ -55,30 +56,31 @@ impl PipelinedWrites {
             .sum()
     }
 
-    /// Frees the buffers that are not in use.
+    /// Frees the spare buffers.
     pub(super) fn shrink(&mut self) {
         self.spare.clear();
     }
 }
 
 impl ServedConnection {
-    /// Whether a request may be one that begins before the earlier writes have ended.
+    /// Whether a request is a large replicated write that could start before the earlier writes
+    /// have finished.
     #[inline]
     pub(super) fn may_pipeline(&self, header: &Header) -> bool {
         header.kind == Kind::Write as u8
             && header.length as usize > MIN_BYTES
             && self.context.replicas.is_some()
             && !self.input.is_mid_frame()
-            // With TLS, the socket does not show whether the next request can be read without
-            // waiting.
+            // TLS is excluded, because the socket's state doesn't tell us whether the next request
+            // can be read without blocking.
             && self.stream.open_socket().is_some()
     }
 
-    /// Begins a write, or returns false if it must be executed in the usual way.
+    /// Starts a pipelined write. Returns false if the write has to take the ordinary path instead.
     ///
-    /// While writes are in progress, other threads may wait for this connection's activity. So the
-    /// connection never waits for its peer in this time, and it ends all writes before too many
-    /// have followed each other.
+    /// The connection counts as busy while any of these writes is in flight, and other threads may
+    /// be waiting for it to become idle. We therefore never wait for the peer during that time, and
+    /// drain the whole pipeline after every `MAX_WRITES` writes.
     #[inline(never)]
     pub(super) fn begin_pipelined(&mut self, frame: &ReceivedFrame) -> Result<bool, ConnectionEnd> {
         if self.pipelined.writes.len() == MAX_WRITES {
@@ -129,13 +131,15 @@ impl ServedConnection {
         let Request::Write { addr, data } = request else {
             return None;
         };
-        // A generation or a fencing token that this server has not applied is not waited for here,
-        // because the activity already counts as in progress. `data` waits for it.
+        // If this server hasn't yet applied the request's allocation generation or fencing token,
+        // we fall back to the ordinary path. We can't wait for it here, because the connection is
+        // marked as busy, and applying log entries waits for busy connections.
         let rights = self.rights(prefix.generation, prefix.fence);
         self.context
             .admit(&self.guard, &frame.header, &request, rights)
             .ok()?;
-        // Without a retry id, the write may have to be repeated with another one.
+        // The client must have sent a retry ID. An ID that we generate can be rejected as too old,
+        // and only the ordinary path can then retry the write with a new one.
         let requester = requester(rights, Some(prefix.retry_id?), &request, replicas).ok()?;
         let at = data.as_ptr().addr() - received.as_ptr().addr();
         let ops = replicas
@@ -144,7 +148,8 @@ impl ServedConnection {
         Some((ops, data.len()))
     }
 
-    /// Whether writes are in progress and the next request has not arrived.
+    /// Whether we must drain the pipeline before reading from the socket, because writes are in
+    /// flight and the read would block.
     #[inline]
     pub(super) fn must_finish_writes(&self) -> bool {
         !self.pipelined.is_empty() && self.has_nothing_to_receive()
@@ -155,11 +160,11 @@ impl ServedConnection {
         self.stream.socket_state() != SocketState::Bytes
     }
 
-    /// Waits for all writes in progress and appends their replies.
+    /// Waits for all pipelined writes to finish, and queues their replies.
     #[cold]
     pub(super) fn finish_writes(&mut self) {
         while !self.pipelined.is_empty() {
-            // The peer is not late while the server waits for others.
+            // Cancel the peer's deadline, since it isn't to blame while we wait for other servers.
             self.watch.enter(Phase::Idle);
             self.finish_first_write();
         }
@@ -197,7 +202,8 @@ impl ServedConnection {
         self.encoder
             .frame(out, at, self.context.reply_header(&request, status));
         self.replies_to_data = true;
-        // The buffer stays shared while a slow server has not received all of it.
+        // Reuse the buffer, unless it is still shared because a slow replica hasn't received all of
+        // it yet.
         self.pipelined.spare.extend(Arc::into_inner(received));
     }
 }

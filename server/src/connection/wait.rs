@@ -1,6 +1,8 @@
-//! WAIT: the connection's thread sleeps until a word meets a condition. A request that changes the
-//! word wakes it, and so does NOTIFY. The value in the reply comes from a READ, with all its
-//! checks.
+//! The WAIT and NOTIFY requests, which work much like a futex.
+//!
+//! WAIT puts the connection's thread to sleep until a 64-bit word meets a condition. A request that
+//! changes the word wakes the thread, and so does NOTIFY. A wake-up is only a hint: the value in
+//! the reply always comes from an ordinary read, with all its checks.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +16,7 @@ use crate::context::ServerContext;
 use crate::memory::{ConnectionMemory, RequestError};
 
 impl ServedConnection {
-    /// Wakes the connections that wait for a word, and appends the reply.
+    /// Handles NOTIFY: wakes the connections that are waiting on a word, and queues the reply.
     pub(super) fn notify(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let Notify { addr, generation } = decode(self.input.body(frame))?;
         if let Some(generation) = generation {
@@ -28,9 +30,10 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Sleeps, and then appends the reply.
+    /// Handles WAIT: sleeps until the word meets the condition or the timeout expires, then queues
+    /// a reply with the word's value.
     pub(super) fn wait(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
-        // Replies to earlier requests leave first.
+        // Send the replies to earlier requests before we go to sleep.
         self.flush()?;
         match decode::<Wait>(self.input.body(frame)) {
             Err(error) => self.reject(frame.header, error.status, &error.message),
@@ -46,14 +49,16 @@ impl ServedConnection {
                 Err((status, message)) => self.reply_error(frame.header, status, &message),
             },
         }
-        // The reply has bytes of the memory, so a cut withholds it.
+        // The reply reveals memory contents, so a snapshot cut must withhold it.
         self.replies_to_data = true;
-        // The sleep is no part of the durations of requests.
+        // Keep the time spent sleeping out of the latency statistics.
         self.received_at = None;
         Ok(())
     }
 
-    /// Returns the last value of the word, or the rejection of its read, which is counted already.
+    /// Reads the word after each wake-up until it meets the condition, the timeout expires or the
+    /// server stops. Returns the last value read. If a read is rejected, returns that error, which
+    /// has already been counted.
     fn sleep_until(&mut self, header: &Header, wait: &Wait) -> Result<u64, (Status, String)> {
         let serials = [
             wait.fence.map(|fence| fence.number),
@@ -102,8 +107,9 @@ impl ServedConnection {
 }
 
 impl ServerContext {
-    /// Wakes the connections that wait for the changes of a request. A replica wakes them when it
-    /// stores a value.
+    /// Wakes the connections that are waiting on words which this request has modified. This is
+    /// only for unreplicated memory; a replica wakes its waiters when it stores a block's new
+    /// value.
     #[inline(never)]
     pub(super) fn wake_waiters(&self, request: &Request<'_>) {
         for (addr, len) in request.access().writes.iter() {

@@ -1,15 +1,16 @@
-//! Large transfers on one machine: reads that the kernel sends straight from the segment, and
-//! staging buffers for writes.
+//! Avoids copies in large transfers, which matters most for clients on the same machine.
 //!
-//! The reply to such a read has two parts. The first part has the bytes as the kernel found them.
-//! The second part is the reply proper: a cut may withhold it, it says whether the read is valid,
-//! and it contains the blocks that changed while the first part was sent.
+//! For a large read, the kernel sends the bytes straight from the shared memory segment, without
+//! locking the blocks. The reply therefore has two parts. The first contains the bytes as the
+//! kernel found them. The second says whether the read is valid, and contains *corrections*: fresh
+//! copies of the blocks that changed while the first part was being sent. A snapshot cut withholds
+//! only the second part.
 //!
-//! A client on this machine puts large writes into its staging buffer ([`mcomp_shm::Staging`]), and
-//! sends only their addresses over the socket.
+//! For a large write, a local client puts the bytes into a shared *staging buffer*
+//! ([`mcomp_shm::Staging`]), and sends only their position over the socket.
 //!
-//! Leaves out replicated memory, because other servers need the bytes as well. Also leaves out
-//! connections with checksums or MACs, because the server does not see these bytes.
+//! Neither is used for replicated memory, where other servers need the bytes too. Nor are they used
+//! on connections with TLS, checksums or MACs, because the server would have to process every byte.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
@@ -24,11 +25,12 @@ use super::{ConnectionEnd, ServedConnection};
 use crate::context::Rights;
 use crate::memory::{self, DataError, RequestError};
 
-/// Minimum size of a read in two parts. For smaller ones a copy costs less.
+/// The smallest read that is sent straight from the segment. For smaller reads, copying is cheaper.
 const MIN_READ_BYTES: u64 = 256 << 10;
 
 impl ServedConnection {
-    /// Returns those features of `hello` that this connection will have.
+    /// Negotiates the connection's features: returns those requested in `hello` that we can
+    /// provide.
     pub(super) fn agree_on(&self, hello: &Hello) -> u32 {
         let checksum = hello.features & features::CHECKSUM;
         let no_mac = if may_omit_macs(&self.stream, hello) {
@@ -54,8 +56,9 @@ impl ServedConnection {
         checksum | no_mac | progress | (hello.features & offered)
     }
 
-    /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an
-    /// error, or of blocks that a pager has changed; `data` then rejects it, or recalls them.
+    /// Returns the span of the segment to send, if this request is a large read that qualifies for
+    /// zero-copy. Returns `None` if the read would fail, or if a pager may have modified its
+    /// blocks. The ordinary path then rejects the read or recalls the blocks.
     pub(super) fn zero_copy_span(
         &self,
         header: &Header,
@@ -78,7 +81,9 @@ impl ServedConnection {
         Some(span)
     }
 
-    /// Sends all gathered replies and then `span`, and appends the second part of the reply.
+    /// Answers a large read without copying. Sends all queued replies and then the raw bytes of
+    /// `span`, and queues a second frame with the status and with corrections for blocks that
+    /// changed meanwhile.
     pub(super) fn send_from_segment(
         &mut self,
         request: Header,
@@ -118,8 +123,8 @@ impl ServedConnection {
             addr,
             len: span.len_bytes() as u64,
         };
-        // The request is admitted again after the bytes were read, because they may belong to a
-        // restore that has begun since, or to the next owner of the memory.
+        // Check the request again now that the bytes have been read. In the meantime a restore may
+        // have started, or the memory may have been freed and given to a new owner.
         let (status, _) = execute_admitted(
             &self.context,
             &self.guard,
@@ -146,9 +151,10 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Gives the peer a staging buffer. The reply carries its file descriptor.
+    /// Creates a shared memory buffer through which a local client can pass large writes, and sends
+    /// its file descriptor with the reply.
     pub(super) fn stage(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
-        // The descriptor must arrive with its own reply, so earlier replies leave first.
+        // Send earlier replies first, so that the file descriptor arrives with the right reply.
         self.flush()?;
         let (staging, file) = match self.new_staging() {
             Ok(new) => new,
@@ -178,8 +184,8 @@ impl ServedConnection {
         }
         let failed =
             |reason: &str| RequestError::new(Status::Busy, format!("no staging buffer: {reason}"));
-        // An idle connection keeps its staging buffer, so it gets one only while most of the budget
-        // is free.
+        // A connection keeps its staging buffer even when idle, so we grant one only if half of the
+        // server's buffer budget remains free.
         let has_spare = self.share.budget().has_spare(limits::STAGING_BYTES);
         if !has_spare
             || !self

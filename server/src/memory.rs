@@ -1,8 +1,9 @@
-//! Data requests, executed on a segment without replicas.
+//! Executes data requests on an unreplicated segment.
 //!
-//! Only this module converts addresses of the cluster into offsets of the segment. It checks all
-//! ranges of a request before it touches any byte, so a request that does not fit is rejected as a
-//! whole. Each block of a request is changed atomically, and independently of the others.
+//! This module converts the addresses in requests into offsets in the segment. A write's ranges are
+//! all checked before any byte is modified, so a request that doesn't fit is rejected as a whole.
+//! Each block is updated atomically, but a request that spans several blocks is not atomic. The
+//! items of a batch succeed or fail individually.
 
 use std::sync::Arc;
 
@@ -14,48 +15,53 @@ use mcomp_wire::{
 
 use crate::counters::{ConnectionCounters, LiveCounters};
 
-/// This server's part of the address space.
+/// This server's part of the cluster's address space.
 #[derive(Clone, Debug)]
 pub(crate) struct Memory {
     segment: Arc<Segment>,
     space: Space,
-    /// First address in the segment.
+    /// The cluster address of the segment's first byte.
     first: u64,
 }
 
-/// Shared memory that belongs to the connection of a request.
+/// The per-connection shared memory that a request can use: the staging buffer for large writes,
+/// and the record that tracks how much of an accumulation has been applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConnectionMemory<'a> {
     pub(crate) staging: Option<&'a Staging>,
     pub(crate) progress: Option<Progress>,
 }
 
-// A range has at most two parts that are less than a block.
+// An accumulation is applied in parts of at most one block, and its progress record must be able to
+// count them all. Each range contributes its whole blocks and at most two partial ones.
 const _: () = assert!(
     2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_PAYLOAD / mcomp_shm::BLOCK_BYTES
         <= Progress::MAX_PARTS
 );
 
-/// Error reply to a request. The request had no effect, unless the status is [`Status::Unknown`].
+/// An error reply to a request. The request had no effect, unless the status is
+/// [`Status::Unknown`].
 #[derive(Debug)]
 pub(crate) struct RequestError {
     pub(crate) status: Status,
     pub(crate) message: String,
-    /// Clock of a replicated block. The client continues its retry ids from there.
+    /// The logical clock of a replicated block that rejected the request's retry ID as too old. The
+    /// client must choose later IDs above this value.
     pub(crate) clock: Option<u64>,
 }
 
-/// Checks the generation of an item of a batch.
+/// A callback that checks whether the allocation that a batch item refers to, identified by its
+/// generation, still exists.
 pub(crate) trait CheckItem: Fn(Generation) -> Result<(), RequestError> + Copy {}
 
 impl<F: Fn(Generation) -> Result<(), RequestError> + Copy> CheckItem for F {}
 
-/// Error of a data request.
+/// An error from a data request. The variant determines whether the reply is cached for retries.
 #[derive(Debug)]
 pub(crate) enum DataError {
-    /// The request was rejected before its execution. A retry may succeed.
+    /// The request was rejected before it was executed, so a retry might succeed.
     NotExecuted(RequestError),
-    /// The request was executed and failed. A retry gets the same reply.
+    /// The request was executed and failed, so a retry gets the same reply.
     Executed(RequestError),
 }
 
@@ -68,7 +74,7 @@ impl RequestError {
         }
     }
 
-    /// Appends the body of the reply.
+    /// Appends the body of the error reply to `out`.
     pub(crate) fn emit(&self, out: &mut Vec<u8>) {
         if self.status == Status::RetryExpired {
             out.extend_from_slice(&self.clock.unwrap_or_default().to_le_bytes());
@@ -76,7 +82,7 @@ impl RequestError {
         out.extend_from_slice(self.message.as_bytes());
     }
 
-    /// Appends the body of the reply, counts the rejection and returns its status.
+    /// Appends the body of the error reply to `out`, counts the rejection and returns its status.
     pub(crate) fn reply(&self, out: &mut Vec<u8>, counters: &LiveCounters) -> Status {
         self.emit(out);
         counters.count_status(self.status);
@@ -91,8 +97,8 @@ impl From<OutOfRange> for RequestError {
 }
 
 impl DataError {
-    /// Appends the body of the reply and counts the rejection. Returns the status, and whether the
-    /// request was executed.
+    /// Appends the body of the error reply to `out`, and counts the rejection. Returns the status,
+    /// and whether the request was executed.
     pub(crate) fn reply(self, out: &mut Vec<u8>, counters: &LiveCounters) -> (Status, bool) {
         let (error, was_executed) = match self {
             DataError::NotExecuted(error) => (error, false),
@@ -103,7 +109,7 @@ impl DataError {
 }
 
 impl Memory {
-    /// The memory of server `id`.
+    /// Wraps the segment of server `id`.
     pub(crate) fn new(segment: Arc<Segment>, space: Space, id: u32) -> Memory {
         Memory {
             segment,
@@ -112,8 +118,8 @@ impl Memory {
         }
     }
 
-    /// Executes a request, counts it and appends the body of its reply to `out`. After an error
-    /// `out` may contain a part of a reply, which the caller removes.
+    /// Executes a request, counts it and appends the body of its reply to `out`. On error, `out`
+    /// may contain a partial reply, which the caller must remove.
     #[inline]
     pub(crate) fn execute(
         &self,
@@ -144,7 +150,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Executes a request that a batch may contain.
+    /// Executes a request of any kind that is allowed inside a batch.
     #[inline(always)]
     fn execute_item(&self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
         match *request {
@@ -237,7 +243,8 @@ impl Memory {
             .map_err(|error| self.unusable(error))
     }
 
-    /// Writes with the given writer, or with a new one that is kept for the next write.
+    /// Writes `data` at `addr`. Creates a writer if `writer` is `None` and leaves it there, so that
+    /// consecutive writes can share it.
     #[inline]
     fn write<'a>(
         &'a self,
@@ -252,8 +259,10 @@ impl Memory {
             .map_err(|error| self.unusable(error))
     }
 
-    /// Never inlined: its stack frame contains a block, and an idle connection keeps the deepest
-    /// stack that it ever used.
+    /// Appends the CRC-32 of a range to `out`.
+    ///
+    /// Never inlined, because its stack frame contains a copy of a block, and stack pages that a
+    /// connection's thread has touched stay resident while it is idle.
     #[inline(never)]
     fn checksum(&self, addr: u64, len: u64, out: &mut Vec<u8>) -> Result<(), RequestError> {
         let mut hasher = crc32fast::Hasher::new();
@@ -337,7 +346,9 @@ impl Memory {
         Ok(())
     }
 
-    /// Executes the parts of an accumulation that `progress` does not count as finished.
+    /// Combines the elements in `ranges` with `operands`, for example by adding them. If `progress`
+    /// shows that an earlier attempt was interrupted, the parts that it already applied are
+    /// skipped.
     #[inline(never)]
     fn accumulate(
         &self,
@@ -365,7 +376,8 @@ impl Memory {
             .map_err(|error| self.unusable(error))
     }
 
-    /// Rejects a request whose parts the progress record cannot count.
+    /// Checks that the session's progress record can track this accumulation. It can't if the
+    /// request ID is too large, or if a later accumulation has already reused the record.
     fn check_progress(&self, progress: Progress) -> Result<(), RequestError> {
         if progress.request > Progress::MAX_REQUEST {
             let message = format!(
@@ -382,8 +394,8 @@ impl Memory {
         Ok(())
     }
 
-    /// Executes the items of a batch in order. Each is counted here, because a second pass would
-    /// take longer.
+    /// Executes the items of a batch in order. We update the counters as we go, to avoid a second
+    /// pass over the batch.
     #[inline(never)]
     fn batch(
         &self,
@@ -405,7 +417,8 @@ impl Memory {
                 } else if let Request::Write { addr, data } = request {
                     self.write(&mut writer, addr, data)
                 } else {
-                    // The writer holds a redo slot, and a thread may hold only one.
+                    // Drop the writer first. It occupies one of the segment's redo log slots, this
+                    // item might need one too, and a thread is only allowed to hold one at a time.
                     writer = None;
                     self.execute_item(&request, out)
                 };
@@ -423,12 +436,14 @@ impl Memory {
         }
     }
 
-    /// The word at `addr`, without the checks of a request.
+    /// Reads the 64-bit word at `addr`, bypassing the access checks that a request would go
+    /// through. Returns `None` if the word can't be read.
     pub(crate) fn peek(&self, addr: u64) -> Option<u64> {
         word_of(&self.segment, addr.checked_sub(self.first)?)
     }
 
-    /// Appends those parts of `sent` that changed while it was sent.
+    /// Appends corrections for a zero-copy read of `sent`: the current contents of the parts that
+    /// `changed` while it was being sent.
     pub(crate) fn correct(
         &self,
         sent: Span,
@@ -445,7 +460,8 @@ impl Memory {
         Ok(())
     }
 
-    /// Converts a range of the cluster into a span of the segment.
+    /// Converts a range of cluster addresses into a span of the segment. Fails unless the range
+    /// lies entirely on this server.
     #[inline]
     pub(crate) fn span(&self, addr: u64, len: u64) -> Result<Span, RequestError> {
         let offset = addr.checked_sub(self.first);
@@ -468,11 +484,14 @@ impl Memory {
         RequestError::new(Status::OutOfRange, message)
     }
 
+    /// Builds the error reply for a block that can't be accessed, with advice on what to do about
+    /// it.
     #[cold]
     fn unusable(&self, error: impl Into<BlockError>) -> RequestError {
         let addr = |block: u64| self.first + block * mcomp_wire::BLOCK_SIZE;
         let addr = match error.into() {
-            // A read of one block has no pin, so the block may have left since the check.
+            // Single-block reads don't pin their block, so a pager may have acquired it since we
+            // checked.
             BlockError::Torn(Torn { block }) if self.segment.is_exclusive(block) => {
                 let message = format!(
                     "an expired pager holds the block at {}: see `mcomp health`",
@@ -509,7 +528,7 @@ impl Memory {
     }
 }
 
-/// The word at an offset of a segment, if it can be read.
+/// Reads the 64-bit word at `offset` in the segment, or returns `None` if it can't be read.
 pub(crate) fn word_of(segment: &Segment, offset: u64) -> Option<u64> {
     let mut bytes = Vec::new();
     segment
@@ -518,9 +537,11 @@ pub(crate) fn word_of(segment: &Segment, offset: u64) -> Option<u64> {
     bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
-/// Ends the reply to an item of a batch, whose body begins at `body`. `message_bytes` counts the
-/// error messages of the whole batch: beyond a limit they are left out, so that the reply fits into
-/// a frame.
+/// Finishes the reply to one batch item and returns its status. On error, replaces the item's body,
+/// which starts at offset `body` in `out`, with the error message.
+///
+/// `message_bytes` is the total length of the batch's error messages so far. Once it reaches a
+/// limit we omit further messages, so that the reply still fits into one frame.
 pub(crate) fn emit_item_result(
     result: Result<(), RequestError>,
     body: usize,
@@ -540,8 +561,9 @@ pub(crate) fn emit_item_result(
     }
 }
 
-/// Error of a request that met a block of a program that does not reply. Blocks before that one may
-/// have changed.
+/// Turns `Busy` into `Unknown` if the request writes to more than one block or range. `Busy`
+/// promises that nothing was changed, but the request may have modified earlier blocks before it
+/// reached the unavailable one.
 #[cold]
 fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
     let mut writes = request.access().writes.iter();
@@ -564,7 +586,7 @@ pub(crate) fn unaligned(addr: u64, size: u64) -> RequestError {
     )
 }
 
-/// Rejects an accumulation unless all its ranges consist of whole, aligned elements.
+/// Checks that every range of an accumulation consists of whole, aligned elements.
 pub(crate) fn check_elements(
     accumulation: Accumulation,
     ranges: Ranges<'_>,
@@ -584,7 +606,7 @@ pub(crate) fn check_elements(
     Err(RequestError::new(Status::Unaligned, message))
 }
 
-/// Returns the bytes of memory that a request transfers to the client, and those that it writes.
+/// Returns how many bytes of memory a request sends back to the client, and how many it writes.
 #[inline]
 pub(crate) fn payload(request: &Request<'_>) -> (usize, usize) {
     if let Request::Batch(batch) = request {
@@ -599,14 +621,14 @@ pub(crate) fn payload(request: &Request<'_>) -> (usize, usize) {
         | Request::Checksum { .. }
         | Request::Copy { .. }
         | Request::ReadReplica { bytes: false, .. } => 0,
-        // The reply contains the previous value.
+        // An atomic operation also counts as a read, because it returns the previous value.
         Request::Atomic { .. } | Request::Cas16 { .. } => writes.total(),
         _ => reads.total(),
     };
     (read as usize, writes.total() as usize)
 }
 
-/// Counts a request, and each item of a batch.
+/// Counts a request in the connection's statistics. For a batch, also counts each item.
 #[inline]
 pub(crate) fn count(request: &Request<'_>, counters: &mut ConnectionCounters) {
     if let Request::Batch(batch) = request {
@@ -623,7 +645,7 @@ pub(crate) fn count(request: &Request<'_>, counters: &mut ConnectionCounters) {
 fn count_item(request: &Request<'_>, counters: &mut ConnectionCounters) {
     match request {
         Request::Read { len, .. } => counters.count(Kind::Read, *len as usize, 0),
-        // A write through the staging buffer also counts as a write.
+        // Writes through the staging buffer are counted together with ordinary writes.
         Request::Write { data, .. } => counters.count(Kind::Write, 0, data.len()),
         Request::WriteStaged { len, .. } => counters.count(Kind::Write, 0, *len as usize),
         _ => {

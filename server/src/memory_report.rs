@@ -1,16 +1,19 @@
-//! Report of this server's memory to the metadata, which notices when memory was lost.
+//! Detects that an unreplicated server has lost its memory, for example in a reboot, so that it
+//! doesn't serve zeros in place of the lost data.
 //!
-//! Without replicas, the metadata records the segment id of each server. A server with a new
-//! segment reports it, and serves no memory before a majority of the servers has replied. If the
-//! server had another segment before, its memory was lost. Requests then get [`Status::MemoryLost`]
-//! until a restore is complete or an operator accepts the loss. Either makes the new segment the
-//! recorded one. If the old segment is found again, it is simply served.
+//! The metadata log records the ID of each server's segment. A server that starts with a new
+//! segment *reports* its ID to the log, and keeps the memory closed until that report has
+//! committed. If the log had a different segment for this server, the old memory was lost. Requests
+//! then fail with [`Status::MemoryLost`] until a restore completes or an operator accepts the loss.
+//! Either of those records the new segment in the log. If the old segment turns up again before
+//! then, it is simply served.
 //!
-//! A new cluster has no metadata until its last server is started. A server that has also lost its
-//! log cannot tell that from a cluster whose other servers are down. So new memory waits, except in
-//! a new cluster on one machine.
+//! A new cluster has no metadata log until all its servers have started. A server that has lost
+//! both its memory and its log can't tell that situation apart from an existing cluster whose other
+//! servers are down. So new memory always waits for its report, except in a new cluster that runs
+//! entirely on one machine.
 //!
-//! Replicated blocks are rebuilt instead: see `replica::rebuild`.
+//! Replicated memory is rebuilt from the other replicas instead; see `replica::rebuild`.
 
 use std::time::Instant;
 
@@ -29,7 +32,8 @@ use crate::restore::reason_if_closed;
 use crate::session::deferred_reply::TIMEOUT;
 
 impl ServerContext {
-    /// Closes new memory. Call this before the first client connects.
+    /// Closes a newly created segment to requests, until the metadata log confirms that it doesn't
+    /// replace lost memory. Call this before the first client can connect.
     pub(crate) fn close_new_memory(&self) {
         if self.replicas.is_none()
             && self.segment.life() == ReplicaState::Unknown
@@ -39,16 +43,19 @@ impl ServerContext {
         }
     }
 
-    /// Whether new memory may be served before a majority has accepted it.
+    /// Whether we can serve a newly created segment without waiting for the metadata log to confirm
+    /// that no earlier memory was lost.
     pub(crate) fn may_serve_early(&self, config: &Config) -> bool {
         self.segment.life() == ReplicaState::Unknown && is_new_on_one_machine(config, self.id)
     }
 
-    /// Tries to report the memory, and returns whether a majority has replied.
+    /// Tries to report our segment's ID to the metadata log, and opens the memory unless the log
+    /// shows that an earlier segment was lost. Returns true once the report has committed.
     pub(crate) fn try_memory_report(&self, serves_early: bool) -> bool {
         let is_new = self.segment.life() == ReplicaState::Unknown;
         match (self.metadata.status.log(), self.segment.memory_state()) {
-            // Another process is the server, so the metadata has recorded its memory.
+            // Another process currently acts as this server, so the log must keep that process's
+            // segment rather than ours.
             (LogStatus::Joined, _)
                 if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
             (LogStatus::Joined, _) => match self.report_memory(false) {
@@ -63,7 +70,8 @@ impl ServerContext {
             (LogStatus::New, MemoryState::New) if serves_early => {
                 self.set_memory_state(MemoryState::Accepted)
             }
-            // A server with a log can be reached now.
+            // We opened the memory early because the cluster seemed new, but have since learned
+            // that it already had a log. Close the memory again until the report has committed.
             (LogStatus::Waiting | LogStatus::Lost, MemoryState::Accepted) if is_new => {
                 self.set_memory_state(MemoryState::New);
             }
@@ -72,7 +80,8 @@ impl ServerContext {
         false
     }
 
-    /// Makes this memory the recorded one, in place of lost memory.
+    /// Records our segment in the metadata log in place of a lost one, and accepts it as the
+    /// server's memory.
     pub(crate) fn replace_lost_memory(&self) -> Result<(), RequestError> {
         if self.segment.memory_state() != MemoryState::Accepted {
             self.report_memory(true)?;
@@ -81,7 +90,8 @@ impl ServerContext {
         Ok(())
     }
 
-    /// Accepts the loss of this server's memory for an operator.
+    /// Handles an operator's decision to accept that this server's memory was lost, and to continue
+    /// with the new segment.
     pub(crate) fn accept_loss(&self) -> Result<(), RequestError> {
         match self.segment.memory_state() {
             _ if self.segment.is_restoring() => reason_if_closed(&self.segment).map_or(Ok(()), Err),
@@ -93,7 +103,8 @@ impl ServerContext {
         }
     }
 
-    /// Waits for a while until new memory is accepted, or known to have replaced lost memory.
+    /// If the segment is new, waits briefly for the metadata log to tell us whether it can be
+    /// served or replaces lost memory.
     #[cold]
     pub(crate) fn wait_for_memory_report(&self) {
         if self.segment.memory_state() != MemoryState::New || self.moves.check().is_err() {
@@ -108,8 +119,8 @@ impl ServerContext {
         }
     }
 
-    /// Returns whether the memory of this server was lost. `replaces` makes the present memory the
-    /// recorded one.
+    /// Reports our segment's ID to the metadata log, and returns true if this server's earlier
+    /// memory was lost. If `replaces` is set, the log records our segment in place of the lost one.
     fn report_memory(&self, replaces: bool) -> Result<bool, RequestError> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
         let command = Command::ReportMemory {
@@ -137,7 +148,8 @@ impl ServerContext {
             );
             return self.set_memory_state(MemoryState::Lost);
         }
-        // Stored first: a server that is killed in between reports the memory again.
+        // Mark the segment as complete before opening it. If we are killed between the two steps,
+        // the next server simply reports the segment again.
         self.segment.set_life(ReplicaState::Complete);
         self.set_memory_state(MemoryState::Accepted);
     }
@@ -154,15 +166,18 @@ impl ServerContext {
     }
 }
 
-/// Whether all servers are on this machine, and the files of the others show no earlier start of
-/// the cluster.
+/// Whether all servers are on this machine, and none of the other servers' files shows that the
+/// cluster has run before.
 fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
     let has_run = |other: u32| {
         let log = config.metadata_file(other);
-        // A server completes its segment before it creates its log. So the log is checked first.
+        // Check for the log before the segment, because a starting server creates them in the
+        // opposite order. Otherwise we could miss its segment, see its brand-new log, and mistake
+        // that for an earlier run.
         let has_log = log.exists();
         match SegmentReader::open(config.name(), other) {
-            // A new segment follows an old log only after a moment.
+            // Check the log file too, because a server that has just recreated its segment takes a
+            // moment to store the ID of its existing log there.
             Ok(segment) => segment.log_id() != 0 || was_log_used(&log),
             Err(ShmError::Missing { .. } | ShmError::Unfinished { .. }) => has_log,
             Err(_) => true,

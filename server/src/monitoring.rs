@@ -1,5 +1,5 @@
-//! What a server reports about itself: its activity, its health and its metrics, and the HTTP
-//! endpoint that serves them.
+//! What a server reports about itself: its activity, health and metrics, and the HTTP endpoint for
+//! monitoring systems.
 
 pub(crate) mod activity;
 pub(crate) mod health;

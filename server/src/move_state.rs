@@ -1,7 +1,10 @@
-//! The state of a move that the threads of a server share: the gate, the log as far as it concerns
-//! the move, and the progress.
+//! The state that a server's threads share while its memory is moved from a *source* process to a
+//! *target* process.
 //!
-//! Crate `moves` has the rules. With replicas, the gate stays open and this state stays empty.
+//! It consists of the *gate* in the segment's header, which says whether the memory may be served,
+//! our view of the move in the metadata log, and the progress that we report. The `moves` crate
+//! defines the rules. Replicated memory is never moved in this way, so its gate stays open and this
+//! state is unused.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,43 +20,48 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::memory::RequestError;
 
-/// Time for which requests wait for the decision. Most then need only one more attempt, and no
-/// client reaches its timeout.
+/// How long a request waits for the log to commit or cancel a move before it is rejected. This is
+/// long enough that most requests need only one retry, and short enough that no client times out.
 const HOLD: Duration = Duration::from_millis(500);
 
-/// The log as far as it concerns the moves of one process.
+/// What the metadata log currently says about moves that involve this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MoveView {
     pub(crate) log: LogView,
-    /// Addresses of both processes of the undecided attempt; empty without one.
+    /// The address of the process that the memory is moving from, or empty if no move is in
+    /// progress.
     pub(crate) source: String,
+    /// The address of the process that the memory is moving to, or empty if no move is in progress.
     pub(crate) target: String,
 }
 
-/// The state at one instant.
+/// A copy of the move's state at one instant.
 #[derive(Clone, Debug)]
 pub(crate) struct MoveStatus {
     pub(crate) view: MoveView,
-    /// Time of the last change of the gate, or of the start.
+    /// When the move's gate last changed its stage, or when the server started if it never has.
     pub(crate) since: Instant,
-    /// Address of the server, after the cluster has become ready without this process.
+    /// The address of the process that has replaced us as this server. Set once the cluster no
+    /// longer needs us.
     pub(crate) replaced_by: Option<String>,
-    /// Grows with each change that may need a step.
+    /// Incremented on every change that the thread driving the move might have to act on.
     version: u64,
 }
 
-/// The right to change the gate, or to apply entries to the memory.
+/// A lock guard that grants the exclusive right to open or close the memory for a move, or to apply
+/// log entries to the memory.
 pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
 
 #[derive(Debug)]
 pub(crate) struct MoveState {
     segment: Arc<Segment>,
-    /// Taken before all other locks. Held while entries are applied, and while the memory is
-    /// emptied.
+    /// Serializes opening and closing the memory for a move with applying log entries. It is also
+    /// held while the memory is wiped. Acquire it before all other locks except
+    /// `ServerContext::outgoing`.
     turn: Mutex<()>,
-    /// Taken last.
+    /// No other lock is acquired while this one is held.
     known: Mutex<TrackedMove>,
-    /// Signalled with each new version, and at the stop.
+    /// Signalled whenever `MoveStatus::version` changes, including when the server stops.
     changed: Condvar,
 }
 
@@ -61,15 +69,18 @@ pub(crate) struct MoveState {
 struct TrackedMove {
     move_status: MoveStatus,
     progress: MoveProgress,
-    /// Time at which the target has asked for the close.
+    /// When we, as the move's target, last asked the source to stop serving. We use this to report
+    /// the length of the pause.
     paused_at: Option<Instant>,
-    /// The target's connection to the source. It is shut down when the attempt or the server ends.
+    /// The target's connection to the source. We shut it down to interrupt the copy if the move is
+    /// decided or the server stops.
     link: Option<Stream>,
     is_stopping: bool,
 }
 
 impl MoveView {
-    /// The view of the process with this server id and this disk.
+    /// Extracts the view of one process from the metadata. The source and the target of a move
+    /// share a server ID, so the process is identified by `server` together with its `disk` ID.
     pub(crate) fn of(state: &MetadataState, server: u32, disk: u64) -> MoveView {
         let members = state.members();
         let moving = members
@@ -148,7 +159,8 @@ impl MoveState {
         self.turn.try_lock_for(timeout)
     }
 
-    /// Takes the view after a batch of entries.
+    /// Updates our view of the metadata log after a batch of entries, and wakes waiting threads if
+    /// anything relevant to the move has changed.
     pub(crate) fn follow(&self, _turn: &Turn<'_>, view: MoveView) {
         let gate = self.segment.move_gate();
         let mut known = self.known.lock();
@@ -170,9 +182,11 @@ impl MoveState {
         }
     }
 
-    /// Closes open memory. Returns `false` without a change if it is closed for another reason.
+    /// Closes the memory for a move, by storing `gate` in the segment. Returns `false` and leaves
+    /// it unchanged if it is already closed for another reason, such as a restore.
     pub(crate) fn close(&self, turn: &Turn<'_>, gate: Gate) -> bool {
-        // First, so that each request that meets the closed gate waits.
+        // Set the time before closing. Requests that find the memory closed compute their deadline
+        // from it, and wouldn't wait at all if they saw the old value.
         self.known.lock().move_status.since = Instant::now();
         let was_open = self.segment.close_for_move(gate);
         if was_open {
@@ -204,14 +218,16 @@ impl MoveState {
         );
     }
 
-    /// Notes that the cluster is ready without this process, and that its server is at `address`.
+    /// Records that the process at `address` has replaced us as this server, and that the cluster
+    /// no longer needs us.
     pub(crate) fn note_replaced(&self, address: &str) {
         let mut known = self.known.lock();
         known.move_status.replaced_by = Some(address.to_owned());
         self.announce(&mut known);
     }
 
-    /// Waits until the situation is newer than `seen`, at most for `timeout`.
+    /// Waits until the move's status has changed since `seen`, the server stops, or `timeout`
+    /// expires.
     pub(crate) fn wait_after(&self, seen: &MoveStatus, timeout: Duration) {
         let is_same = |known: &mut TrackedMove| {
             known.move_status.version == seen.version && !known.is_stopping
@@ -220,7 +236,8 @@ impl MoveState {
             .wait_while_for(&mut self.known.lock(), is_same, timeout);
     }
 
-    /// Ends all waits, and the copy of a target.
+    /// Wakes all waiting threads because the server is stopping, and interrupts the copy if we are
+    /// the target of a move.
     pub(crate) fn stop(&self) {
         let mut known = self.known.lock();
         known.is_stopping = true;
@@ -228,7 +245,8 @@ impl MoveState {
         self.announce(&mut known);
     }
 
-    /// Ends `link` with the attempt, or with the server.
+    /// Registers the target's connection to the source, so that it is shut down when this move
+    /// attempt is decided or the server stops. `None` unregisters the connection.
     pub(crate) fn watch_link(&self, attempt: u64, link: Option<Stream>) {
         let mut known = self.known.lock();
         known.link = link;
@@ -243,14 +261,15 @@ impl MoveState {
     }
 }
 
-/// Requests.
+/// Checks that keep requests away from memory that is moving or has moved.
 impl MoveState {
-    /// Waits for a while if the log is about to decide, and then rejects a request like
-    /// [`MoveState::check`].
+    /// Like [`MoveState::check`], but if the memory is only closed until the log commits or cancels
+    /// the move, first waits briefly for that decision.
     pub(crate) fn hold(&self) -> Result<(), RequestError> {
         if self.segment.is_closed_by_move() {
             let mut known = self.known.lock();
-            // Clients come to a target only after the switch, however long that took.
+            // Clients contact the target only once the move has committed, so it is about to open
+            // however long it has been closed. Measure its wait from now, not from when it closed.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
             let since = if is_target {
                 Instant::now()
@@ -267,7 +286,7 @@ impl MoveState {
         self.check()
     }
 
-    /// Rejects a request for the memory if another process may serve it.
+    /// Rejects a request with `Moved` if another process might be serving this server's memory.
     pub(crate) fn check(&self) -> Result<(), RequestError> {
         if self.segment.is_closed_by_move() {
             return Err(moved());
@@ -281,8 +300,8 @@ impl MoveState {
         Ok(())
     }
 
-    /// Rejects a request for the metadata after the memory has moved away. This process is about to
-    /// leave the log.
+    /// Rejects a metadata request with `Moved` once the memory has moved away for good, because
+    /// this process is about to leave the Raft group.
     pub(crate) fn check_present(&self) -> Result<(), RequestError> {
         if self.segment.move_gate().stage == Stage::Gone {
             Err(moved())
@@ -291,8 +310,9 @@ impl MoveState {
         }
     }
 
-    /// Like [`MoveState::hold`], for a new session. A source accepts that, because it has the
-    /// stored replies.
+    /// Like [`MoveState::hold`], but for a handshake that opens a client session. A move's source
+    /// accepts these even after it has closed, so that clients can still retrieve their cached
+    /// replies.
     pub(crate) fn hold_session(&self) -> Result<(), RequestError> {
         match self.segment.move_gate().stage {
             Stage::Open | Stage::Closed | Stage::Gone => Ok(()),
@@ -301,13 +321,13 @@ impl MoveState {
     }
 }
 
-/// Progress.
+/// Tracks the move's progress for status reports.
 impl MoveState {
     pub(crate) fn set_phase(&self, attempt: u64, phase: MovePhase) {
         self.known.lock().progress_of(attempt).phase = phase;
     }
 
-    /// Sets the reason why the move cannot continue, or clears it with an empty string.
+    /// Records why the move can't make progress. An empty string clears the reason.
     pub(crate) fn set_blocker(&self, attempt: u64, blocker: String) {
         self.known.lock().progress_of(attempt).blocker = blocker;
     }
@@ -316,7 +336,7 @@ impl MoveState {
         self.known.lock().progress_of(attempt).copied_bytes += bytes;
     }
 
-    /// Notes that a copy of this many bytes begins.
+    /// Resets the progress, because a copy of `total_bytes` is starting.
     pub(crate) fn note_beginning(&self, attempt: u64, total_bytes: u64) {
         let begun = MoveProgress {
             attempt,
@@ -327,13 +347,13 @@ impl MoveState {
         self.known.lock().progress = begun;
     }
 
-    /// Notes that the target asks for the close.
+    /// Records that we, the move's target, are now asking the source to stop serving.
     pub(crate) fn note_pause(&self) {
         self.known.lock().paused_at = Some(Instant::now());
     }
 
-    /// Progress of the undecided attempt, or of the one that has moved the memory from here or to
-    /// here.
+    /// Returns the progress of the current move, or else of the completed move that brought the
+    /// memory here or took it away.
     pub(crate) fn progress(&self) -> Option<MoveProgress> {
         let gate = self.segment.move_gate();
         let mut known = self.known.lock();
@@ -373,7 +393,7 @@ impl TrackedMove {
     }
 }
 
-/// The error of a request for memory that is moving, or has moved.
+/// Returns the error for a request to a server that is being moved or has moved.
 pub(crate) fn moved() -> RequestError {
     RequestError::new(
         Status::Moved,

@@ -1,11 +1,14 @@
-//! The thread that moves the memory of a server without replicas. It executes the steps that crate
-//! `moves` demands.
+//! Moves an unreplicated server's memory from a *source* process to a *target* process, much like
+//! the live migration of a virtual machine. The `moves` crate decides on the next step, and a
+//! background thread executes it here.
 //!
-//! - `target` copies the memory, and `source` replies to its requests.
-//! - `invitation` finds the target of a cluster's only server.
-//! - The thread that applies the log opens the gate (`metadata::apply`).
+//! - `target` copies the memory, and `source` answers its requests.
+//! - `invitation` tells the target about the cluster if it has no other server to ask.
+//! - The thread that applies the log (`metadata::apply`) reopens the memory once the move is
+//!   decided.
 //!
-//! The same thread reports new memory (`memory_report`), so a report never meets a copy.
+//! The background thread also reports a new segment to the metadata log (`memory_report`), so that
+//! such a report never runs concurrently with a copy.
 
 mod blocker;
 mod invitation;
@@ -26,17 +29,18 @@ use crate::options::OnMoved;
 
 use blocker::Blocker;
 
-/// Time for which a source stays closed before it proposes to cancel the move.
+/// How long the source of a move keeps its memory closed before it proposes to cancel the move.
 const CLOSED_MAX: Duration = Duration::from_secs(2);
-/// Further time for each GiB, because the last pass looks at all blocks.
+/// Added to `CLOSED_MAX` for each GiB of memory, because the final copy pass scans all blocks.
 const SCAN_TIME: Duration = Duration::from_millis(4);
-/// Delay before a step that has failed is repeated.
+/// The delay before we retry a failed step.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time between two looks at a situation without a step. Each change wakes the thread before.
+/// How long the thread sleeps when it has nothing to do. Any relevant change wakes it earlier.
 const IDLE_TIME: Duration = Duration::from_secs(3600);
 
 impl ServerContext {
-    /// Main function of the thread. Returns when the server stops.
+    /// The main loop of the background thread that reports a new segment to the metadata log and
+    /// drives moves. Returns when the server stops.
     pub(crate) fn run_moves(&self, config: &Config, is_invited: bool, on_moved: Option<&OnMoved>) {
         let serves_early = self.may_serve_early(config) && !is_invited;
         let mut is_reported = false;
@@ -57,7 +61,8 @@ impl ServerContext {
         }
     }
 
-    /// Progress of a move, for the status.
+    /// Returns the progress of a move for the status reply. The source adds the local processes
+    /// that block the move by mapping its memory.
     pub(crate) fn move_progress(&self) -> Option<MoveProgress> {
         let progress = self.moves.progress()?;
         let log = self.moves.log();
@@ -73,7 +78,8 @@ impl ServerContext {
         })
     }
 
-    /// Returns the time after which the next step is due, unless the situation changes.
+    /// Executes the move's next step, if there is one. Returns how soon to call this again, or
+    /// `None` if there is nothing to do until the move's status changes.
     fn take_step(&self, move_status: &MoveStatus) -> Option<Duration> {
         let (attempt, result) = match self.segment.move_gate().next_step(&move_status.view.log) {
             Some(Step::Receive(attempt)) => (
@@ -95,7 +101,8 @@ impl ServerContext {
             Some(Step::Discard) => (self.segment.move_gate().attempt, self.discard_memory()),
             Some(Step::Set(_)) => return None,
             None if self.segment.move_gate().stage == Stage::Gone => {
-                // There are some if an operator has given this memory up.
+                // Pagers and local mappings can still exist here if an operator replaced this
+                // server without copying its memory.
                 self.own_pager().disconnect_pagers();
                 self.own_pager().revoke_in_place("its server was replaced");
                 return None;
@@ -124,10 +131,12 @@ impl ServerContext {
             .map_err(Blocker::NotDecided)
     }
 
-    /// Ends a source that has returned stored replies for `limits.retry_window`. Returns the time
-    /// until then.
+    /// Asks for this process to exit once its memory has moved away. We first stay for
+    /// `limits.retry_window`, so that clients can still retrieve their cached replies. Returns the
+    /// remaining time.
     ///
-    /// A process without memory of its own stays, because it may become the target of a move.
+    /// A process that never had the server's memory keeps running, because it might become the
+    /// target of a move.
     fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
         let turn = self.moves.turn();
         let move_status = self.moves.move_status();
@@ -136,7 +145,8 @@ impl ServerContext {
             return None;
         }
         match self.segment.move_gate().stage {
-            // This process has missed the switch, which is a later entry.
+            // We were replaced by a log entry that we never received. Close the memory for good,
+            // attributing that to an entry beyond the end of our log.
             Stage::Open | Stage::Closed => {
                 self.moves.set_gate(
                     &turn,
@@ -162,16 +172,18 @@ impl ServerContext {
         }
     }
 
-    /// Waits until no request and no pager changes the memory, whose gate is closed. `own` is the
-    /// connection of this thread.
+    /// Waits until no request or pager can modify the memory any more. The memory must already be
+    /// closed. `own` is the calling thread's connection ID, or 0 if it has none.
     fn quiesce(&self, own: u64) {
         self.waiters.notify_all();
-        // First, because requests in progress may need blocks of pagers.
+        // Wait for the requests before disconnecting the pagers, because a running request may
+        // still need to recall blocks from them.
         self.connections.wait_for_requests(own);
         self.own_pager().disconnect_pagers();
     }
 
-    /// Fails if a program maps the segment in place.
+    /// Fails if a local program has mapped the segment directly, since such a mapping can't follow
+    /// the memory to another process.
     fn check_in_place(&self) -> Result<(), Blocker> {
         let pids = self.own_pager().in_place();
         if pids.is_empty() {

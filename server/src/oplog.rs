@@ -1,8 +1,8 @@
-//! The optional operation log: one line for each data request.
+//! The optional operation log, which records one line per data request.
 //!
-//! Connection threads pass lines to one writer thread. They wait for the disk only if it stays
-//! slower than the requests until the queue is full. If the log cannot be written, the writer
-//! reports this once, and drops the lines until the log is opened again.
+//! Connection threads pass their lines to a single writer thread through a bounded queue, so
+//! requests wait for the disk only when that queue is full. If writing fails, the writer reports
+//! the error once, and drops all lines until the log is reopened.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -17,17 +17,17 @@ use rustix::fs::OFlags;
 
 use crate::memory;
 
-/// Maximum number of lines in the queue. Beyond that, requests wait.
+/// The maximum number of queued lines. When the queue is full, requests block.
 const QUEUE: usize = 64 << 10;
 
-/// Input of the writer.
+/// A message to the writer thread.
 enum Entry {
     Line(String),
-    /// The file for all later lines.
+    /// The log was reopened, so all later lines go to this file.
     Reopened(File),
 }
 
-/// An open log.
+/// An open operation log. Dropping it waits until the queued lines have been written.
 #[derive(Debug)]
 pub(crate) struct OpLog {
     pub(crate) path: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct OpLog {
 }
 
 impl OpLog {
-    /// Opens `path` for appending.
+    /// Opens `path` for appending, and starts the writer thread.
     pub(crate) fn open(path: &Path) -> io::Result<OpLog> {
         let file = open_own(path, OFlags::APPEND)?;
         let (lines, received) = sync_channel(QUEUE);
@@ -52,7 +52,7 @@ impl OpLog {
         })
     }
 
-    /// Opens the path again, because the file may have been renamed. No line is lost.
+    /// Reopens the log's path, for log rotation. No lines are lost.
     pub(crate) fn reopen(&self) -> io::Result<()> {
         self.send(Entry::Reopened(open_own(&self.path, OFlags::APPEND)?));
         Ok(())
@@ -80,7 +80,7 @@ impl OpLog {
 
     fn send(&self, entry: Entry) {
         if let Some(lines) = &self.lines {
-            // This fails only after a panic of the writer.
+            // This can only fail if the writer thread has panicked.
             let _ = lines.send(entry);
         }
     }
@@ -95,7 +95,8 @@ impl Drop for OpLog {
     }
 }
 
-/// First address that a request writes, or else reads. For a batch, that of its first item.
+/// Returns the first address that a request writes to, or if there is none, the first that it
+/// reads. For a batch, only the first item is considered.
 fn first_address(request: &Request<'_>) -> Option<u64> {
     let first = if let Request::Batch(batch) = request {
         batch.requests().next()?
@@ -131,14 +132,15 @@ fn write_lines(path: &Path, file: File, entries: &Receiver<Entry>) {
     }
 }
 
-/// Writes lines until the log is closed or opened again. Returns the next file.
+/// Writes lines to `file` until the log is closed or reopened. If it was reopened, returns the new
+/// file.
 fn write_file(file: File, entries: &Receiver<Entry>) -> io::Result<Option<File>> {
     let mut out = BufWriter::new(file);
     while let Ok(first) = entries.recv() {
         for entry in [first].into_iter().chain(entries.try_iter()) {
             match entry {
                 Entry::Line(line) => out.write_all(line.as_bytes())?,
-                // The drop of `out` writes the last lines.
+                // Dropping `out` flushes the remaining lines to the old file.
                 Entry::Reopened(next) => return Ok(Some(next)),
             }
         }
@@ -147,7 +149,7 @@ fn write_file(file: File, entries: &Receiver<Entry>) -> io::Result<Option<File>>
     Ok(None)
 }
 
-/// Seconds since 1970 with six decimals.
+/// Formats the current Unix time as seconds with six decimal places.
 fn unix_micros() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

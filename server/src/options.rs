@@ -1,7 +1,7 @@
-//! Options of a server, and callbacks through which it asks for its own stop or restart.
+//! A server's options, including the callbacks through which it asks to be stopped or restarted.
 //!
-//! A server never ends its own process, because it may be a part of another program. A callback
-//! must return at once.
+//! A server never exits the process itself, because it might be embedded in another program.
+//! Callbacks must not block.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,67 +15,73 @@ use mcomp_net::KeptListeners;
 use mcomp_wire::meta::MembersReport;
 use mcomp_wire::versions::VersionRange;
 
-/// Options of one server.
+/// Options for starting one server.
 #[derive(Clone, Debug, Default)]
 pub struct ServerOptions {
-    /// Position in mcomp.cfg.
+    /// The server's ID, which is its zero-based position in mcomp.cfg.
     pub id: u32,
-    /// Address to listen on, if it differs from the address in mcomp.cfg, at which others reach the
-    /// server.
+    /// The local address to listen on, if it differs from the address in mcomp.cfg that others
+    /// connect to.
     pub listen: Option<SocketAddr>,
-    /// File of the operation log, in place of the one in mcomp.cfg.
+    /// The path of the operation log. Overrides the setting in mcomp.cfg.
     pub op_log: Option<PathBuf>,
-    /// Whether this process served the segment before. It then starts even if it cannot listen for
-    /// monitors.
+    /// Whether this is a restart within a process that has already served the segment. If so, the
+    /// server starts even if it can't open its HTTP monitoring endpoint.
     pub serves_again: bool,
-    /// Cluster versions that the server accepts and reports. The default are those of this build.
+    /// The cluster versions that the server accepts and advertises. Defaults to all that this build
+    /// supports.
     pub versions: VersionRange,
-    /// Sockets of the server before this one in the same process. Without them, the server opens
-    /// its own.
+    /// Listening sockets inherited from the previous server in this process. The server opens any
+    /// that are missing.
     pub listeners: KeptListeners,
-    /// Called when another server has replaced this one. Without it, the server runs on and serves
-    /// no clients.
+    /// Called when another process has replaced this server. If unset, the server keeps running but
+    /// serves no clients.
     pub on_moved: Option<OnMoved>,
-    /// Called when this server was removed, and Raft does not need it. Without it, the server runs
-    /// on and serves no memory.
+    /// Called when this server has been removed from the cluster and Raft no longer needs it. If
+    /// unset, the server keeps running but serves no memory.
     pub on_removed: Option<OnRemoved>,
-    /// Called when a server was added or removed, because this one must restart then. Without it,
-    /// the server takes no part any more.
+    /// Called when this server must restart because the cluster's size has changed. If unset, the
+    /// server no longer takes part in the cluster.
     pub on_grown: Option<OnGrown>,
-    /// Called when the only server of another cluster moves here. Without it, the server rejects
-    /// that.
+    /// Called when an existing cluster wants to move its only server to this process. If unset, the
+    /// server declines.
     pub on_invited: Option<OnInvited>,
-    /// Whether this start follows [`OnInvited`]. The server then deletes its segment and its log,
-    /// and founds no cluster.
+    /// Whether this start was requested through [`OnInvited`]. If so, the server deletes its
+    /// segment and its log, and waits to join the existing cluster instead of bootstrapping a new
+    /// one.
     pub is_invited: bool,
 }
 
-/// Stops the server, because another one has replaced it. The argument is the address of that one.
-/// May be called again.
+/// A callback that must stop the server, because another process has replaced it. The argument is
+/// that process's address. It can be called more than once.
 #[derive(Clone)]
 pub struct OnMoved(Arc<dyn Fn(&str) + Send + Sync>);
 
-/// Stops the server, and deletes its segment and its log. The argument tells whether its own log
-/// has the removal. Otherwise it was away at that time. May be called again.
+/// A callback that must stop the server and delete its segment and log, because it was removed from
+/// the cluster. The argument is true if the server's own log records the removal, and false if it
+/// missed the removal, for example because it was down. It can be called more than once.
 #[derive(Clone)]
 pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 
-/// Restarts the server with the same mcomp.cfg, because the cluster has another size. May be called
-/// again.
+/// A callback that must restart the server with the same mcomp.cfg, because a server was added to
+/// or removed from the cluster. It can be called more than once.
 ///
-/// The number of servers and the placement of replicas are fixed while a server runs. The next
-/// start takes them from the log (`config_of_members`). Clients retry, as after any restart. The
-/// callback is also called for a cluster version that the server cannot run. The next start then
-/// fails.
+/// The number of servers and the placement of replicas are fixed while a server runs, and the next
+/// start reads the new values from the log (`config_of_members`). Clients retry their requests, as
+/// after any restart.
+///
+/// The callback is also called if the cluster is upgraded to a version that this server doesn't
+/// support. The restart then fails with an error.
 #[derive(Clone)]
 pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
 
-/// Restarts the server with [`ServerOptions::is_invited`]. May be called again.
+/// A callback that must restart the server with [`ServerOptions::is_invited`] set, so that it can
+/// join an existing cluster. It can be called more than once.
 #[derive(Clone)]
 pub struct OnInvited(Arc<dyn Fn() + Send + Sync>);
 
 impl OnMoved {
-    /// Makes a callback.
+    /// Wraps a function as the callback.
     pub fn new(act: impl Fn(&str) + Send + Sync + 'static) -> OnMoved {
         OnMoved(Arc::new(act))
     }
@@ -86,7 +92,7 @@ impl OnMoved {
 }
 
 impl OnRemoved {
-    /// Makes a callback.
+    /// Wraps a function as the callback.
     pub fn new(act: impl Fn(bool) + Send + Sync + 'static) -> OnRemoved {
         OnRemoved(Arc::new(act))
     }
@@ -97,7 +103,7 @@ impl OnRemoved {
 }
 
 impl OnGrown {
-    /// Makes a callback.
+    /// Wraps a function as the callback.
     pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnGrown {
         OnGrown(Arc::new(act))
     }
@@ -108,7 +114,7 @@ impl OnGrown {
 }
 
 impl OnInvited {
-    /// Makes a callback.
+    /// Wraps a function as the callback.
     pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnInvited {
         OnInvited(Arc::new(act))
     }
@@ -142,9 +148,9 @@ impl fmt::Debug for OnGrown {
     }
 }
 
-/// Returns the configuration with exactly the servers that the log names. Servers that only the log
-/// knows are added, and servers that only mcomp.cfg knows are left out, except for those up to
-/// `id`.
+/// Returns `config` with its server list adjusted to match the metadata log. Servers that only the
+/// log knows are added. Servers that only mcomp.cfg lists are dropped, except that we always keep
+/// the IDs up to our own `id`.
 pub(crate) fn config_of_members(
     config: &Config,
     id: u32,

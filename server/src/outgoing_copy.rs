@@ -1,34 +1,36 @@
-//! The source's side of one copy of its memory: the blocks that it has sent, and the position of
-//! the pass.
+//! Tracks one copy of a server's memory on the source's side of a move. The target fetches the
+//! memory in repeated passes, and each pass sends only the blocks that have changed since they were
+//! last sent. A pass is split into *parts*, one per reply.
 
 use std::ops::Range;
 
 use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, Segment};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, HeldRange, MAX_PART_BLOCKS};
 
-/// Maximum number of blocks that one part looks at, 16 GiB. That takes about 30 ms.
+/// The maximum number of blocks that we scan for changes to answer one request. This is 16 GiB, and
+/// takes about 30 ms.
 const MAX_SCANNED_BLOCKS: u64 = 1 << 22;
 
-/// A copy in progress.
+/// The source's state while the target of a move is copying its memory.
 #[derive(Debug)]
 pub(crate) struct OutgoingCopy {
-    /// The connection of the target. No other one continues the copy.
+    /// The ID of the target's connection. The copy can't be continued over any other connection.
     pub(crate) connection: u64,
     pub(crate) attempt: u64,
     pub(crate) pass: Pass,
-    /// For each block: its [`version`] when it was sent, or 0.
+    /// The [`version`] of each block when we last sent it, or 0 if it still has to be sent.
     sent: Vec<u64>,
-    /// The block with which the pass continues.
+    /// The next block to scan in the current pass.
     next: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pass {
-    /// The memory is served meanwhile.
+    /// Any pass before the final one. Clients can still modify the memory.
     Early,
-    /// The memory is closed.
+    /// The final pass, during which the memory is closed to clients.
     Last,
-    /// The last pass has ended.
+    /// The final pass is complete.
     Ended,
 }
 
@@ -43,20 +45,22 @@ impl OutgoingCopy {
         }
     }
 
-    /// Whether the next part begins a pass.
+    /// Whether the next request from the target starts a new pass over the memory.
     pub(crate) fn is_between_passes(&self) -> bool {
         self.next == 0
     }
 
-    /// Sends these blocks again, whatever their `seq` is.
+    /// Forgets that these blocks were sent, so that they are resent even if they appear unchanged.
     pub(crate) fn forget(&mut self, blocks: Range<u64>) {
         self.sent[blocks.start as usize..blocks.end as usize].fill(0);
     }
 
-    /// Continues the pass, and appends the bytes of the part.
+    /// Continues the current pass. Returns a description of the next changed blocks, and appends
+    /// their contents to `bytes`.
     ///
     /// # Errors
-    /// A block of the last pass to which a program may store.
+    /// Returns a block's number if this is the final pass and a local program can still store to
+    /// that block.
     pub(crate) fn next_part(
         &mut self,
         segment: &Segment,
@@ -87,7 +91,9 @@ impl OutgoingCopy {
         Ok(part)
     }
 
-    /// Reads a block. An exported one waits for a later pass.
+    /// Reads a block for sending, and appends its contents to `bytes` unless they are all zeros. A
+    /// block that local programs can currently store to is skipped until a later pass, and is an
+    /// error in the final pass.
     fn read(
         &mut self,
         segment: &Segment,
@@ -95,7 +101,8 @@ impl OutgoingCopy {
         bytes: &mut Vec<u8>,
     ) -> Result<Option<CopiedBlock>, u64> {
         if self.pass == Pass::Last {
-            // Its program has ended.
+            // All local mappings are gone by now, but the block can still be marked as writable by
+            // a program that has exited. Clear that mark.
             segment
                 .take_back_range(block..block + 1)
                 .map_err(|_| block)?;
@@ -134,11 +141,13 @@ impl OutgoingCopy {
     }
 }
 
-/// A number other than 0 that changes with the state of a block.
+/// Combines a block's seqlock counter and its allocation state into a non-zero number that changes
+/// whenever either of them does.
 fn version(seq: u64, block_use: BlockUse) -> u64 {
     (seq << 2) | (block_use as u64 + 1)
 }
 
+/// Records which remote pagers cache `block`, extending the last range in `held` if possible.
 fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRange>) {
     let pagers = segment.holders(block);
     if pagers == 0 {

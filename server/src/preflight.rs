@@ -1,24 +1,25 @@
-//! Resource limits of this process, checked before anything is created.
+//! Checks the process's resource limits before the server creates anything.
 //!
-//! A limit that makes the segment impossible is an error. One that only makes the server smaller is
-//! a warning, and `status` shows the result. Leaves out memory, which the segment checks itself.
-//! Limits are not raised here, because a library must not change its process.
+//! A limit that prevents creating the segment is an error. One that only reduces the number of
+//! connections is a warning, and `mcomp status` shows the resulting maximum. The segment checks the
+//! available memory itself. We never raise a limit here, because a library shouldn't change the
+//! settings of its host process.
 
 use mcomp_shm::{SegmentProbe, SegmentSpec, probe};
 use rustix::process::{Resource, getrlimit};
 
 use crate::error::StartError;
 
-/// Open files of a server beside its connections: the segment, listening sockets, logs, and files
-/// that are read briefly.
+/// The number of file descriptors that a server needs apart from its connections: for the segment,
+/// listening sockets, logs, and files that it opens briefly.
 pub const OTHER_FILES: u64 = 32;
 
-/// Open files for each connection: its socket.
+/// The number of file descriptors that each connection needs, which is just its socket.
 pub const CONNECTION_FILES: u64 = 1;
 
-/// Fails if the segment would be larger than any file that this process may create. The kernel
-/// would otherwise send a signal that ends most programs. A segment that exists already may have
-/// any size.
+/// Fails if creating the segment would exceed the process's file size limit. Otherwise the kernel
+/// would send `SIGXFSZ`, which kills most programs. A segment that already exists is accepted
+/// whatever its size.
 pub(crate) fn check_file_size(spec: &SegmentSpec) -> Result<(), StartError> {
     let Some(limit_bytes) = getrlimit(Resource::Fsize).current else {
         return Ok(());
@@ -37,8 +38,8 @@ pub(crate) fn check_file_size(spec: &SegmentSpec) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Returns the maximum number of connections: the configured one, or as many as the process may
-/// open files for.
+/// Returns the effective connection limit: the configured one, reduced with a warning if the
+/// process can't open that many files.
 pub(crate) fn max_connections(configured: u32) -> usize {
     let open_files = getrlimit(Resource::Nofile).current;
     let max = affordable(configured, open_files);
@@ -53,7 +54,8 @@ pub(crate) fn max_connections(configured: u32) -> usize {
     max
 }
 
-/// At least one, because a server without connections could not even report the problem.
+/// Returns how many of the `configured` connections fit within the limit on open files. We always
+/// allow at least one, because a server without connections couldn't even report the problem.
 fn affordable(configured: u32, open_files: Option<u64>) -> usize {
     let room = open_files.map_or(u64::MAX, |limit| {
         (limit.saturating_sub(OTHER_FILES) / CONNECTION_FILES).max(1)

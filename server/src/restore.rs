@@ -1,13 +1,14 @@
-//! This server's part of a restore, which other clients only see as a whole.
+//! This server's part in restoring a snapshot. Other clients never see a half-restored memory.
 //!
-//! From begin to end only the restoring connection may use the memory. The gate that closes it is
-//! stored in the segment. So after an interrupted restore the memory stays closed, even if the
-//! server restarts, until a restore is complete. The end of a restore raises the restore epoch, and
-//! requests with an earlier epoch are rejected.
+//! From the beginning of a restore to its end, the memory is closed to all connections except the
+//! restoring one. That state, the *gate*, is stored in the segment. After an interrupted restore,
+//! the memory therefore stays closed, even across server restarts, until another restore completes.
+//! A completed restore increments the *restore epoch*, and requests that carry an older epoch are
+//! rejected.
 //!
-//! A restore that has not tried to change anything can be aborted, because the memory is unchanged.
-//! The memory then opens again in its old epoch. This happens on request, when the restoring
-//! connection closes, and when the server starts again.
+//! A restore can be aborted as long as it hasn't attempted any write. The memory then reopens with
+//! its old epoch. This happens on request, when the restoring connection closes, or when the server
+//! restarts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,28 +24,28 @@ use crate::connections::Connections;
 use crate::memory::RequestError;
 use crate::move_state::moved;
 
-/// Leases after which a pager no longer delays a revocation. It may owe its reply for one, and be
-/// silent for another.
+/// How many lease periods a remote pager can delay the revocation of its mappings. It can take one
+/// period to reply, and if it stops responding, another for its lease to expire.
 const REVOCATION_LEASES: u32 = 2;
 
-/// Blocks that are recalled at a time, 4 MiB.
+/// The number of blocks that we recall from pagers at a time (4 MiB).
 const RECALL_BLOCKS: u64 = 1024;
 
-/// State of restores on this server.
+/// Tracks the restore in progress on this server, if any.
 #[derive(Debug)]
 pub(crate) struct Restores {
     segment: Arc<Segment>,
     connections: Arc<Connections>,
     pager: Option<Arc<Pager>>,
-    /// Guards the restore in progress. Taken alone. A request that meets the closed gate takes it
-    /// during its execution, so no thread may hold it while it waits for requests.
+    /// The restore in progress. No other lock is acquired while this one is held. A request that
+    /// finds the memory closed acquires it, so never hold it while waiting for requests to finish.
     current: Mutex<Option<RunningRestore>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct RunningRestore {
     restore: Uuid,
-    /// The restoring connection.
+    /// The ID of the connection that is performing the restore.
     owner: u64,
 }
 
@@ -69,16 +70,17 @@ impl Restores {
         }
     }
 
-    /// Closes the memory to all connections except `connection`, whose requests carry
-    /// `restore_epoch`.
+    /// Starts a restore: closes the memory to all connections except `connection`, and waits for
+    /// their running requests to finish. `restore_epoch` comes from the request's header, and must
+    /// be current.
     pub(crate) fn begin(
         &self,
         connection: u64,
         restore_epoch: u64,
         request: &RestoreBegin,
     ) -> Result<(), RequestError> {
-        // At the first write it would be too late, because other servers have changed their memory
-        // by then.
+        // Check now that we will be able to revoke all mappings. Finding out at our first write
+        // would be too late, because other servers may have overwritten their memory by then.
         if let Some(pager) = &self.pager
             && let Err(error) = pager.check_revocable()
         {
@@ -100,7 +102,8 @@ impl Restores {
             if !self.segment.is_restoring() {
                 self.segment.close_unchanged();
             }
-            // A move closes only open memory, so at most one of the two begins.
+            // A move can't close memory that is already closed for a restore. If the move got there
+            // first, we back off instead, so at most one of the two proceeds.
             if self.segment.is_closed_by_move() && self.segment.is_closed_unchanged() {
                 self.reopen(&mut current);
                 return Err(moved());
@@ -111,12 +114,12 @@ impl Restores {
         Ok(())
     }
 
-    /// Fails if this restore is not in progress on this connection.
+    /// Fails unless this restore is in progress on this connection.
     pub(crate) fn check(&self, connection: u64, restore: Uuid) -> Result<(), RequestError> {
         find(&self.current.lock(), connection, restore).map(drop)
     }
 
-    /// Longest time for which a revocation waits for pagers.
+    /// Returns the longest time that revoking all mappings might have to wait for remote pagers.
     pub(crate) fn revocation_time(&self) -> Duration {
         let has_pagers = self.pager.as_ref().is_some_and(|pager| pager.has_pagers());
         if has_pagers {
@@ -126,8 +129,8 @@ impl Restores {
         }
     }
 
-    /// Ends all mappings, so that no write of the restore waits for a pager. The restore can still
-    /// be aborted.
+    /// Revokes all mappings and recalls all blocks from pagers, so that the restore's writes never
+    /// have to wait for a pager. The restore can still be aborted afterwards.
     pub(crate) fn revoke(
         &self,
         connection: u64,
@@ -139,7 +142,8 @@ impl Restores {
         };
         let deadline = Instant::now() + self.revocation_time();
         end_mappings(pager)?;
-        // A pager may have died with blocks after its last mapping has ended.
+        // Recall the blocks too, because a pager might have died after its last mapping was gone
+        // but while it still held blocks.
         let mut blocks = 0..self.segment.blocks();
         while pager.has_pagers() && !blocks.is_empty() {
             let end = blocks.end.min(blocks.start + RECALL_BLOCKS);
@@ -152,7 +156,8 @@ impl Restores {
         Ok(())
     }
 
-    /// Makes the blocks of a span lost. The restore has written their saved bytes.
+    /// Makes the blocks in `span` unreadable because the snapshot had marked them as poisoned. The
+    /// restore must already have written their saved contents.
     pub(crate) fn poison(&self, connection: u64, span: Span) -> Result<(), RequestError> {
         let invalid = |message: &str| Err(RequestError::new(Status::Invalid, message));
         if self.pager.is_none() {
@@ -178,7 +183,7 @@ impl Restores {
         Ok(())
     }
 
-    /// Opens the memory in a new restore epoch.
+    /// Completes the restore, and reopens the memory with a new restore epoch.
     pub(crate) fn end(&self, connection: u64, request: &RestoreEnd) -> Result<(), RequestError> {
         let mut current = self.current.lock();
         find(&current, connection, request.restore)?;
@@ -200,8 +205,8 @@ impl Restores {
         Ok(())
     }
 
-    /// Opens the unchanged memory in its old epoch. Fails if the memory was changed; it then stays
-    /// closed.
+    /// Aborts a restore that hasn't written anything, and reopens the memory with its old restore
+    /// epoch. If the memory has been modified, this fails and the memory stays closed.
     pub(crate) fn abort(
         &self,
         connection: u64,
@@ -219,7 +224,8 @@ impl Restores {
         Ok(())
     }
 
-    /// Whether `connection` runs a restore that can no longer be aborted.
+    /// Whether `connection` is running a restore that can no longer be aborted, because the memory
+    /// has been modified.
     pub(crate) fn has_written(&self, connection: u64) -> bool {
         self.current
             .lock()
@@ -227,13 +233,14 @@ impl Restores {
             && !self.segment.is_closed_unchanged()
     }
 
-    /// Whether a restore is running. After an interrupted one this is false, though the gate stays
-    /// closed.
+    /// Whether a restore is running. This is false after a restore was interrupted, even though the
+    /// memory stays closed.
     pub(crate) fn is_running(&self) -> bool {
         self.current.lock().is_some()
     }
 
-    /// Rejects a request with another restore epoch than that of the memory.
+    /// Rejects a request whose restore epoch differs from the memory's, because its client hasn't
+    /// noticed that a snapshot was restored.
     #[inline]
     pub(crate) fn check_epoch(&self, restore_epoch: u64) -> Result<(), RequestError> {
         let epoch = self.segment.restore_epoch();
@@ -244,16 +251,17 @@ impl Restores {
         }
     }
 
-    /// Checks whether `connection` may use the memory although it has met the closed gate.
-    /// `modifies` tells whether its request may change the memory.
+    /// Decides whether a request can proceed although it found the memory closed. Only the
+    /// restoring connection is let through. `modifies` says whether the request writes; the first
+    /// write revokes all mappings and makes the restore impossible to abort.
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
         let is_first_write = match &*self.current.lock() {
             Some(current) if current.owner == connection => {
                 modifies && self.segment.is_closed_unchanged()
             }
-            // The gate has opened since. If it closes again, the closing thread waits for this
-            // request.
+            // The memory has reopened in the meantime. If it closes again, the closing thread will
+            // wait for this request to finish.
             None if !self.segment.is_closed() => false,
             Some(_) => {
                 return Err(RequestError::new(
@@ -272,7 +280,8 @@ impl Restores {
                 self.segment.set_restoring(true);
             }
             drop(current);
-            // The restored bytes must not count as those of the allocations that end now.
+            // Dissociate all blocks from their allocations. The restore frees those allocations,
+            // and the restored bytes must not be mistaken for their leftovers.
             for block in 0..self.segment.blocks() {
                 self.segment.set_block_use(block, BlockUse::Plain);
             }
@@ -280,8 +289,8 @@ impl Restores {
         Ok(())
     }
 
-    /// Ends the restore of a closed connection. The gate stays closed, unless the memory is
-    /// unchanged.
+    /// Abandons the restore if it was running on this connection, which has closed. The memory
+    /// stays closed unless it is still unmodified.
     pub(crate) fn connection_closed(&self, connection: u64) {
         let mut current = self.current.lock();
         match *current {
@@ -311,8 +320,8 @@ impl Restores {
     }
 }
 
-/// The error of requests while the memory is closed and no restore is running. `None` if it is
-/// open.
+/// Returns the error that explains why the memory is closed, or `None` if it is open. Assumes that
+/// no restore is currently running.
 pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     let (status, message) = match segment.memory_state() {
         _ if segment.is_closed_by_move() => return Some(moved()),
@@ -348,7 +357,7 @@ fn end_mappings(pager: &Pager) -> Result<(), RequestError> {
     revoked.map_err(|error| RequestError::new(Status::Busy, error.to_string()))
 }
 
-/// Returns the restore in progress, if it has this id and was begun on `connection`.
+/// Returns the restore in progress if it has this ID and was started on `connection`.
 fn find(
     current: &Option<RunningRestore>,
     connection: u64,

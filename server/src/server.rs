@@ -1,4 +1,5 @@
-//! Start and stop of a server.
+//! Starts and stops a server: opens its segment, log and sockets, spawns its threads, and shuts
+//! them down in the right order.
 
 use std::io;
 use std::path::Path;
@@ -26,14 +27,16 @@ use crate::restore::reason_if_closed;
 use crate::threads::{SpawnThread, ThreadPool, spawn};
 use crate::{accept, preflight};
 
-/// Time in which requests to replicated memory can end before a stop. It is longer than the timeout
-/// of an operation.
+/// How long a stopping server waits for running requests on replicated memory to finish. This is
+/// longer than the timeout of a replicated operation.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time in which the clients of a stopping server can read its last replies.
+/// How long a stopping server gives its clients to read their last replies before it shuts their
+/// sockets down.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time in which accepted connections can end their handshakes before a new start.
+/// How long a restarting server lets accepted connections finish their handshakes.
 const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Further time in which the connection threads must end.
+/// How long a stopping server waits for the connection threads to exit after it has shut their
+/// sockets down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new server waits for the previous one to exit and release the segment.
 const PREVIOUS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +53,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens the segment, listens, and serves on threads of its own.
+    /// Opens the segment and the listening sockets, and starts serving on background threads.
     pub fn start(config: &Config, options: &ServerOptions) -> Result<Server, StartError> {
         Server::start_with(config, options, spawn)
     }
@@ -80,7 +83,8 @@ impl Server {
         let local = options
             .listen
             .map_or_else(|| address.clone(), |local| local.to_string());
-        // The addresses are checked before the segment is created or taken over.
+        // Check the addresses before we create or take over the segment. Without a secret, only
+        // loopback addresses are allowed.
         let scope = ListenScope::new(keyring.is_some());
         if let Some(open) = [&address, &local]
             .into_iter()
@@ -99,8 +103,8 @@ impl Server {
             });
         }
         let start_http = |address: &str| start_http(options, address, scope, config, spawn);
-        // Monitors get a response while the memory is allocated. After an error there is another
-        // attempt below, because a server that is exiting may still have the address.
+        // Start the HTTP endpoint early, so that it responds while we allocate the memory. If this
+        // fails we try again below, because an exiting server might still be using the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
         let spec = segment_spec(config, id);
         preflight::check_file_size(&spec)?;
@@ -128,7 +132,8 @@ impl Server {
                 None => http.as_deref().map(start_http).transpose(),
             };
             let http = match http {
-                // Memory without metrics is better than no memory.
+                // On a restart, serving the memory without metrics is better than not serving it at
+                // all.
                 Err(error) if options.serves_again => {
                     tracing::error!(%error, "the server runs without its HTTP endpoint");
                     None
@@ -158,7 +163,8 @@ impl Server {
                 pager.set_session_closer(context.metadata.session_closer());
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |MappingSpec { bytes, fence, .. }| {
-                    // Mappings of other machines continue through a move.
+                    // A move is no reason to reject a mapping, because mappings on other machines
+                    // survive it.
                     if let Some(reason) =
                         reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved)
                     {
@@ -178,18 +184,20 @@ impl Server {
                 http: None,
                 opened,
             };
-            // After an error, the drop of `server` ends the threads that were started.
+            // If this fails, dropping `server` stops the threads that were already started.
             server
                 .spawn_threads(&config, options, spawn, http)
                 .map_err(StartError::Thread)?;
             if config.n() == 1 && !options.is_invited {
-                // No other server has to agree, so the memory is ready in a moment.
+                // A single server needs no quorum to accept its new memory, so we can wait for that
+                // here.
                 server.context.wait_for_memory_report();
             }
             Ok(server)
         });
         if server.is_err() && is_new {
-            // A failed start deletes the segment that it has created. An older one keeps its data.
+            // A failed start deletes the segment if it created it. An existing segment keeps its
+            // data.
             if let Some(segment) = Arc::into_inner(segment) {
                 let _ = segment.retire_and_unlink();
             }
@@ -239,18 +247,18 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the segment was created or taken over.
+    /// Returns whether the segment was newly created or taken over from an earlier server.
     pub fn opened(&self) -> &Opened {
         &self.opened
     }
 
-    /// Status and counters, as `mcomp status` shows them.
+    /// Returns the server's status and counters, as shown by `mcomp status`.
     pub fn status(&self) -> ServerStatus {
         self.context.status()
     }
 
-    /// Opens the operation log again, if there is one. After an error, the server keeps the open
-    /// file.
+    /// Reopens the operation log, if there is one, for log rotation. On error, the server keeps
+    /// writing to the old file.
     pub fn reopen_op_log(&self) -> Result<(), StartError> {
         let Some(log) = &self.context.oplog else {
             return Ok(());
@@ -261,27 +269,27 @@ impl Server {
         })
     }
 
-    /// Sets whether the process has rejected the present files of its settings. The server reports
-    /// that as a problem.
+    /// Records whether the last attempt to reload the configuration files was rejected. While this
+    /// is set, the server reports a health problem.
     pub fn set_rejected_reload(&self, is_rejected: bool) {
         self.context
             .has_rejected_reload
             .store(is_rejected, Ordering::Relaxed);
     }
 
-    /// Whether a restore is running, which a stop would interrupt.
+    /// Whether a restore is running. Stopping the server would interrupt it.
     pub fn is_being_restored(&self) -> bool {
         self.context.restores.is_running()
     }
 
-    /// Returns a handle that waits until the server is ready.
+    /// Returns a handle for waiting until the server is ready.
     pub fn ready_wait(&self) -> ReadyWait {
         ReadyWait(Arc::clone(&self.context))
     }
 
-    /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next
-    /// server. Until that one starts, new clients wait and are not refused. Call [`Server::stop`]
-    /// next.
+    /// Stops accepting connections, and returns the listening sockets for the next server's
+    /// [`ServerOptions::listeners`]. Until that server starts, new clients wait in the listen
+    /// backlog instead of being refused. Call [`Server::stop`] afterwards.
     pub fn take_listeners(&mut self) -> KeptListeners {
         self.drain();
         let of_frames = self.listeners.iter().map(|listener| &**listener);
@@ -295,7 +303,7 @@ impl Server {
             listener.close();
         }
         let deadline = Instant::now() + LAST_HANDSHAKES_TIMEOUT;
-        // Each accept thread has a reference to its socket.
+        // Each accept thread holds a reference to its listener until it exits.
         let is_accepting = || {
             self.listeners
                 .iter()
@@ -309,9 +317,11 @@ impl Server {
         kept
     }
 
-    /// Stops the server: it accepts no new connections, executes the requests that it has received,
-    /// replies to them, and tells every client that no other request was executed. The segment
-    /// remains and is marked clean. Returns false if a connection thread did not end in time.
+    /// Stops the server gracefully. It stops accepting connections, answers the requests that it
+    /// has already received, and tells each client that no unanswered request was executed. The
+    /// segment is kept, and marked as cleanly shut down.
+    ///
+    /// Returns false, without marking the segment, if a connection's thread didn't exit in time.
     pub fn stop(&mut self) -> bool {
         self.drain();
         if self.context.stopping.swap(true, Ordering::Relaxed) {
@@ -330,7 +340,7 @@ impl Server {
         if let Some(replicas) = &self.context.replicas {
             replicas.stop();
         }
-        // Requests that wait for the metadata get an error.
+        // This also fails any requests that are waiting for the metadata.
         self.context.metadata.stop();
         self.context.watchdog.finish_reading_all();
         let connections = &self.context.connections;
@@ -340,25 +350,27 @@ impl Server {
             has_ended = connections.wait_until_none(STOP_TIMEOUT);
         }
         for thread in self.threads.drain(..) {
-            // A thread that panicked has printed the reason.
+            // If the thread panicked, it has already printed the reason.
             let _ = thread.join();
         }
         self.pool.shut_down();
-        // A new server that waits for the segment needs the addresses as soon as it has the
-        // segment.
+        // Close the sockets before the segment is released. A new server that is waiting for the
+        // segment will bind the same addresses as soon as it gets it.
         self.listeners.clear();
-        // Until now, the endpoint has reported the stop.
+        // We kept the HTTP endpoint up until now so that it could report the shutdown.
         self.http = None;
         if let Some(replicas) = &self.context.replicas {
             replicas.save_history();
         }
         if self.context.segment.must_move(&self.context.cluster) {
-            // The next server has another file, which the stores of these programs would not reach.
+            // The memory will be copied to a new file, so the next server wouldn't see stores
+            // through existing local mappings. Revoke them.
             if let Some(pager) = &self.context.pager {
                 pager.revoke_in_place("the file of its segment was removed");
             }
         }
-        // Until now, requests have needed blocks that programs map.
+        // Stop the pager last, because the requests that we waited for may have needed it to recall
+        // mapped blocks.
         if let Some(pager) = &self.context.pager {
             pager.stop();
         }
@@ -368,13 +380,14 @@ impl Server {
         has_ended
     }
 
-    /// The problem of a segment whose file was removed or replaced.
+    /// Returns a health problem if the segment's file in `/dev/shm` has been deleted or replaced.
     pub fn lost_name(&self) -> Option<Problem> {
         self.context.lost_name()
     }
 
-    /// Leaves the memory where the next server finds it, also if its file was removed or replaced.
-    /// Call this after [`Server::stop`], when all requests have ended.
+    /// Makes sure that the next server can find the memory. If the segment's file was deleted or
+    /// replaced, this recreates it or saves the memory to disk. Call this after [`Server::stop`],
+    /// once all requests have finished.
     pub fn keep_memory(&self) -> Result<(), ShmError> {
         let ServerContext {
             segment,
@@ -397,16 +410,17 @@ impl Server {
         Ok(())
     }
 
-    /// Deletes the segment if its memory has moved to another machine. Call this after
-    /// [`Server::stop`].
+    /// Deletes the segment after another process has replaced this server, unless it holds the only
+    /// copy of the data. Call this after [`Server::stop`].
     pub fn free_moved_memory(&self) -> Result<(), ShmError> {
         self.context
             .segment
             .unlink_if_replaced(self.context.replicas.is_some())
     }
 
-    /// Sends new requests for replicated memory to other replicas, and completes those in progress.
-    /// This comes first in a stop, because their rounds need the connections of the other servers.
+    /// Turns away new requests for replicated memory, so that clients try other replicas, and waits
+    /// for the running ones. This is the first step of a shutdown, because their Paxos rounds still
+    /// need the connections to the other servers.
     fn drain(&self) {
         let Some(replicas) = &self.context.replicas else {
             return;
@@ -420,8 +434,8 @@ impl Server {
             .wait_for_requests_while(|| replicas.reaches_majority() && Instant::now() < deadline);
     }
 
-    /// Waits for requests that were still running when [`Server::stop`] returned false. Returns
-    /// false if they have not ended after `timeout`.
+    /// Waits for the requests that were still running when [`Server::stop`] returned false. Returns
+    /// false if they haven't finished within `timeout`.
     pub fn wait_for_requests(&self, timeout: Duration) -> bool {
         self.context.connections.wait_until_none(timeout)
     }
@@ -467,8 +481,8 @@ fn open_segment(spec: &SegmentSpec) -> Result<(Segment, Opened), StartError> {
     }
 }
 
-/// Replaces a replicated segment that has torn blocks by a new one, which the other replicas
-/// rebuild. A replica must not vote with memory that may be incomplete.
+/// If a replicated segment contains half-written blocks, replaces it with an empty one, to be
+/// rebuilt from the other replicas. A replica must not vote with memory that might be incomplete.
 fn discard_if_torn(
     spec: &SegmentSpec,
     segment: Segment,
@@ -492,7 +506,7 @@ fn open_log(path: &Path) -> Result<OpLog, StartError> {
     })
 }
 
-/// Listens for the name `unix`, and on the address `tcp`.
+/// Listens on the Unix socket named `unix` and on the TCP address `tcp`.
 fn listen(
     options: &ServerOptions,
     unix: &str,
@@ -512,7 +526,7 @@ fn listen(
     Ok(vec![Arc::new(unix), Arc::new(tcp)])
 }
 
-/// Listens for monitors.
+/// Starts the HTTP monitoring endpoint on `address`.
 fn start_http(
     options: &ServerOptions,
     address: &str,

@@ -1,7 +1,7 @@
-//! Threads of a server. Connections share a pool.
+//! Spawns a server's threads, and pools the ones that serve connections.
 //!
-//! Idle threads of the pool are reused, because starting one costs as much as dozens of small
-//! requests.
+//! Every connection has a thread to itself. We reuse idle threads because starting one costs as
+//! much as dozens of small requests.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,19 +12,20 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Stack of each thread of a server. The deepest path has a copy of one block on it.
+/// The stack size of a server's threads. The deepest call path keeps a copy of one block on the
+/// stack.
 pub const STACK_BYTES: usize = 256 << 10;
 
-/// Maximum number of idle threads. Further threads end with their connection.
+/// The maximum number of idle threads. Any further threads exit when their connection closes.
 const MAX_IDLE: usize = 8;
-/// Time after which an idle thread ends.
+/// How long a thread stays idle before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Function that starts a thread with a name. Tests replace it to simulate a machine without free
-/// threads.
+/// A function that spawns a named thread. Tests substitute their own to simulate a machine that has
+/// run out of threads.
 pub(crate) type SpawnThread = fn(&str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>;
 
-/// Serves one connection until it ends.
+/// A closure that serves one connection until it closes.
 type Job = Box<dyn FnOnce() + Send>;
 
 pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>> {
@@ -34,20 +35,21 @@ pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<Jo
         .spawn(work)
 }
 
-/// Threads for the connections of a server.
+/// The threads that serve a server's connections.
 pub(crate) struct ThreadPool {
     spawn: SpawnThread,
-    /// Guards the idle threads and their jobs. No other lock is taken under it.
+    /// No other lock is acquired while this one is held.
     state: Mutex<ThreadPoolState>,
-    /// Signalled for a new job and at the shutdown.
+    /// Signalled when a job is queued, and at shutdown.
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct ThreadPoolState {
-    /// Waiting threads, including those that a job in `jobs` is about to wake.
+    /// The number of waiting threads, including those that are about to pick up a queued job.
     idle: usize,
-    /// At most `idle` jobs, so no connection waits for another one to end.
+    /// Jobs that are about to be picked up. There are never more than `idle`, so a new connection
+    /// never has to wait for another one to close.
     jobs: VecDeque<Job>,
     is_shut_down: bool,
 }
@@ -61,8 +63,8 @@ impl ThreadPool {
         })
     }
 
-    /// Runs a job at once, on an idle thread or else on a new one. Fails if no thread can be
-    /// started.
+    /// Runs a job immediately, on an idle thread if there is one and otherwise on a new thread.
+    /// Fails if no thread can be spawned.
     pub(crate) fn serve(self: &Arc<ThreadPool>, job: Job) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.idle > state.jobs.len() {
@@ -76,13 +78,13 @@ impl ThreadPool {
         (self.spawn)("conn", Box::new(move || pool.run_worker(job))).map(drop)
     }
 
-    /// Ends idle threads now, and the others when their connection ends.
+    /// Makes the idle threads exit now, and the others when their connections close.
     pub(crate) fn shut_down(&self) {
         self.state.lock().is_shut_down = true;
         self.changed.notify_all();
     }
 
-    /// Main function of a thread. A job that panics also ends it.
+    /// A pool thread's main loop. If a job panics, the thread exits.
     fn run_worker(&self, first: Job) {
         let mut next = Some(first);
         while let Some(job) = next {

@@ -1,14 +1,16 @@
-//! Reply to ACTIVITY, from which monitors draw the map of the memory.
+//! Answers the ACTIVITY request, which monitors such as `mcomp top` poll to show where the memory
+//! is being written.
 //!
-//! Changes are read from the sequence numbers of the blocks, so writers do nothing for them.
+//! We derive the number of changes from the blocks' seqlock counters, so this costs writers
+//! nothing.
 
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::{Activity, GetActivity};
 
 use crate::context::ServerContext;
 
-/// Number of blocks of a replica above which only a sample is read. So a replica takes about 2 ms
-/// at any size.
+/// The maximum number of blocks that we inspect per replica. Larger memories are sampled, so that a
+/// scan takes at most about 2 ms.
 const MAX_SAMPLES: u64 = 1 << 18;
 
 impl ServerContext {
@@ -29,7 +31,8 @@ impl ServerContext {
         }
     }
 
-    /// Changes in equal slices of one replica.
+    /// Divides one of the replicas stored on this server into equal slices, and estimates how often
+    /// the blocks in each slice have been changed. The counts wrap around.
     fn changes(&self, replica: u32, slices: u32) -> Vec<u32> {
         let blocks = self.space.k() / BLOCK_SIZE;
         let slices = blocks.min(slices.min(GetActivity::MAX_SLICES).into());

@@ -1,8 +1,9 @@
-//! Health of this server: the only list of its problems.
+//! Determines this server's health, as a list of problems.
 //!
-//! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the
-//! commands `status`, `health` and `doctor`. Each server learns which others are gone or not whole,
-//! so its list also has their problems.
+//! That list is the single source for `/readyz`, `/metrics`, the status reply and the message that
+//! announces readiness at startup, and thus also for the `status`, `health` and `doctor` commands.
+//! Servers tell each other about their health, so the list also reports other servers that are
+//! unreachable or incomplete.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +24,19 @@ use crate::metadata::LogStatus;
 use crate::monitoring::pager_health::PagerHealth;
 use crate::peers::backoff::interval_factor;
 
-/// Interval at which a server that is not ready looks for changes. It is also the least time
-/// between two reports of a change.
+/// How often a server that isn't ready re-checks its health. This also limits how often a server
+/// announces health changes to the others.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the monitor of a whole server looks for changes without an event, such as the
-/// silence of another server.
+/// How often a healthy server checks for changes that trigger no event, such as another server
+/// becoming unresponsive.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time before its expiry at which a certificate is reported.
+/// How long before a certificate expires we start warning about it.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
-/// Share of the memory from which the cluster is nearly full.
+/// We warn that the cluster is nearly full once this percentage of its memory is allocated.
 const NEARLY_FULL_PERCENT: u128 = 90;
 
 impl ServerContext {
-    /// Problems of this server, the most severe first.
+    /// Returns this server's problems, the most severe first.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         self.problems_with(&self.pager_health())
     }
@@ -54,7 +55,8 @@ impl ServerContext {
         problems
     }
 
-    /// Reasons why this server does not have all of its memory and metadata.
+    /// Returns the problems that prevent this server itself from serving its memory or taking part
+    /// in the metadata log.
     fn own_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |kind, text: &str, remedy| problems.push(Problem::new(kind, text, remedy));
@@ -175,15 +177,17 @@ impl ServerContext {
         problems
     }
 
-    /// Whether the memory of a new cluster is served, and the log lacks it. After a restart it
-    /// would wait for a majority.
+    /// Whether we are already serving the memory of a new cluster, although the metadata log hasn't
+    /// recorded our segment yet. If we restarted now, the memory would stay closed until a majority
+    /// of the servers is up.
     fn is_memory_unrecorded(&self) -> bool {
         self.replicas.is_none()
             && self.segment.life() == ReplicaState::Unknown
             && !self.segment.is_closed()
     }
 
-    /// The reason and the remedy, if a move keeps this process from serving.
+    /// Returns a description and a remedy if this process can't serve because its server is being
+    /// moved, or has moved.
     fn closed_by_move(&self) -> Option<(&'static str, &'static str)> {
         let wait = "wait until the move ends";
         match self.segment.move_gate().stage {
@@ -206,7 +210,8 @@ impl ServerContext {
         }
     }
 
-    /// Servers that are gone or not whole. While there is one, no other server may be stopped.
+    /// Reports other servers that are unreachable, or whose memory or metadata is incomplete. As
+    /// long as there is such a problem, it isn't safe to stop another server.
     fn problems_of_peers(&self) -> Vec<Problem> {
         let states = self.metadata.peers.known_others();
         let has_all = states.len() + 1 == self.servers() as usize;
@@ -313,8 +318,8 @@ impl ServerContext {
         ))
     }
 
-    /// The snapshot processes know the age of the snapshots. A server knows only the attempts since
-    /// its start.
+    /// Reports it if the most recent snapshot failed. A server only knows about the attempts since
+    /// it started, so checking the age of the snapshots is left to the snapshot processes.
     fn snapshot_problem(&self) -> Option<Problem> {
         let last = self.counters.last_snapshot();
         let text = format!("the last snapshot failed: {}", last.error);
@@ -322,7 +327,8 @@ impl ServerContext {
             .then(|| Problem::new(ProblemKind::Snapshots, text, Remedy::CreateSnapshot))
     }
 
-    /// A segment whose file was removed or replaced.
+    /// Reports a problem if the segment's file in `/dev/shm` has been deleted or replaced, in which
+    /// case a new server process wouldn't find the memory.
     pub(crate) fn lost_name(&self) -> Option<Problem> {
         if !self.segment.has_lost_name() {
             return None;
@@ -413,7 +419,8 @@ impl ServerContext {
         }
     }
 
-    /// The status without `bytes_used`, which takes a pass over all blocks.
+    /// Returns the status with `bytes_used` left at 0, because computing that requires a scan of
+    /// all blocks.
     pub(crate) fn quick_status(&self) -> ServerStatus {
         let mut counters = self.counters.report();
         let pager_health = self.pager_health();
@@ -442,12 +449,12 @@ impl ServerContext {
         }
     }
 
-    /// Main function of the monitor's thread. It keeps the state that the other servers get up to
-    /// date, and logs when one of them is gone or back, or the segment has lost its name. Returns
-    /// when the server stops.
+    /// The health thread's main loop, which runs until the server stops. It keeps the other servers
+    /// informed about our health. It also logs when one of them disappears or comes back, and when
+    /// our segment's file is deleted.
     pub(crate) fn monitor_health(&self) {
-        // Servers that have sent a message since the start of this one, and whether each is gone
-        // now.
+        // The servers that we have heard from since we started, and whether each is currently
+        // unreachable.
         let mut gone = BTreeMap::new();
         let mut is_loss_logged = false;
         let mut reported = Vec::new();
@@ -498,8 +505,8 @@ impl ServerContext {
         POLL_INTERVAL * interval_factor(self.servers())
     }
 
-    /// Reads from the leader once after each time without one. The reply shows that this server has
-    /// all entries that were committed before.
+    /// Updates `has_caught_up`. Whenever we have gained a Raft leader, we perform one linearizable
+    /// query. Its success proves that we have applied all entries that were committed before it.
     fn check_metadata_log(&self) {
         let has_caught_up = &self.has_caught_up;
         if !self.metadata.status.has_leader() {
@@ -512,7 +519,7 @@ impl ServerContext {
     }
 }
 
-/// Continues a sentence about the first of `count` servers.
+/// Returns the suffix " and N more" for a message that names only the first of `count` servers.
 fn and_others(count: usize) -> String {
     if count > 1 {
         format!(" and {} more", count - 1)
@@ -521,13 +528,14 @@ fn and_others(count: usize) -> String {
     }
 }
 
-/// Waits for a server to become ready. Drop it before the next server with the same segment starts.
+/// A handle for waiting until a server is ready. It keeps the server's segment open, so drop it
+/// before starting another server on the same segment.
 #[derive(Debug)]
 pub struct ReadyWait(pub(crate) Arc<ServerContext>);
 
 impl ReadyWait {
-    /// Waits until the server is ready or stops, at most until `deadline`. Returns the problems
-    /// that it has then.
+    /// Waits until the server is ready, the server stops, or `deadline` passes. Returns the
+    /// server's problems at that point.
     pub fn until(&self, deadline: Option<Instant>) -> Vec<Problem> {
         loop {
             let problems = self.0.problems();

@@ -1,7 +1,6 @@
-//! Responses to monitors: `/metrics`, `/healthz` and `/readyz`.
+//! The read-only HTTP endpoint for monitoring systems: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! - The endpoint opens before the memory is allocated, which can take minutes.
-//! - Requests change nothing.
+//! The endpoint opens before the server allocates its memory, because that can take minutes.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -16,16 +15,18 @@ use crate::context::ServerContext;
 use crate::monitoring::metrics;
 use crate::threads::SpawnThread;
 
-/// The endpoint. It outlives the stop of the server, so that `/readyz` can report the stop.
+/// The HTTP monitoring endpoint. It stays up while the server shuts down, so that `/readyz` can
+/// report the shutdown.
 #[derive(Debug)]
 pub(crate) struct Http {
     endpoint: MonitorEndpoint,
-    /// The server, once it has its memory.
+    /// The server to report on. Unset while the server is still starting.
     server: Arc<OnceLock<Arc<ServerContext>>>,
 }
 
 impl Http {
-    /// Starts the thread. Until [`Http::attach`] it reports that the server is starting.
+    /// Starts the endpoint's thread. Until [`Http::attach`] is called, the endpoint reports that
+    /// the server is starting.
     pub(crate) fn start(
         listener: Listener,
         limits: &LimitsConfig,
@@ -44,9 +45,9 @@ impl Http {
         self.endpoint.listener()
     }
 
-    /// Reports the state of this server from now on.
+    /// Makes the endpoint report on `server` from now on.
     pub(crate) fn attach(&self, server: &Arc<ServerContext>) {
-        // Only one server is attached.
+        // This can't fail, because an endpoint is only ever attached to one server.
         let _ = self.server.set(Arc::clone(server));
     }
 }
@@ -61,7 +62,8 @@ fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
     }
 }
 
-/// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
+/// Builds the response to `/readyz`. Its body lists all problems, including mere warnings on a
+/// server that is ready.
 fn readiness(problems: &[Problem]) -> HttpResponse {
     let (status, first_line) = if is_ready(problems) {
         (

@@ -1,9 +1,9 @@
-//! Metrics of a server.
+//! The server's Prometheus metrics.
 //!
-//! They are read from the atomics in which the server counts, when a monitor sends a request. So no
-//! value is stored twice, and data requests share no lock with a monitor, except that of the pager.
-//! All series exist from the start, with the value 0. docs/metrics.md lists them, and a test
-//! compares it with the texts here.
+//! Each scrape reads the server's own atomic counters, so no value is stored twice. The only lock
+//! that a scrape shares with data requests is the pager's. All series exist from startup, with the
+//! value 0. They are documented in docs/metrics.md, and a test checks that page against the
+//! descriptions here.
 
 use mcomp_net::http::MetricsPage;
 use mcomp_wire::changes::{ChangeKind, MemberChange};
@@ -13,7 +13,7 @@ use mcomp_wire::{BLOCK_SIZE, Problem, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
 
-/// Returns all metrics of a server.
+/// Collects all of a server's metrics.
 pub(crate) fn page(context: &ServerContext) -> MetricsPage {
     let mut page = MetricsPage::default();
     for section in [
@@ -124,8 +124,9 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
     .value(unusable);
 }
 
-/// The problem of zones. `mcomp health` computes it by the same rule, because it belongs to no
-/// server.
+/// Reports a problem if the servers are spread badly over failure zones. This concerns the whole
+/// cluster, so it isn't in any server's problem list, and `mcomp health` derives it separately with
+/// the same rule.
 fn zone_problem(context: &ServerContext) -> Option<Problem> {
     let roster = context.metadata.status.roster();
     let zones: Vec<&str> = roster

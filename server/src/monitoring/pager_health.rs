@@ -1,8 +1,11 @@
-//! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
+//! Health problems that concern unreadable blocks, and the pagers that cache this server's blocks
+//! on other machines.
 //!
-//! The segment counts the poisoned blocks of an expired pager as torn. They are reported with their
-//! pager instead, because the remedy for torn blocks would discard stores that can still return. An
-//! expired pager without poisoned blocks is no problem.
+//! When a pager's lease expires, the blocks that it may have modified are *poisoned*: they are
+//! unreadable until it returns them. The segment counts them together with torn (half-written)
+//! blocks, but we report them under their pager instead. The remedy for torn blocks accepts their
+//! old contents, which would discard stores that the pager can still deliver. An expired pager
+//! without poisoned blocks isn't reported.
 
 use std::cmp::Reverse;
 
@@ -11,17 +14,18 @@ use mcomp_wire::{Problem, ProblemKind, Remedy};
 
 use crate::context::ServerContext;
 
-/// Age of a store from which write-back counts as too slow. It is ten times the longest interval of
-/// write-back.
+/// We report slow write-back once a pager has kept a dirty block for this long. This is ten times
+/// the longest write-back interval.
 const STORE_AGE_MAX_MS: u64 = 300_000;
-/// Number of expired pagers with a problem of their own. Further ones share one, so that the status
-/// stays small.
+/// The maximum number of expired pagers that are reported individually. Any others are summarized
+/// in one problem, to keep the status reply small.
 const NAMED_PAGERS_MAX: usize = 8;
 
-/// The pagers and the torn blocks of a server, at one instant.
+/// A consistent view of a server's remote pagers and unreadable blocks.
 pub(crate) struct PagerHealth {
     pub(crate) pagers: Vec<PagerReport>,
-    /// Torn and lost blocks, without the poisoned blocks of expired pagers.
+    /// The number of half-written or permanently lost blocks. This excludes blocks that an expired
+    /// pager can still return.
     pub(crate) torn_blocks: u64,
 }
 

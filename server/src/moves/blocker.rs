@@ -39,12 +39,13 @@ pub(super) enum Blocker {
     SourceUnreachable(ConnectError),
     #[error("the copy from the source has failed, and begins again: {0}")]
     CopyFailed(#[from] CallError),
-    /// The source has declined to close its memory, and has sent this reason to the target.
+    /// The source declined to stop serving for the final copy pass, and sent the target this
+    /// reason.
     #[error("{0}")]
     AtSource(String),
     #[error("clients are still connected to the target")]
     ClientsConnected,
-    /// The target cannot take over the state that the source keeps in its segment.
+    /// The target cannot adopt the header fields and progress records of the source's segment.
     #[error(transparent)]
     Inherit(InvalidWords),
     #[error("the metadata has no leader that could decide the move")]

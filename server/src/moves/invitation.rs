@@ -1,10 +1,12 @@
-//! The move of a cluster's only server.
+//! Handles the special case of moving a cluster's only server.
 //!
-//! The mcomp.cfg of its target lists no other server. So the target cannot know that a cluster
-//! exists, and founds its own. The source therefore *invites* it. The target gives its cluster up
-//! if that was never used, and starts again without a log. The next invitation tells it where the
-//! source is. The leader of a cluster that has grown from one server invites server 0 in the same
-//! way.
+//! The target's mcomp.cfg lists no other server, so the target can't know that a cluster already
+//! exists, and bootstraps its own. The source therefore *invites* it. If the target's own cluster
+//! was never used, the target abandons it and restarts without a log. The next invitation then
+//! tells it where to find the source.
+//!
+//! In a cluster that has grown from a single server, the Raft leader likewise invites a server 0
+//! that has bootstrapped a cluster of its own.
 
 use mcomp_meta::check_records;
 use mcomp_moves::Stage;
@@ -20,7 +22,8 @@ use crate::memory::RequestError;
 use crate::move_state::MoveStatus;
 
 impl ServerContext {
-    /// The attempt whose target this process must invite.
+    /// Returns the current move attempt if we have to contact its target ourselves. That is the
+    /// case if we are the cluster's only server, and the target hasn't started copying.
     pub(super) fn attempt_to_invite(&self, move_status: &MoveStatus) -> Option<u64> {
         let log = move_status.view.log;
         let is_alone =
@@ -33,7 +36,7 @@ impl ServerContext {
         }
     }
 
-    /// Sends the id of the cluster and its list of servers to the process at `target`.
+    /// Invites the process at `target` to join us, by sending it the cluster's ID and server list.
     pub(super) fn invite(&self, target: &str) -> Result<(), Blocker> {
         let Ok(QueryResult::Members(list)) = self.metadata.query(Query::LocalMembers) else {
             return Ok(());
@@ -45,7 +48,9 @@ impl ServerContext {
         })
     }
 
-    /// Takes the invitation of the cluster with this id and this list.
+    /// Handles an invitation to join the cluster with this ID and server list. If we have
+    /// bootstrapped a cluster of our own in the meantime, we abandon it, provided that it was never
+    /// used.
     pub(crate) fn accept_invitation(
         &self,
         cluster: u64,
@@ -56,8 +61,8 @@ impl ServerContext {
         };
         let is_valid = check_records(&list).is_ok() && list.processes().any(is_meant);
         if is_valid && [0, cluster].contains(&self.segment.log_id()) {
-            // Any node may be the sender. So the list is only for a process with neither memory,
-            // nor a log, nor a seed.
+            // Any peer with the node role could have sent this list. So we trust it only if we have
+            // no memory, no log, and no other server to ask.
             let is_empty =
                 self.segment.move_gate().stage == Stage::Empty && self.moves.log().index == 0;
             if is_empty && self.servers() == 1 && self.replicas.is_none() {
@@ -73,7 +78,8 @@ impl ServerContext {
         self.abandon_cluster()
     }
 
-    /// Closes the memory of a cluster that was never used, and asks for a new start without it.
+    /// Abandons the cluster that this process has bootstrapped: closes the memory, and asks to be
+    /// restarted without it. Fails if the cluster is in use.
     fn abandon_cluster(&self) -> Result<(), RequestError> {
         let is_unused = || {
             let counts = self.metadata.status.summary().counts;

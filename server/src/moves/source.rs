@@ -1,5 +1,5 @@
-//! The source of a move: it replies to the requests of the target, and closes its memory for the
-//! last pass.
+//! The source's side of a move. It sends its blocks when the target asks for them, and closes its
+//! memory to clients for the final copy pass.
 
 use std::time::Duration;
 
@@ -15,12 +15,13 @@ use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::outgoing_copy::{OutgoingCopy, Pass};
 
-/// Time for which the close waits for the thread that applies entries. The memory is served
-/// meanwhile.
+/// How long we wait for the thread that applies log entries before we give up on closing the
+/// memory. Clients are still being served during this wait.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerContext {
-    /// Executes a request that has arrived over this connection, and returns the body of its reply.
+    /// Executes one of the requests with which a move's target copies our memory, and returns the
+    /// body of the reply. `connection` is the ID of the connection that it arrived on.
     pub(crate) fn copy_memory(
         &self,
         connection: u64,
@@ -60,7 +61,7 @@ impl ServerContext {
         }
     }
 
-    /// Forgets the copy of a connection that has ended.
+    /// Discards the state of the outgoing copy if it belongs to this connection, which has closed.
     pub(crate) fn end_copy_of(&self, connection: u64) {
         let Some(copy) = self
             .outgoing
@@ -74,14 +75,16 @@ impl ServerContext {
         }
     }
 
-    /// Forgets a copy for another attempt. A copy that is in use ends with its connection.
+    /// Discards the outgoing copy unless it belongs to the given move attempt. If the copy is
+    /// locked right now, we leave it to be discarded when its connection closes.
     pub(super) fn end_copy_unless(&self, attempt: Option<u64>) {
         if let Some(mut outgoing) = self.outgoing.try_lock() {
             outgoing.take_if(|copy| Some(copy.attempt) != attempt);
         }
     }
 
-    /// Returns the number of written blocks.
+    /// Starts a new copy, after verifying that the peer really is the move's target. Returns the
+    /// number of blocks that have ever been written, for progress reports.
     fn begin_copy(&self, connection: u64, attempt: u64, token: Uuid) -> Result<u64, RequestError> {
         let view = self.moves.move_status().view;
         self.closed_gate(attempt).map_err(busy)?;
@@ -102,7 +105,8 @@ impl ServerContext {
         Ok(written_bytes / BLOCK_SIZE)
     }
 
-    /// The gate with which this process would close now.
+    /// Returns the gate value that would close our memory for this move attempt, without storing
+    /// it. Fails unless we are that attempt's source and are serving our memory.
     fn closed_gate(&self, attempt: u64) -> Result<Gate, Blocker> {
         let gate = self
             .segment
@@ -127,8 +131,8 @@ impl ServerContext {
         Ok([encode(&part), bytes].concat())
     }
 
-    /// Lets the next pass repeat the blocks that plain mappings may have changed. Returns whether
-    /// there are any.
+    /// Makes the next copy pass resend the blocks that mappings without userfaultfd may have
+    /// modified, since we can't detect their stores. Returns whether there are any such blocks.
     fn forget_plain_blocks(&self, copy: &mut OutgoingCopy) -> bool {
         let Some(blocks) = self.own_pager().take_plain_blocks() else {
             return false;
@@ -137,14 +141,15 @@ impl ServerContext {
         true
     }
 
-    /// Closes the memory for the last pass. After an error it is open.
+    /// Closes the memory to clients for the final copy pass. On error, the move leaves the memory
+    /// open.
     fn close(&self, copy: &mut OutgoingCopy) -> Result<(), Blocker> {
         self.check_in_place()?;
         if self.forget_plain_blocks(copy) {
             return Err(Blocker::PlainMappingEnded);
         }
-        // A pager keeps the blocks that it does not return, or fetches again. The target inherits
-        // their holders.
+        // This recall is best effort. If a pager doesn't return a block, or fetches it again, it
+        // simply keeps the block, because the target inherits our record of who holds what.
         let _ = self.own_pager().recall_all();
         let turn = self
             .moves
@@ -156,8 +161,9 @@ impl ServerContext {
             if !self.moves.close(&turn, closed) {
                 return Err(Blocker::Restoring);
             }
-            // A mapping takes its file lock and then checks the gate. So this sees each mapping
-            // that was admitted.
+            // Check for local mappings again now that the memory is closed. A program acquires its
+            // mapping's file lock before it checks that the memory is open, so we see every mapping
+            // that was allowed in.
             let checked = self.check_in_place();
             if checked.is_err() {
                 self.moves.set_gate(&turn, open);

@@ -1,8 +1,8 @@
-//! The target of a move: it copies the memory in passes, until so few blocks change that the source
-//! can close.
+//! The target's side of a move. It copies the source's memory in repeated passes, until so few
+//! blocks change per pass that the source can stop serving for a short final pass.
 //!
-//! A copy belongs to one connection. After a broken one, or a restart of either process, the next
-//! copy begins with empty memory.
+//! A copy is tied to one connection. If that breaks or either process restarts, we wipe the memory
+//! and start over.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -18,20 +18,23 @@ use super::blocker::{self, Blocker};
 use crate::context::ServerContext;
 use crate::move_state::Turn;
 
-/// Timeout for the connection to the source, and for a leader to confirm that this process has the
-/// whole log.
+/// The timeout for connecting to the source, and also for catching up with the metadata log.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a request. The source recalls the blocks of its pagers before it closes.
+/// The timeout for each request to the source. It is generous because the source recalls dirty
+/// blocks from its pagers before it closes its memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Duration of a pass after which the source may close, because the last pass is about as long.
+/// Once a copy pass is this short, we ask the source to stop serving. The final pass, during which
+/// clients have to wait, will take about as long.
 const SHORT_PASS: Duration = Duration::from_millis(40);
-/// Delay before the next pass while the source cannot close.
+/// The delay between copy passes while something prevents the source from closing its memory.
 const BLOCKER_DELAY: Duration = Duration::from_millis(200);
-/// Time in which the connections of clients must end before the memory is emptied.
+/// How long we wait for our clients to disconnect before wiping the memory. If some remain, the
+/// step fails and is retried.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ServerContext {
-    /// Copies the memory from the process at `source`, and marks it as complete.
+    /// Copies the memory from the process at address `source`, and marks our segment as a complete
+    /// copy.
     pub(super) fn receive_memory(&self, attempt: u64, source: &str) -> Result<(), Blocker> {
         let opened = self
             .connector
@@ -47,8 +50,8 @@ impl ServerContext {
         received
     }
 
-    /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of
-    /// the server is lost.
+    /// Wipes an incomplete or stale copy, when the log has made us the server nonetheless. We then
+    /// report the empty segment to the log as new, which reveals that the server's memory was lost.
     pub(super) fn discard_memory(&self) -> Result<(), Blocker> {
         let turn = self.moves.turn();
         let attempt = self.segment.move_gate().attempt;
@@ -73,16 +76,16 @@ impl ServerContext {
             token: self.connector.token(),
         };
         let written: u64 = link.call(Kind::MoveCopy, &begin)?;
-        // Only now, because the source has shown that the memory of this process is not the only
-        // one.
+        // Wipe our memory only now. By accepting the request, the source has shown that ours is not
+        // the only copy of the server's data.
         self.empty_memory(&self.turn_of(attempt)?, attempt)?;
         self.moves
             .note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
         self.copy_until_closed(link, attempt)?;
         self.copy_pass(link, attempt)?;
         let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish)?;
-        // A restart trusts the applied index in the words, so the log on this disk must have those
-        // entries.
+        // The header words that we inherit include the source's applied log index, which we would
+        // rely on after a restart. So our own log must contain those entries first.
         if !self.metadata.catch_up(CONNECT_TIMEOUT) {
             return Err(Blocker::NoLeader);
         }
@@ -103,7 +106,8 @@ impl ServerContext {
         Ok(())
     }
 
-    /// Takes the turn, if this process must still receive the memory in this attempt.
+    /// Acquires the lock for changing the move's gate. Fails if this attempt no longer needs us to
+    /// receive the memory.
     fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, Blocker> {
         let turn = self.moves.turn();
         if self.moves.next_step() != Some(Step::Receive(attempt)) {
@@ -112,7 +116,8 @@ impl ServerContext {
         Ok(turn)
     }
 
-    /// Closes the memory, ends all of its uses, and makes it like that of a new segment.
+    /// Closes our memory, disconnects everyone who uses it, and wipes it so that it looks like a
+    /// new segment.
     fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), Blocker> {
         self.cuts
             .interrupt("the memory is replaced by a move", || {
@@ -142,11 +147,13 @@ impl ServerContext {
         Ok(())
     }
 
-    /// Repeats passes while they become shorter, and then until the source has closed.
+    /// Runs copy passes until the source has closed its memory. We start asking it to close once
+    /// the passes are short or have stopped shrinking.
     fn copy_until_closed(&self, link: &mut Connection, attempt: u64) -> Result<(), CallError> {
         let mut before = u64::MAX;
         loop {
-            // Before the pass, so that no blocks change during the wait.
+            // Catch up with the log before the pass, not after it. Otherwise more blocks would
+            // change while we wait, and lengthen the final pass.
             let has_leader = self.metadata.catch_up(CONNECT_TIMEOUT);
             let began = Instant::now();
             let copied = self.copy_pass(link, attempt)?;
@@ -181,7 +188,8 @@ impl ServerContext {
         }
     }
 
-    /// Receives one pass, and returns the number of its blocks.
+    /// Receives one copy pass over the source's memory, and returns the number of blocks that were
+    /// sent.
     fn copy_pass(&self, link: &mut Connection, attempt: u64) -> Result<u64, CallError> {
         let request = encode(&CopyRequest::Next);
         let mut remaining = 0..self.segment.blocks();
@@ -244,7 +252,7 @@ impl ServerContext {
     }
 }
 
-/// Address of the other end, if that is on another machine.
+/// Returns the peer's IP address, or `None` if the peer is on this machine.
 fn remote_ip(link: &Connection) -> Option<IpAddr> {
     let peer = link.stream().peer().parse().ok()?;
     (!is_local(peer)).then(|| peer.ip())

@@ -1,12 +1,13 @@
-//! Addresses of the other processes of the cluster.
+//! Keeps track of the addresses of the cluster's other processes.
 //!
-//! The records in the log are the truth, and the addresses in mcomp.cfg are *seeds*. A server
-//! without a list uses the seeds. Afterwards it uses a seed in place of a record's address only if
-//! the recorded disk is there. The server has then changed its address with its disk, or this
-//! machine reaches it in another way than the others.
+//! The server list in the metadata log is authoritative. Its *records* contain each process's
+//! address and the ID of its disk. The addresses in mcomp.cfg are only *seeds*, which a server uses
+//! until it has obtained a list. After that, it prefers a seed to the recorded address only if the
+//! process at the seed has the recorded disk ID. That happens if a server has changed its address
+//! but kept its disk, or if this machine reaches it by a different route than the others do.
 //!
-//! All addresses in mcomp.cfg may be gone when a server loses its log. So its segment has *kept
-//! seeds*: addresses from its last list.
+//! By the time a server loses its log, all addresses in its mcomp.cfg might be obsolete. So it also
+//! saves the addresses from its latest list in its segment. We call these the *kept seeds*.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,44 +20,48 @@ use mcomp_wire::members::{MemberState, address_checksum};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::Mutex;
 
-/// The addresses that one server knows.
+/// The addresses at which this server can find the cluster's other processes.
 #[derive(Debug)]
 pub(crate) struct AddressBook {
     own: u32,
     own_address: String,
-    /// Path of mcomp.cfg.
+    /// The path of mcomp.cfg.
     path: PathBuf,
-    /// Taken last.
+    /// No other lock is acquired while this one is held.
     known: Mutex<KnownAddresses>,
 }
 
 #[derive(Debug, Default)]
 struct KnownAddresses {
-    /// The addresses in mcomp.cfg, by server id.
+    /// The addresses in mcomp.cfg, indexed by server ID.
     seeds: Vec<String>,
-    /// The newest list, from this server's log or from a seed.
+    /// The newest server list that we have seen, from our own log or from another server.
     list: MembersReport,
-    /// Checksum of the addresses of `list`, or of the seeds until there is one.
+    /// A checksum of the addresses in `list`, or in `seeds` until we have a list.
     checksum: u32,
-    /// For each server: the address of its record, and whether its seed has led to the same
-    /// process.
+    /// For servers whose address in mcomp.cfg differs from the one in the log: the address in the
+    /// log, and whether both turned out to reach the same process.
     tried: BTreeMap<u32, (String, bool)>,
-    /// Server id and address of each kept seed.
+    /// The server IDs and addresses that we save in the segment, to find the cluster again if we
+    /// lose our log.
     kept: Vec<(u32, String)>,
 }
 
-/// A seed that differs from the address of its record.
+/// A server's address from mcomp.cfg, in the case where it differs from the address recorded in the
+/// metadata log.
 #[derive(Debug)]
 pub(crate) struct OtherSeed {
     pub(crate) address: String,
-    /// The recorded disk.
+    /// The disk ID that the log records for this server.
     pub(crate) disk: Option<u64>,
-    /// Whether it leads to the process of the record. `None` if that is unknown.
+    /// Whether this address reaches the same process as the recorded one, or `None` if we don't
+    /// know yet.
     pub(crate) is_same: Option<bool>,
 }
 
 impl AddressBook {
-    /// `kept` is a result of [`AddressBook::keep`]. Its invalid lines are ignored.
+    /// Creates the address book of server `own`. `kept` contains the addresses saved by an earlier
+    /// run, in the format that [`AddressBook::keep`] returns. Invalid lines are ignored.
     pub(crate) fn new(config: &Config, own: u32, kept: &str) -> AddressBook {
         let seeds = seeds_of(config);
         let own_address = seeds.get(own as usize).cloned().unwrap_or_default();
@@ -78,7 +83,7 @@ impl AddressBook {
         book
     }
 
-    /// Takes a list if it is newer than the known one, and returns whether it was.
+    /// Adopts a server list if it is newer than the one we have, and returns whether it was.
     pub(crate) fn learn(&self, list: &MembersReport) -> bool {
         let mut known = self.known.lock();
         let is_newer = list.position > known.list.position;
@@ -89,13 +94,14 @@ impl AddressBook {
         is_newer
     }
 
-    /// The known list, if it is newer than this one.
+    /// Returns our server list if it is newer than `list`.
     pub(crate) fn newer_than(&self, list: &MembersReport) -> Option<MembersReport> {
         let known = self.known.lock();
         (known.list.position > list.position).then(|| known.list.clone())
     }
 
-    /// Sets the kept seeds. Returns their text for the segment: a line for each, as many as fit.
+    /// Replaces the fallback addresses that we would use after losing our log. Returns the text to
+    /// save in the segment, with one line per address for as many as fit.
     pub(crate) fn keep(&self, seeds: impl IntoIterator<Item = (u32, String)>) -> String {
         let mut kept = Vec::new();
         let mut text = String::new();
@@ -114,22 +120,24 @@ impl AddressBook {
         text
     }
 
-    /// The kept seeds, the best one first.
+    /// Returns the fallback addresses that are saved in the segment, the most promising first.
     pub(crate) fn kept(&self) -> Vec<(u32, String)> {
         self.known.lock().kept.clone()
     }
 
-    /// The value by which a client sees in the handshake whether its list is this one.
+    /// Returns a checksum of the servers' addresses. We send it in the handshake, so that a client
+    /// can tell whether its server list matches ours.
     pub(crate) fn checksum(&self) -> u32 {
         self.known.lock().checksum
     }
 
-    /// Address of this process.
+    /// Returns this process's address according to mcomp.cfg.
     pub(crate) fn own_address(&self) -> &str {
         &self.own_address
     }
 
-    /// Server id and address of each process except this one, whose disk is `own_disk`.
+    /// Returns the server ID and address of every other process in the cluster. During a move, two
+    /// processes share a server ID, so we recognize our own entry by `own_disk`.
     pub(crate) fn processes(&self, own_disk: u64) -> Vec<(u32, String)> {
         let known = self.known.lock();
         let mut all: Vec<(u32, String)> = if known.list.servers.is_empty() {
@@ -147,7 +155,8 @@ impl AddressBook {
         all
     }
 
-    /// Like [`AddressBook::processes`], with all seeds.
+    /// Returns every address worth asking for the server list: those from
+    /// [`AddressBook::processes`], from mcomp.cfg, and the fallback addresses saved in the segment.
     pub(crate) fn seeds(&self, own_disk: u64) -> Vec<(u32, String)> {
         let mut all = self.processes(own_disk);
         all.extend(
@@ -161,8 +170,9 @@ impl AddressBook {
         all
     }
 
-    /// Whether the process at `address` is the server itself, and neither the target of its move
-    /// nor leaving.
+    /// Whether the process at `address` currently acts as `server`, as opposed to being the target
+    /// of a move or a process that has been replaced. Also true if we have no address for that
+    /// server.
     pub(crate) fn is_present(&self, server: u32, address: &str) -> bool {
         self.known
             .lock()
@@ -171,7 +181,7 @@ impl AddressBook {
             .is_none_or(|present| present == address)
     }
 
-    /// Whether the record of a server has this disk.
+    /// Whether our server list records this disk ID for `server`.
     pub(crate) fn has_disk(&self, server: u32, disk: u64) -> bool {
         self.known
             .lock()
@@ -181,8 +191,9 @@ impl AddressBook {
             .is_some_and(|record| record.disk == Some(disk))
     }
 
-    /// The seed of the server whose record has `address`, unless some record of that server has the
-    /// seed's address.
+    /// Returns the address that mcomp.cfg lists for `server`, as an alternative to its recorded
+    /// `address`. Returns `None` if `address` is not the server's current one, or if the log
+    /// already has the mcomp.cfg address for one of that server's processes.
     pub(crate) fn other_seed(&self, server: u32, address: &str) -> Option<OtherSeed> {
         let known = self.known.lock();
         let seed = known.seeds.get(server as usize)?;
@@ -208,7 +219,8 @@ impl AddressBook {
         })
     }
 
-    /// Sets [`OtherSeed::is_same`].
+    /// Remembers whether the mcomp.cfg address of `server` reaches the same process as its recorded
+    /// `address`. See [`OtherSeed::is_same`].
     pub(crate) fn note_seed(&self, server: u32, address: &str, is_same: Option<bool>) {
         let tried = &mut self.known.lock().tried;
         match is_same {
@@ -217,9 +229,9 @@ impl AddressBook {
         };
     }
 
-    /// The address at which the process of a claim is now according to mcomp.cfg, if it has the
-    /// recorded disk. This reads the file again, because that server may have got a new address
-    /// since the start of this one.
+    /// Returns the address that mcomp.cfg currently lists for the server that a peer claims to be,
+    /// provided that the claimed disk ID matches the log. We re-read the file, because that server
+    /// may have changed its address since we started.
     pub(crate) fn renew_seed(&self, claim: &Identify) -> Option<String> {
         if claim.server == self.own || !self.has_disk(claim.server, claim.disk) {
             return None;

@@ -1,9 +1,10 @@
-//! Connections from this server to others.
+//! Opens connections from this server to other servers.
 //!
-//! A connection for messages between servers begins with IDENTIFY. The receiver asks the server at
-//! the claimed address whether it has opened the connection. So a process elsewhere cannot send
-//! messages of a server, even if it has the key of a node. The claim and the reply name the disks
-//! of the two.
+//! A connection that carries Raft or replication messages starts with IDENTIFY, in which we claim a
+//! server ID and present a random token. The receiver connects to that server's known address, and
+//! asks whether the token is its own. A process at another address therefore can't impersonate a
+//! server, even if it has the node key. IDENTIFY and its reply also exchange the two servers' disk
+//! IDs, which identify their copies of the Raft log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,16 +24,16 @@ use uuid::Uuid;
 
 use crate::peers::address_book::AddressBook;
 
-/// Timeout for another server to confirm this one, or to reject it.
+/// How long we wait for another server to verify our identity and answer IDENTIFY.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Timeout for each address at which a server may confirm a connection.
+/// The timeout for each address that we try when verifying another server's identity.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Further time for a slow lookup. More would not help, because the peer looks up this server
-/// before it replies to IDENTIFY.
+/// Extra time allowed for a slow DNS lookup. More wouldn't help, because the peer also has to
+/// resolve our name before it can answer IDENTIFY, and that would then time out.
 const SLOW_LOOKUP: Duration = IDENTIFY_TIMEOUT;
 
-/// Reason why a server has no connection for messages to another one.
+/// Why we couldn't open an identified connection to another server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
     #[error(transparent)]
@@ -42,7 +43,7 @@ pub(crate) enum PeerError {
 }
 
 impl PeerError {
-    /// Whether one side has rejected the secret or the certificate of the other.
+    /// Whether one side rejected the other's secret or certificate.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(
             self,
@@ -53,7 +54,8 @@ impl PeerError {
         )
     }
 
-    /// Whether the server is known to be absent from the address, and not only silent.
+    /// Whether we know that the server isn't at this address, as opposed to merely being
+    /// unresponsive.
     fn is_absent(&self) -> bool {
         let PeerError::Connect(error) = self else {
             return false;
@@ -69,22 +71,24 @@ impl PeerError {
     }
 }
 
-/// Opens connections to other servers, in the role of a node.
+/// Opens connections to other servers, authenticating with the node role.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerConnector {
     hello: Hello,
     id: u32,
-    /// See [`Identify::token`].
+    /// The random value with which this process proves its identity to other servers. See
+    /// [`Identify::token`].
     token: Uuid,
-    /// The disk id of this server. Relaxed: a connection that has named another one is closed
-    /// later.
+    /// The ID of this server's copy of the Raft log. Relaxed, because a connection that announced a
+    /// stale ID is closed later anyway.
     disk: Arc<AtomicU64>,
-    /// See [`PeerConnector::has_met_stray_founder`]. Relaxed: it guards nothing.
+    /// Set when server 0 appears to have bootstrapped a cluster of its own; see
+    /// [`PeerConnector::has_met_stray_founder`]. Relaxed, because it guards no other data.
     stray_founder: Arc<AtomicBool>,
     pub(crate) book: Arc<AddressBook>,
     keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
-    /// It has the id of the cluster.
+    /// Our segment, whose header stores the cluster ID.
     segment: Arc<Segment>,
 }
 
@@ -100,8 +104,8 @@ impl PeerConnector {
         getrandom::fill(&mut token).expect("the operating system has random numbers");
         let token = Uuid::from_bytes(token);
         let book = Arc::new(AddressBook::new(config, id, &segment.seeds()));
-        // The HELLO matches any number of servers: while the cluster grows, one server may know of
-        // more than the other.
+        // Leave the number of servers out of the HELLO. While the cluster is growing, two servers
+        // can legitimately disagree about it.
         let hello = Hello {
             features: features::CLUSTER_ID,
             ..Hello::new(config.name(), Role::Node, 0, config.k())
@@ -119,7 +123,8 @@ impl PeerConnector {
         }
     }
 
-    /// The disk id that this server names to others.
+    /// Returns the disk ID that we announce to other servers. It identifies our copy of the Raft
+    /// log.
     pub(crate) fn disk(&self) -> u64 {
         self.disk.load(Ordering::Relaxed)
     }
@@ -128,8 +133,11 @@ impl PeerConnector {
         self.disk.store(disk, Ordering::Relaxed);
     }
 
-    /// Opens a connection for messages to the process of server `peer` whose record has `address`.
-    /// Returns it with the disk id of that process, which has confirmed the identity of this one.
+    /// Opens a connection for Raft or replication messages to server `peer`, whose address in the
+    /// log is `address`, and identifies us on it. Returns the connection and the peer's disk ID.
+    ///
+    /// If mcomp.cfg lists a different address for the peer, we prefer that one as long as it
+    /// reaches the same process.
     pub(crate) fn open_for_messages(
         &self,
         address: &str,
@@ -190,7 +198,8 @@ impl PeerConnector {
         Ok((connection, disk))
     }
 
-    /// Addresses of the processes that may claim to be `server`.
+    /// Returns the addresses of the processes that can legitimately identify themselves as
+    /// `server`. There can be several while that server is being moved.
     pub(crate) fn addresses_of(&self, server: u32) -> Vec<String> {
         let processes = self.book.processes(self.disk()).into_iter();
         processes
@@ -199,8 +208,8 @@ impl PeerConnector {
             .collect()
     }
 
-    /// Asks the server at one of `addresses`, or at its seed, whether it has opened a connection
-    /// with this claim.
+    /// Verifies a peer's claim to be a certain server, by asking that server whether the claim's
+    /// token is its own. We try each of `addresses`, and then the server's address in mcomp.cfg.
     pub(crate) fn confirms(&self, claim: &Identify, addresses: &[String]) -> bool {
         let confirms = |address: &String| self.confirms_at(address, claim.server, claim.token);
         if addresses.iter().any(confirms) {
@@ -210,7 +219,8 @@ impl PeerConnector {
         seed.is_some_and(|seed| !addresses.contains(&seed) && confirms(&seed))
     }
 
-    /// Asks the process of `server` at `address` whether it has this token.
+    /// Asks the process at `address`, which must be `server`, whether `token` is its identity
+    /// token.
     pub(crate) fn confirms_at(&self, address: &str, server: u32, token: Uuid) -> bool {
         let Ok(mut connection) = self.open(address, server, CONFIRM_TIMEOUT) else {
             return false;
@@ -218,8 +228,9 @@ impl PeerConnector {
         matches!(connection.call(Kind::ConfirmIdentity, &token), Ok(()))
     }
 
-    /// Whether the process at `address` is this server too: its log has `disk` at its address. Call
-    /// this before this one replies.
+    /// Whether the process at `address` is running as this same server with the same disk ID, which
+    /// means that our disk is a clone of its disk. Call this before we start answering requests, in
+    /// case `address` leads back to us.
     pub(crate) fn has_twin_at(&self, address: &str, disk: u64) -> bool {
         let Ok(mut connection) = self.dial(address, self.id, CONFIRM_TIMEOUT) else {
             return false;
@@ -238,8 +249,9 @@ impl PeerConnector {
                 .is_some_and(|(_, record)| record.location.address == address)
     }
 
-    /// Whether server 0 has replied for another cluster since the last call, or has not confirmed
-    /// this server.
+    /// Whether, since the last call, server 0 has turned out to belong to another cluster or has
+    /// rejected our identity. Either suggests that it has lost its log and bootstrapped a cluster
+    /// of its own.
     pub(crate) fn has_met_stray_founder(&self) -> bool {
         self.stray_founder.swap(false, Ordering::Relaxed)
     }
@@ -248,13 +260,14 @@ impl PeerConnector {
         self.stray_founder.fetch_or(peer == 0, Ordering::Relaxed);
     }
 
-    /// Replaces the kept seeds, also in the segment. Only the driver calls this.
+    /// Replaces the fallback addresses that we would use after losing our log, and saves them in
+    /// the segment. Only the Raft driver thread calls this.
     pub(crate) fn keep_seeds(&self, seeds: impl IntoIterator<Item = (u32, String)>) {
         self.segment.set_seeds(&self.book.keep(seeds));
     }
 
-    /// Sends the id of the cluster and its list to the process of `server` at `address`, if that
-    /// runs.
+    /// Invites the process at `address` to join our cluster as `server`, by sending it the
+    /// cluster's ID and server list. It isn't an error if we can't connect to that process.
     pub(crate) fn invite(
         &self,
         address: &str,
@@ -267,12 +280,13 @@ impl PeerConnector {
         connection.call(Kind::MoveInvite, &(self.segment.log_id(), list))
     }
 
-    /// See [`Identify::token`].
+    /// Returns the random value with which this process proves its identity to other servers. See
+    /// [`Identify::token`].
     pub(crate) fn token(&self) -> Uuid {
         self.token
     }
 
-    /// A connector whose frames have checksums.
+    /// Returns a copy of this connector whose connections checksum every frame.
     pub(crate) fn with_checksums(&self) -> PeerConnector {
         let hello = Hello {
             features: self.hello.features | features::CHECKSUM,
@@ -284,13 +298,14 @@ impl PeerConnector {
         }
     }
 
-    /// Whether this process opens connections with this token.
+    /// Whether `token` is the identity token that this process presents to other servers.
     pub(crate) fn has_token(&self, token: Uuid) -> bool {
         self.token == token
     }
 
-    /// Connects to server `peer` at `address`. `timeout` applies to the connect and to each
-    /// request. The peer must also confirm sent bytes in this time.
+    /// Connects to server `peer` at `address`, or at its mcomp.cfg address if that is known to
+    /// reach the same process. `timeout` applies to connecting, to each request, and to TCP
+    /// acknowledgements of the bytes that we send.
     pub(crate) fn open(
         &self,
         address: &str,
@@ -308,8 +323,8 @@ impl PeerConnector {
         )
     }
 
-    /// Like [`PeerConnector::open`], also if the peer belongs to another cluster with the same
-    /// name.
+    /// Connects to server `peer` at exactly this address, even if it belongs to a different cluster
+    /// with the same name.
     fn open_any_cluster(
         &self,
         address: &str,
@@ -337,6 +352,8 @@ impl PeerConnector {
         dialer.open(&PeerAddress::new(address))
     }
 
+    /// Connects to server `peer` at exactly this address, and checks that it belongs to our
+    /// cluster.
     fn dial(
         &self,
         address: &str,
@@ -364,7 +381,8 @@ impl PeerConnector {
                 message,
             });
         }
-        // Without this option the server only notices later that a broken network works again.
+        // Failing to set this socket option is harmless. We would only take longer to reconnect
+        // after a network outage.
         let _ = connection.stream().set_unconfirmed(timeout);
         Ok(connection)
     }

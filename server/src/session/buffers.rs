@@ -1,21 +1,22 @@
-//! Send buffers of connections, and the budget for all large buffers of a server.
+//! Send buffers, and the server-wide memory budget for large connection buffers.
 //!
-//! Each connection may have small buffers without asking: 16 KiB to receive and [`SMALL`] to send.
-//! The connection limit bounds these, and also the replies that a session stores (64 KiB of large
-//! ones and 128 small ones). Sessions without a connection have a limit of their own
-//! (`reply_cache`). What a connection needs beyond that, for large frames, it reserves in the
-//! budget before it allocates. If the budget is used up, the server rejects the request, and the
-//! client tries again.
+//! Every connection gets small buffers for free: 16 KiB for receiving and [`SMALL`] for sending.
+//! The connection limit bounds their total, and also that of the replies cached by connected
+//! sessions (128 replies each, with at most 64 KiB of large bodies). Disconnected sessions have
+//! their own limit (`reply_cache`). For larger frames, a connection must reserve memory from the
+//! budget before allocating it. If the budget is exhausted, the request is rejected and the client
+//! retries.
 //!
-//! Each of the two buffers has a share of its own. A connection reserves at most one frame for each
-//! buffer. In addition it may temporarily have four frames for replicated writes in progress, or
-//! one for a staging buffer. Once half of the budget is reserved, connections return what they do
-//! not need after every reply, and get no staging buffers. So idle connections keep at most that
-//! half.
+//! A connection reserves separately for its receive and send buffers, at most one frame's worth for
+//! each. It can also reserve up to four frames for pipelined writes to replicated memory, or one
+//! for a staging buffer. Once half of the budget is in use, connections free their large buffers
+//! after every reply, and no new staging buffers are granted. Idle connections therefore hold at
+//! most half of the budget.
 //!
-//! The connections of one origin can only reserve [`GREED`] times as much as they leave free
-//! (Choudhury and Hahne, *Dynamic queue length thresholds*, 1998). So there is always room for
-//! another origin, and many greedy ones get equal parts.
+//! For fairness, the connections from one *origin* (an IP address or a local user) can reserve at
+//! most [`GREED`] times as much as remains free (Choudhury and Hahne, *Dynamic queue length
+//! thresholds*, 1998). There is always room for another origin, and greedy origins converge on
+//! equal shares.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicIsize, Ordering};
@@ -26,26 +27,27 @@ use mcomp_net::auth::MAC_LEN;
 use mcomp_wire::{HEADER_LEN, limits};
 use parking_lot::Mutex;
 
-/// Replies are sent once this many bytes have gathered, even if more requests wait.
+/// Queued replies are sent once they reach this size, even if more requests are waiting.
 pub(crate) const FLUSH_BYTES: usize = 64 << 10;
 
-/// Send buffer that every connection may have outside the budget: gathered replies, and one more
-/// reply of that length.
+/// The send buffer size that needs no reservation from the budget. It fits `FLUSH_BYTES` of queued
+/// replies, plus one more reply of that size.
 pub(crate) const SMALL: usize = 2 * FLUSH_BYTES;
 
-/// Smallest send buffer.
+/// The minimum capacity of an allocated send buffer.
 const MIN: usize = 4 << 10;
 
-/// Largest send buffer. A reply is appended only to less than `FLUSH_BYTES`.
+/// The maximum capacity that a send buffer needs. A reply is only appended while fewer than
+/// `FLUSH_BYTES` are queued.
 const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + MAC_LEN;
 
-/// Bytes in a page of the processor.
+/// The CPU's page size in bytes.
 const PAGE: usize = 4 << 10;
 
-/// Replies that wait to be sent. A frame is appended after [`SendBuffer::make_room`], so the buffer
-/// never grows by itself.
+/// A connection's queued replies. Call [`SendBuffer::make_room`] before appending a frame, so that
+/// the vector never grows without being charged to the server's buffer budget.
 ///
-/// Invariant: `share` has reserved the capacity above [`SMALL`].
+/// Invariant: `share` has reserved all capacity beyond [`SMALL`].
 #[derive(Debug)]
 pub(crate) struct SendBuffer {
     pub(crate) bytes: Vec<u8>,
@@ -60,22 +62,25 @@ impl SendBuffer {
         }
     }
 
-    /// Makes room for a frame with a body of `body` bytes. Returns false if the budget is used up.
+    /// Makes room for a frame with a body of `body` bytes. Returns false if the server's buffer
+    /// budget is exhausted.
     #[inline]
     pub(crate) fn make_room(&mut self, body: usize) -> bool {
         let needed = self.bytes.len() + HEADER_LEN + body + MAC_LEN;
         needed <= self.bytes.capacity() || self.grow(needed)
     }
 
-    /// Grows to a power of two, so that a burst of replies causes few allocations.
+    /// Grows the buffer to a power of two, so that a burst of replies causes few reallocations.
+    /// Returns false if the server's buffer budget is exhausted.
     #[cold]
     fn grow(&mut self, needed: usize) -> bool {
         let planned = needed.next_power_of_two().clamp(MIN, MAX).max(needed);
         let has_budget = self.share.grow_to(planned.saturating_sub(SMALL));
         if has_budget {
             self.bytes.reserve_exact(planned - self.bytes.len());
-            // Rejected buffers are freed only at the end, so that the allocator returns another
-            // address each time.
+            // Reallocate while the buffer starts at an address that is slow to copy from. Keep the
+            // rejected buffers until the end, so that the allocator can't return the same address
+            // again.
             let mut rejected = Vec::new();
             while begins_badly(&self.bytes) {
                 let mut other = Vec::with_capacity(planned);
@@ -86,7 +91,7 @@ impl SendBuffer {
         has_budget
     }
 
-    /// Frees a large buffer that is empty.
+    /// Frees the buffer if it is large and empty, and returns its reservation to the budget.
     pub(crate) fn shrink(&mut self) {
         if self.bytes.is_empty() && self.bytes.capacity() > SMALL {
             self.bytes = Vec::new();
@@ -95,33 +100,36 @@ impl SendBuffer {
     }
 }
 
-/// Whether a buffer begins in the last 31 bytes of a page. The kernel usually copies sent bytes to
-/// the beginning of a page. From such an address, some processors (AMD Zen 3 among them) take
-/// several times as long: 87 µs instead of 46 µs for 64 KiB.
+/// Whether a buffer starts in the last 31 bytes of a page, which makes sending slow. The kernel
+/// usually copies sent bytes to the start of a page, and some CPUs, including AMD Zen 3, copy much
+/// more slowly between such addresses. Sending 64 KiB took 87 µs instead of 46 µs.
 fn begins_badly(bytes: &[u8]) -> bool {
     bytes.as_ptr().addr() % PAGE > PAGE - 32
 }
 
-/// Maximum ratio of the bytes that one origin has reserved to those that are free.
+/// The connections from one IP address or local user can reserve at most this many times as much of
+/// the budget as remains free.
 const GREED: isize = 7;
 
-/// Budget for the large buffers of all connections.
+/// Limits the total memory that all of a server's connections use for large buffers.
 #[derive(Debug)]
 pub(crate) struct Budget {
     total: isize,
-    /// Bytes that are not reserved. Negative if messages of other servers need more than there is.
-    /// Relaxed everywhere: the count guards no other memory.
+    /// The number of unreserved bytes. This can go negative, because messages from other servers
+    /// are accepted even when the budget is exhausted. Relaxed, because it guards no other data.
     left: AtomicIsize,
-    /// Bytes that the connections of each origin have reserved. Taken alone, when a connection
-    /// begins.
+    /// The bytes reserved by each IP address or local user. Locked only when a connection opens,
+    /// and no other lock is acquired meanwhile.
     origins: Mutex<HashMap<PeerOrigin, Weak<AtomicIsize>>>,
 }
 
-/// Bytes reserved in a budget for one connection. They are returned when the share is dropped.
+/// One connection's reservation from the server's buffer budget. Dropping it returns the bytes to
+/// the budget.
 #[derive(Debug)]
 pub(crate) struct BudgetShare {
     budget: Arc<Budget>,
-    /// Bytes of all connections of this origin. Relaxed, like `left`.
+    /// The bytes reserved by all connections from the same IP address or local user. Relaxed,
+    /// because it guards no other data.
     of_origin: Arc<AtomicIsize>,
     bytes: isize,
 }
@@ -136,24 +144,24 @@ impl Budget {
         })
     }
 
-    /// Whether more than half of the budget is reserved. Connections then free unneeded buffers at
-    /// once.
+    /// Whether more than half of the budget is reserved. If so, connections free their large
+    /// buffers as soon as they are done with them.
     pub(crate) fn is_pressed(&self) -> bool {
         !self.has_spare(0)
     }
 
-    /// Whether half of the budget remains free after `bytes` more are reserved. Idle connections
-    /// may keep these.
+    /// Whether at least half of the budget would still be free after reserving `bytes` more. Only
+    /// then do we let idle connections keep such memory.
     pub(crate) fn has_spare(&self, bytes: usize) -> bool {
         self.left.load(Ordering::Relaxed) - bytes as isize >= self.total / 2
     }
 
-    /// Reserved bytes.
+    /// Returns the number of reserved bytes.
     pub(crate) fn taken(&self) -> usize {
         (self.total - self.left.load(Ordering::Relaxed)) as usize
     }
 
-    /// Makes an empty share for a connection from `origin`.
+    /// Creates an empty reservation for a connection from `origin`.
     pub(crate) fn share(self: &Arc<Budget>, origin: PeerOrigin) -> BudgetShare {
         let mut origins = self.origins.lock();
         let known = origins.get(&origin).and_then(Weak::upgrade);
@@ -174,7 +182,7 @@ impl Budget {
 }
 
 impl BudgetShare {
-    /// Makes an empty share for another buffer of the same connection.
+    /// Creates an empty reservation for another buffer of the same connection.
     pub(crate) fn another(&self) -> BudgetShare {
         BudgetShare {
             budget: Arc::clone(&self.budget),
@@ -183,8 +191,8 @@ impl BudgetShare {
         }
     }
 
-    /// Grows the share to at least `bytes`. Returns false and reserves nothing if the budget has
-    /// too little left for this origin.
+    /// Grows the reservation to at least `bytes`. Returns false and reserves nothing if that would
+    /// exceed the budget, or this peer's fair share of it.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
         let more = bytes as isize - self.bytes;
         if more <= 0 {
@@ -206,8 +214,8 @@ impl BudgetShare {
         taken
     }
 
-    /// Grows the share to at least `bytes`, even if the budget has too little left. So messages of
-    /// other servers arrive whatever clients do.
+    /// Grows the reservation to at least `bytes`, even if that overdraws the budget. We use this
+    /// for messages from other servers, which clients must not be able to starve.
     pub(crate) fn force_to(&mut self, bytes: usize) {
         let more = (bytes as isize - self.bytes).max(0);
         self.of_origin.fetch_add(more, Ordering::Relaxed);
@@ -215,7 +223,7 @@ impl BudgetShare {
         self.bytes += more;
     }
 
-    /// Returns all bytes above `bytes` to the budget.
+    /// Shrinks the reservation to at most `bytes`, and returns the excess to the budget.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let less = (self.bytes - bytes as isize).max(0);
         self.of_origin.fetch_sub(less, Ordering::Relaxed);

@@ -1,12 +1,14 @@
-//! Replies that are sent by the thread that learns the result, and not by the connection's thread.
+//! Lets the thread that learns a request's result send the reply, instead of the connection's
+//! thread.
 //!
-//! Some requests need other servers. Waking the connection's thread only to send a few bytes would
-//! cost more than sending them. So it lends its frame encoder to the deferred reply and waits for
-//! the next request. It takes the encoder back before it sends anything else, so replies leave in
-//! the order of the requests.
+//! Some requests have to wait for other servers. Waking the connection's thread afterwards would
+//! cost more than sending the few bytes of the reply. So that thread lends its frame encoder to a
+//! [`DeferredReply`], and goes back to waiting for the next request. It takes the encoder back
+//! before it sends anything else, which keeps the replies in request order.
 //!
-//! Leaves out TLS connections, and replies that a cut may withhold: the connection's thread sends
-//! those. A cut of replicated memory withholds no replies, because it quiesces the servers.
+//! We never defer replies on TLS connections, or replies that a snapshot cut might have to
+//! withhold. The latter doesn't affect replicated writes, because a cut of replicated memory
+//! quiesces the servers instead of withholding replies.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -21,68 +23,71 @@ use serde::Serialize;
 use crate::counters::LiveCounters;
 use crate::memory::RequestError;
 
-/// Time that a request waits for the metadata.
+/// How long a request waits for a result from the metadata log.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reply to a request whose result is not known in time.
+/// The error reply that we send if a deferred request's result doesn't arrive in time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimeoutReply {
     pub(crate) status: Status,
     pub(crate) message: &'static str,
-    /// Time for which the connection's thread waits for the result, once it needs its encoder.
+    /// How long the connection's thread waits for the result, starting when it needs its frame
+    /// encoder back.
     timeout: Duration,
 }
 
-/// For a command to the metadata. The client may repeat it without harm.
+/// The reply to a metadata command that timed out. The client can safely retry the command.
 pub(crate) const METADATA_TIMEOUT: TimeoutReply = TimeoutReply {
     status: Status::Unavailable,
     message: "no reply yet: a majority of the servers must agree, and may be down",
     timeout: TIMEOUT,
 };
 
-/// For a change of replicated memory. Its result always arrives: it has a deadline of its own.
-/// Until then the change is in progress, and the connection must not begin another one, so there is
-/// no timeout here.
+/// The fallback reply to a replicated write. There is no timeout here, because the write has its
+/// own deadline and therefore always produces a result. The connection must not start another
+/// request while the write is still in progress.
 pub(crate) const WRITE_UNKNOWN: TimeoutReply = TimeoutReply {
     status: Status::Unknown,
     message: "no reply yet: the write may or may not have happened",
     timeout: Duration::MAX,
 };
 
-/// Sends the reply to one request, once. If it is dropped without a result, it sends the
-/// [`TimeoutReply`].
+/// A handle with which any thread can send the reply to one request, exactly once. Dropping it
+/// without sending a result sends the [`TimeoutReply`].
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
     lent: Arc<LentEncoder>,
-    /// Second handle of the connection.
+    /// A second handle to the connection's socket.
     stream: Stream,
-    /// Header of the reply, except for status and length.
+    /// The reply's header. Its status and length are filled in when it is sent.
     header: Header,
     counters: Arc<LiveCounters>,
 }
 
-/// Frame encoder that a connection has lent to a [`DeferredReply`].
+/// The slot through which a connection lends its frame encoder to a [`DeferredReply`], and later
+/// gets it back.
 #[derive(Debug)]
 pub(crate) struct LentEncoder {
     pub(crate) on_timeout: TimeoutReply,
-    /// Guards the encoder. Taken last; nothing is sent under it.
+    /// Nothing is sent, and no other lock is acquired, while this lock is held.
     state: Mutex<ReplyState>,
     returned: Condvar,
 }
 
 #[derive(Debug)]
 enum ReplyState {
-    /// No reply was sent.
+    /// The reply hasn't been sent yet.
     Lent(FrameEncoder),
-    /// A thread is sending the reply, or the connection has its encoder back.
+    /// Either a thread is sending the reply right now, or the connection has taken its encoder
+    /// back.
     Taken,
-    /// The reply was sent.
+    /// The reply has been sent, and the connection can take its encoder back.
     Returned(FrameEncoder),
 }
 
 impl DeferredReply {
-    /// Makes a reply that is sent over `stream` with `header`. The connection keeps the second
-    /// value.
+    /// Creates a reply that will be sent over `stream`. Also returns the handle through which the
+    /// connection gets `encoder` back.
     pub(crate) fn new(
         stream: Stream,
         header: Header,
@@ -107,7 +112,7 @@ impl DeferredReply {
         )
     }
 
-    /// Sends the result of a command.
+    /// Sends the result of a metadata command.
     pub(crate) fn send_result<T: Serialize>(self, result: Result<T, CommandError>) {
         match result {
             Ok(result) => self.send(|encoder, out| {
@@ -119,7 +124,8 @@ impl DeferredReply {
         }
     }
 
-    /// Sends the reply to a data request. `write` appends its body or returns an error.
+    /// Sends the reply to a data request. `write` must append the reply's body, or return the error
+    /// to send instead.
     pub(crate) fn send_body(self, write: impl FnOnce(&mut Vec<u8>) -> Result<(), RequestError>) {
         self.send(|encoder, out| {
             let at = begin_frame(out);
@@ -149,16 +155,18 @@ impl DeferredReply {
         });
     }
 
-    /// Sends a frame, unless the connection's thread has taken its encoder back after the timeout.
+    /// Sends the frame that `write` produces. Does nothing if a reply was already sent, or if the
+    /// connection's thread has timed out and taken its encoder back.
     fn send(&self, write: impl FnOnce(&mut FrameEncoder, &mut Vec<u8>)) {
         let Some(mut encoder) = self.lent.take() else {
             return;
         };
         let mut out = Vec::with_capacity(256);
         write(&mut encoder, &mut out);
-        // The socket had room when the encoder was lent, and nothing was sent since. In any case
-        // this thread must not wait for the peer. An error of the socket is left to the
-        // connection's thread, which also gets it.
+        // This thread must never block on the peer. The write should succeed, because the socket
+        // had room when the encoder was lent and nothing was sent since. If it is cut short anyway,
+        // we close the connection. Socket errors are left to the connection's thread, which sees
+        // them too.
         if let Ok(sent) = self.stream.write_now(&[IoSlice::new(&out)])
             && sent < out.len()
         {
@@ -179,8 +187,8 @@ impl Drop for DeferredReply {
 }
 
 impl LentEncoder {
-    /// Waits until the reply was sent, or for the timeout. The second value is false if no reply
-    /// was sent. None is sent later, so the caller must send one.
+    /// Waits until the reply has been sent or the timeout expires. Returns the encoder, and whether
+    /// the reply was sent. If it wasn't, it never will be, so the caller must send one itself.
     pub(crate) fn wait(&self) -> (FrameEncoder, bool) {
         let mut state = self.state.lock();
         self.returned.wait_while_for(
@@ -188,7 +196,8 @@ impl LentEncoder {
             |state| matches!(state, ReplyState::Lent(_)),
             self.on_timeout.timeout,
         );
-        // The thread that sends makes one system call, which does not block.
+        // If another thread is sending the reply right now, wait for it without a timeout. It only
+        // makes one non-blocking system call.
         self.returned
             .wait_while(&mut state, |state| matches!(state, ReplyState::Taken));
         match std::mem::replace(&mut *state, ReplyState::Taken) {

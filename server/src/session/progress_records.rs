@@ -1,15 +1,19 @@
-//! The progress records of sessions, by which an ACCUMULATE is executed once even if the server is
-//! killed.
+//! Assigns *progress records* to client sessions. A record counts how many parts of the session's
+//! last ACCUMULATE request have been applied, so that a retry applies each part exactly once, even
+//! if the server was killed in between.
 //!
-//! The records are in the segment, so they outlive the process. This table knows which session has
-//! which record.
+//! The records are stored in the segment, and therefore outlive the process. This module tracks
+//! which session owns which record.
 //!
-//! - Only the first handshake of a session makes a record. So a record has seen all requests of its
-//!   session, and a client that finds none knows that the outcome is unknown.
-//! - A session keeps its record until it says goodbye, or until a new session needs the space.
-//! - An origin has at most half of the records. At that limit it loses its own record that has been
-//!   unused longest. In a full table, the origin with most records loses one. A record in use is
-//!   never lost: the new session gets none instead.
+//! - A record is created only in a session's first handshake, so it has seen all of the session's
+//!   requests. If a reconnecting client finds its record gone, it knows that the outcome of its
+//!   request is unknown.
+//! - A session keeps its record until the client sends BYE, or until the record is evicted to make
+//!   room for a new session.
+//! - One *origin* (an IP address or a local user) can own at most half of the records. At that
+//!   limit, its own least recently used record is evicted. Otherwise, if the table is full, we
+//!   evict from the origin with the most records. A connected session's record is never evicted;
+//!   the new session goes without one instead.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,22 +24,27 @@ use mcomp_shm::{MoveStage, Segment};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// The progress records of a server.
+/// Tracks which client session owns each of the segment's progress records, which make ACCUMULATE
+/// requests safe to retry.
 #[derive(Debug)]
 pub(crate) struct ProgressRecords {
     segment: Arc<Segment>,
-    /// Guards the owners of all records, also in the segment. Taken alone.
+    /// Also guards the owner fields of the records in the segment. No other lock is acquired while
+    /// this one is held.
     table: Mutex<Table>,
 }
 
-/// Invariant: each record is either in `free` or has one session, and `counts` counts the sessions
-/// of each origin.
+/// An in-memory index of the records' owners.
+///
+/// Invariant: every record is either in `free` or belongs to exactly one entry in `sessions`, and
+/// `counts` contains the number of those entries per origin.
 #[derive(Debug, Default)]
 struct Table {
     sessions: HashMap<Uuid, Entry>,
     counts: HashMap<PeerOrigin, u32>,
     free: Vec<u32>,
-    /// Highest value of [`Entry::left_at`].
+    /// A logical clock for LRU eviction, which advances whenever a session disconnects. No
+    /// [`Entry::left_at`] is higher.
     clock: u64,
 }
 
@@ -43,11 +52,12 @@ struct Table {
 struct Entry {
     record: u32,
     origin: PeerOrigin,
-    /// Value of the clock when the connection ended; `None` while there is one.
+    /// The table's logical time when the session disconnected, or `None` while it is connected.
     left_at: Option<u64>,
 }
 
-/// Another connection still uses the record of a session, or a move is replacing it.
+/// The session's progress record is unavailable, because another connection is still using it or a
+/// server move is about to overwrite it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InUse;
 
@@ -59,8 +69,9 @@ impl ProgressRecords {
         }
     }
 
-    /// Reads the records again, after a move has replaced them. The local users of a `source` on
-    /// another machine connect from its address now.
+    /// Reloads the records from the segment, after a server move has overwritten them. `source` is
+    /// the old server's IP address if it was on another machine. Clients that were local users
+    /// there will now connect from that address, so we reassign their records to it.
     pub(crate) fn reload(&self, source: Option<IpAddr>) {
         let mut table = self.table.lock();
         for record in 0..self.segment.progress_records() {
@@ -76,7 +87,7 @@ impl ProgressRecords {
         *table = Table::read(&self.segment);
     }
 
-    /// Whether a connection has a record.
+    /// Whether any open connection is using a progress record.
     pub(crate) fn has_users(&self) -> bool {
         self.table
             .lock()
@@ -85,14 +96,15 @@ impl ProgressRecords {
             .any(|entry| entry.left_at.is_none())
     }
 
-    /// Calls `read` while no record changes its owner.
+    /// Calls `read`, and prevents records from changing owners until it returns.
     pub(crate) fn while_unchanged<T>(&self, read: impl FnOnce() -> T) -> T {
         let _table = self.table.lock();
         read()
     }
 
-    /// Takes the record of a session for a connection, and returns its number. Makes one if the
-    /// session `is_new`.
+    /// Acquires a session's progress record for a new connection, and returns the record's index.
+    /// Allocates a record if the session `is_new`. Returns `None` if the session has no record, or
+    /// none is available.
     pub(crate) fn take(
         &self,
         session: Uuid,
@@ -135,8 +147,9 @@ impl ProgressRecords {
         }
     }
 
-    /// Returns a record that [`ProgressRecords::take`] has given out. It becomes free if the client
-    /// has `finished` its session.
+    /// Releases a record that was acquired with [`ProgressRecords::take`]. If the client has
+    /// `finished` its session, the record is freed. Otherwise we keep it for when the client
+    /// reconnects.
     pub(crate) fn release(&self, session: Uuid, finished: bool) {
         let mut table = self.table.lock();
         if finished {
@@ -157,8 +170,8 @@ impl ProgressRecords {
 }
 
 impl Table {
-    /// Reads the records of earlier servers. The sessions that still had a connection are the last
-    /// ones to have left.
+    /// Builds the table from the records in the segment. Sessions that were still connected when
+    /// the previous server exited count as the most recently used.
     fn read(segment: &Segment) -> Table {
         let owners: Vec<_> = (0..segment.progress_records())
             .map(|at| (at, segment.progress_owner(at)))
@@ -193,7 +206,8 @@ impl Table {
         table
     }
 
-    /// Finds a record for a new session of `origin`, which may have `share` records.
+    /// Finds a record for a new session from `origin`, evicting a disconnected session if
+    /// necessary. `share` is the maximum number of records per origin.
     fn vacate(&mut self, origin: PeerOrigin, share: u32) -> Option<u32> {
         let is_at_limit = self.count(origin) >= share;
         if !is_at_limit && let Some(record) = self.free.pop() {
@@ -225,7 +239,7 @@ impl Table {
         self.sessions.insert(session, entry);
     }
 
-    /// Removes a session, and returns its record.
+    /// Removes a session from the table, and returns the index of its record.
     fn remove(&mut self, session: Uuid) -> u32 {
         let Entry { record, origin, .. } = self
             .sessions
@@ -239,9 +253,12 @@ impl Table {
     }
 }
 
-/// Whether a session may move between two origins. A copy of a virtual machine has the same
-/// session, and must not get its record. But a client on this machine uses TCP instead of the Unix
-/// socket, if it connects just while the server starts.
+/// Whether a connection from origin `new` is allowed to resume a session that was opened from
+/// `known`.
+///
+/// Normally the two must be equal, because a cloned virtual machine has the same session ID and
+/// must not get the original's record. The exception is a local client, which falls back from the
+/// Unix socket to TCP if it connects just as the server is starting.
 fn is_same_client(known: PeerOrigin, new: PeerOrigin) -> bool {
     match (known, new) {
         (PeerOrigin::User(_), PeerOrigin::Address(ip))
@@ -250,8 +267,9 @@ fn is_same_client(known: PeerOrigin, new: PeerOrigin) -> bool {
     }
 }
 
-/// An origin as an IPv6 address. A user is its id behind this prefix, which belongs to multicast
-/// and so to no peer.
+/// The segment stores a peer's origin as an IPv6 address. A local user is encoded as its user ID
+/// under this prefix, which is reserved for multicast and so can't collide with a real peer's
+/// address.
 const USER_PREFIX: u128 = 0xff << 120;
 
 fn encode(origin: PeerOrigin) -> u128 {

@@ -1,20 +1,21 @@
-//! Stored replies of a client's session, so that a repeated request is executed once.
+//! Caches the replies of each client session, so that a resent request is not executed twice.
 //!
-//! A client names its session in the handshake, and numbers its requests upward. The connection of
-//! a session stores the replies to its last modifying requests. If the connection breaks, the table
-//! keeps them until the client connects again with the same session. A request with a number up to
-//! the highest received one gets its stored reply, unless it was rejected before it was executed.
-//! Then it is executed now.
+//! A client names its session in the handshake, and gives its requests increasing IDs. The
+//! session's connection caches the replies to its most recent modifying requests. If the connection
+//! breaks, a server-wide table keeps them until the client reconnects. A request whose ID isn't
+//! above the highest one seen is a duplicate, and is answered from the cache. The exception is a
+//! request that was rejected without being executed, which we execute now.
 //!
-//! A session belongs to one origin. A copy of the client's virtual machine has the same session and
-//! the same numbers for other requests, and must not get these replies.
+//! A session is tied to one *origin*: an IP address or a local user. A clone of the client's
+//! virtual machine would use the same session and request IDs for different requests, and must not
+//! receive these replies.
 //!
-//! The sessions without a connection are limited. The origin that has most of them loses its oldest
-//! one first, so a client cannot displace the replies of others.
+//! The number of disconnected sessions is limited. We evict the oldest session of the origin that
+//! has the most, so that one client can't displace the replies of others.
 //!
-//! Leaves out sessions that outlive the server, and clients without a session. After a restart the
-//! server knows no sessions, and says so in the handshake. Only their [progress
-//! records](crate::session::progress_records) remain.
+//! The cache is lost when the server restarts, which the handshake tells the client. Only the
+//! sessions' [progress records](crate::session::progress_records) survive. Clients without a
+//! session get no deduplication.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,22 +25,24 @@ use mcomp_wire::{Status, limits};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
-/// Maximum number of sessions without a connection.
+/// The maximum number of disconnected sessions that we keep.
 const MAX_WAITING: usize = 1024;
 
-/// Time that a client waits at its return for the thread of its broken connection.
+/// How long a reconnecting client waits for its old connection's thread to release the session.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Replies of one session.
+/// The cached replies of one client session.
 ///
 /// Invariants:
-/// - The ids in `kept` rise, and none is above `highest`.
+/// - The request IDs in `kept` are increasing, and none is above `highest`.
 /// - `kept` has at most [`limits::MAX_IN_FLIGHT`] entries.
-/// - Their large bodies have `large_bytes` in total, at most [`limits::MAX_REMEMBERED_BYTES`].
+/// - `large_bytes` is the total size of the heap-allocated bodies in `kept`, and is at most
+///   [`limits::MAX_REMEMBERED_BYTES`].
 #[derive(Debug, Default)]
 pub(crate) struct ReplyCache {
     highest: u64,
-    /// Replies by request id; `None` for a request that was rejected and had no effect.
+    /// Request IDs and their replies. `None` marks a request that was rejected without being
+    /// executed.
     kept: VecDeque<(u64, Option<CachedReply>)>,
     large_bytes: usize,
 }
@@ -50,16 +53,17 @@ pub(crate) struct CachedReply {
     pub(crate) body: CachedBody,
 }
 
-/// Body of a stored reply. Small ones need no allocation.
+/// The body of a cached reply. Small bodies are stored inline, to avoid an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CachedBody {
     Small([u8; SMALL], u8),
     Large(Box<[u8]>),
-    /// Too large to keep.
+    /// The body was too large to cache, or was evicted to make room for newer ones.
     Dropped,
 }
 
-/// Longest reply to a single modifying request: that of a 16-byte compare-and-swap.
+/// The largest body that is stored inline. It fits the reply to a 16-byte compare-and-swap, which
+/// is the longest successful reply to any modifying request except a batch.
 const SMALL: usize = 24;
 
 impl CachedBody {
@@ -92,8 +96,8 @@ impl CachedBody {
 }
 
 impl ReplyCache {
-    /// Returns `None` if request `id` is new. Otherwise it was executed before, and the inner
-    /// option has its reply if that is still stored.
+    /// Looks up request `id`. Returns `None` if it hasn't been executed yet, `Some(Some(reply))` if
+    /// it has, and `Some(None)` if it is so old that its reply has been evicted.
     pub(crate) fn find(&self, id: u64) -> Option<Option<&CachedReply>> {
         if id > self.highest {
             return None;
@@ -108,7 +112,7 @@ impl ReplyCache {
         self.kept.binary_search_by_key(&id, |(kept, _)| *kept).ok()
     }
 
-    /// Stores the reply to a modifying request that was just executed.
+    /// Caches the reply to a modifying request that was just executed.
     pub(crate) fn remember(&mut self, id: u64, status: Status, body: &[u8]) {
         self.add(id);
         let body = CachedBody::new(body);
@@ -116,7 +120,7 @@ impl ReplyCache {
             self.make_room(body.large_len());
         }
         self.large_bytes += body.large_len();
-        // `add` has put most requests at the end.
+        // Avoid the search in the common case, where `add` has just appended the entry.
         let at = if id == self.highest {
             Some(self.kept.len() - 1)
         } else {
@@ -125,12 +129,14 @@ impl ReplyCache {
         self.kept[at.expect("added above")].1 = Some(CachedReply { status, body });
     }
 
-    /// Notes that a modifying request was rejected and had no effect. The client may send it again.
+    /// Records that a modifying request was rejected without being executed, so that we execute it
+    /// if the client resends it.
     pub(crate) fn remember_rejection(&mut self, id: u64) {
         self.add(id);
     }
 
-    /// Adds a request without a reply, unless it was rejected before.
+    /// Appends an entry without a reply, evicting the oldest one if the cache is full. Does nothing
+    /// for a resent request, which already has an entry from when it was rejected.
     fn add(&mut self, id: u64) {
         if id <= self.highest {
             return;
@@ -144,7 +150,7 @@ impl ReplyCache {
         self.kept.push_back((id, None));
     }
 
-    /// Drops the oldest large bodies until `bytes` more fit.
+    /// Evicts the oldest large bodies until there is room for another `bytes`.
     #[cold]
     fn make_room(&mut self, bytes: usize) {
         for reply in self.kept.iter_mut().filter_map(|(_, reply)| reply.as_mut()) {
@@ -160,22 +166,25 @@ impl ReplyCache {
     }
 }
 
-/// Sessions of a server.
+/// The server-wide table of client sessions. It holds a session's cached replies while the session
+/// is disconnected.
 #[derive(Debug)]
 pub(crate) struct ReplyCaches {
-    /// Time for which a session is kept without a connection.
+    /// How long we keep a disconnected session.
     keep: Duration,
-    /// Guards all slots. Taken alone. The only IO under it is a `shutdown`, which does not block.
+    /// No other lock is acquired while this one is held. The only IO under it is a socket
+    /// `shutdown`, which doesn't block.
     table: Mutex<HashMap<(PeerOrigin, Uuid), SessionSlot>>,
-    /// Signalled when a connection returns its session.
+    /// Signalled when a connection releases its session.
     returned: Condvar,
 }
 
 #[derive(Debug)]
 enum SessionSlot {
-    /// In use by a connection. It is shut down if the client connects again.
+    /// A connection is using the session. We keep a handle to its socket, so that we can shut it
+    /// down if the client reconnects.
     Served(Stream),
-    /// Without a connection.
+    /// The session is disconnected, and waits for its client to reconnect.
     Waiting { replies: ReplyCache, since: Instant },
 }
 
@@ -188,8 +197,9 @@ impl ReplyCaches {
         }
     }
 
-    /// Takes session `id` for the connection `stream`. The second value is true if the session was
-    /// known. Returns `None` if another connection does not return the session in time.
+    /// Acquires session `id` for the connection `stream`, shutting down any older connection that
+    /// still uses it. Returns the cached replies, and whether the session already existed. Returns
+    /// `None` if the older connection doesn't release the session in time.
     pub(crate) fn take(
         &self,
         id: Uuid,
@@ -211,7 +221,8 @@ impl ReplyCaches {
         }
     }
 
-    /// Returns a session. It is dropped if the client has `finished` it with a goodbye.
+    /// Releases a session when its connection closes. We keep the replies for a reconnect, unless
+    /// the client has `finished` the session by sending BYE.
     pub(crate) fn release(
         &self,
         id: Uuid,
@@ -235,8 +246,8 @@ impl ReplyCaches {
         self.returned.notify_all();
     }
 
-    /// Drops sessions that have waited too long. If there are too many, also drops the oldest one
-    /// of the origin that has most.
+    /// Drops the sessions that have been disconnected for too long. If too many remain, also evicts
+    /// the oldest one of the IP address or local user that has the most.
     fn sweep(&self, table: &mut HashMap<(PeerOrigin, Uuid), SessionSlot>) {
         let now = Instant::now();
         let keep = self.keep;

@@ -1,13 +1,14 @@
-//! Connections that sleep until a word meets their condition.
+//! Tracks the connections that are sleeping until a 64-bit word of memory meets some condition.
 //!
-//! A change wakes only the connections whose condition it meets, so a barrier of n parties costs n
-//! wakes. A wake is only a hint: the connection then reads the word as a client would.
+//! A write wakes only the connections whose condition is now met, so a barrier with n parties costs
+//! n wake-ups. A wake-up is only a hint, after which the connection reads the word like any client.
 //!
-//! No wake is lost. A waiter registers and then reads, and a writer writes and then looks for
-//! waiters. Both have a fence between their steps, so at least one sees the other.
+//! No wake-up is lost. A waiter registers and then reads the word, while a writer writes the word
+//! and then looks for waiters. Both have a SeqCst fence between the two steps, so at least one sees
+//! the other.
 //!
-//! A connection waits for one address at a time. So the limits of connections, in total and for
-//! each origin, also bound this table.
+//! A connection waits on one address at a time, so the connection limits also bound the size of
+//! this table.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,26 +22,28 @@ use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::Until;
 use parking_lot::Mutex;
 
-/// Number of counts among which the blocks are distributed.
+/// The number of hash buckets in which we count waiters by block.
 const BUCKETS: usize = 1024;
 
-/// An address, and the id of the connection that waits for it.
+/// A word's address, and the ID of a connection that is waiting on it.
 type Key = (u64, u64);
 
-/// Waiting connections of a server.
+/// The connections that are waiting on words in this server's memory.
 ///
-/// The counts keep the lock away from writers of other words. Relaxed: the fences order them.
+/// The counters let most writers see that nobody is waiting on their blocks without acquiring the
+/// lock. They are Relaxed, because explicit fences provide the ordering.
 #[derive(Debug)]
 pub(crate) struct Waiters {
-    /// Dropping the sender of a connection wakes it. A leaf lock.
+    /// Each waiter's condition, and a channel sender that wakes the waiter when dropped. No other
+    /// lock is acquired while this one is held.
     sleeping: Mutex<BTreeMap<Key, (Until, Sender<Infallible>)>>,
-    /// Number of all [`Waiter`]s.
+    /// The total number of [`Waiter`]s.
     total: AtomicU32,
-    /// Number of [`Waiter`]s for the blocks of each bucket.
+    /// The number of [`Waiter`]s per hash bucket. A word's bucket depends on its block.
     buckets: Box<[AtomicU32]>,
 }
 
-/// Entry of one connection in [`Waiters`].
+/// One connection's registration in [`Waiters`]. Dropping it unregisters the connection.
 pub(crate) struct Waiter<'a> {
     waiters: &'a Waiters,
     key: Key,
@@ -59,7 +62,8 @@ impl Default for Waiters {
 }
 
 impl Waiters {
-    /// Adds a connection. It gets each later wake, also one that arrives before it sleeps.
+    /// Registers a connection as waiting on the word at `addr`. It receives any later wake-up, even
+    /// one that arrives before it goes to sleep.
     pub(crate) fn register(&self, addr: u64, until: Until, connection: u64) -> Waiter<'_> {
         let key = (addr, connection);
         let (sender, notified) = channel();
@@ -74,16 +78,17 @@ impl Waiters {
         }
     }
 
-    /// Whether a connection may have missed the changes that this thread has made.
+    /// Whether any connection is waiting. Call this after writing: if it returns false, any
+    /// concurrent waiter is guaranteed to see the write when it reads its word.
     #[inline]
     pub(crate) fn has_any(&self) -> bool {
         fence(SeqCst);
         self.total.load(Relaxed) > 0
     }
 
-    /// Wakes the connections whose words are among the `changed` addresses and meet their
-    /// conditions. It follows [`Waiters::has_any`]. A word that `peek` cannot read wakes all its
-    /// connections.
+    /// Wakes the connections that are waiting on a word in `changed` and whose condition is now
+    /// met. If `peek` can't read a word, all its waiters are woken. Call [`Waiters::has_any`]
+    /// first, because that contains the necessary memory fence.
     pub(crate) fn wake(&self, changed: Range<u64>, peek: impl Fn(u64) -> Option<u64>) {
         let mut from = changed.start & !7;
         if !self.may_wait_in(from..changed.end) {
@@ -98,19 +103,21 @@ impl Waiters {
         }
     }
 
-    /// Wakes the connections that wait for `addr`, and returns whether there were any.
+    /// Wakes all connections that are waiting on `addr`, regardless of their conditions. Returns
+    /// whether there were any.
     pub(crate) fn notify(&self, addr: u64) -> bool {
         self.wake_if(addr, |_| true)
     }
 
-    /// Wakes all connections.
+    /// Wakes all waiting connections.
     pub(crate) fn notify_all(&self) {
         self.sleeping.lock().clear();
     }
 
     fn wake_if(&self, addr: u64, is_due: impl Fn(Until) -> bool) -> bool {
         let keys = (addr, 0)..=(addr, u64::MAX);
-        // The senders are dropped without the lock, because the woken threads take it.
+        // Collect the senders so that they are dropped after unlocking. Dropping one wakes its
+        // thread, which immediately needs the lock.
         let woken: Vec<_> = self
             .sleeping
             .lock()
@@ -119,7 +126,7 @@ impl Waiters {
         !woken.is_empty()
     }
 
-    /// The lowest of these addresses for which a connection waits.
+    /// Returns the lowest address in `addrs` that a connection is waiting on.
     fn first_in(&self, addrs: Range<u64>) -> Option<u64> {
         let first = self
             .sleeping
@@ -144,7 +151,7 @@ impl Waiters {
 }
 
 impl Waiter<'_> {
-    /// Sleeps until a wake arrives, at most for `timeout`.
+    /// Sleeps until this waiter is woken or `timeout` expires.
     pub(crate) fn sleep(self, timeout: Duration) {
         let Err(_) = self.notified.recv_timeout(timeout);
     }

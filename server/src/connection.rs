@@ -53,7 +53,7 @@ const DISCARD_READS: usize = 64;
 /// Why a connection ended.
 #[derive(Debug)]
 enum ConnectionEnd {
-    /// The peer closed the connection or sent BYE.
+    /// The peer closed the connection or said goodbye with a BYE request.
     Peer,
     /// The socket failed, or the watchdog closed it because the peer missed a deadline.
     Socket(io::Error),
@@ -90,7 +90,7 @@ pub(crate) struct ServedConnection {
     late_at: Option<Instant>,
     /// Set if the peer is another server and we have verified its identity.
     identified: Option<self::control::Identified>,
-    /// Reassembles a fragmented Raft message from another server.
+    /// Reassembles a fragmented message from another server about the Raft log.
     peer_inbox: PeerInbox,
     /// Set if the peer is a pager, which caches our blocks on another machine.
     pager_link: Option<PagerLink>,
@@ -306,8 +306,8 @@ impl ServedConnection {
         Ok(sent)
     }
 
-    /// Writes the queued replies to the socket, under whichever watchdog deadline is already
-    /// running.
+    /// Writes the queued replies to the socket. Unlike `flush`, this doesn't start a new write
+    /// deadline, so the peer's current deadline still applies.
     fn send(&mut self) -> io::Result<()> {
         self.stream.write_all(&self.out.bytes)?;
         self.unproven_bytes.sent(self.out.bytes.len());

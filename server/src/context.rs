@@ -537,8 +537,8 @@ impl ServerContext {
     }
 }
 
-/// Connections reserved for snapshot processes: one each for coordinating the cut, copying blocks
-/// and reading the allocation table, plus one that is still closing.
+/// Connections reserved for snapshot processes: one each for coordinating the snapshot, copying
+/// blocks and reading the allocation table, plus one that is still closing.
 const SNAPSHOT_CONNECTIONS: u32 = 4;
 
 /// Returns how many connections to reserve for other servers and snapshot processes, so that

@@ -39,7 +39,7 @@ pub(crate) struct LiveCounters {
     slow: AtomicU64,
     /// When we last logged a slow request. No other lock is acquired while this one is held.
     slow_logged: Mutex<Option<Instant>>,
-    /// Locked only briefly, to copy the error message.
+    /// The outcome of recent snapshots. No other lock is acquired while this one is held.
     last_snapshot: Mutex<LastSnapshot>,
 }
 

@@ -208,14 +208,16 @@ impl CutParticipant {
         connection: u64,
         request: &CutPrepare,
     ) -> Result<CutPrepared, RequestError> {
-        // Do this before locking, because it talks to other servers and can take a long time.
+        // Catch our replicas up before acquiring the lock, because that involves other servers and
+        // can take a long time.
         if let Some(replicas) = &self.replicas {
             replicas.sync_before_cut(|| self.stopping.load(Ordering::Relaxed));
         }
         let mut control = self.control.lock();
         self.join(&mut control, connection, request.cut, || {
-            // Write-protect the blocks that local programs have mapped. The switch has to do this
-            // again, but few blocks become writable in between, so it will be quick.
+            // Write-protect the blocks that local programs have mapped. The switch to the new
+            // snapshot epoch has to do this again, but few blocks become writable in between, so it
+            // will be quick.
             self.segment
                 .take_back_all()
                 .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;

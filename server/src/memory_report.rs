@@ -103,8 +103,8 @@ impl ServerContext {
         }
     }
 
-    /// If the segment is new, waits briefly for the metadata log to tell us whether it can be
-    /// served or replaces lost memory.
+    /// If our segment is new, waits briefly for the metadata log to tell us whether this server had
+    /// an earlier segment, whose data would now be lost. Until we know, the memory can't be served.
     #[cold]
     pub(crate) fn wait_for_memory_report(&self) {
         if self.segment.memory_state() != MemoryState::New || self.moves.check().is_err() {

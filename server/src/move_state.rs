@@ -59,7 +59,7 @@ pub(crate) struct MoveState {
     /// held while the memory is wiped. Acquire it before all other locks except
     /// `ServerContext::outgoing`.
     turn: Mutex<()>,
-    /// No other lock is acquired while this one is held.
+    /// The move's status and progress. No other lock is acquired while this one is held.
     known: Mutex<TrackedMove>,
     /// Signalled whenever `MoveStatus::version` changes, including when the server stops.
     changed: Condvar,
@@ -268,8 +268,8 @@ impl MoveState {
     pub(crate) fn hold(&self) -> Result<(), RequestError> {
         if self.segment.is_closed_by_move() {
             let mut known = self.known.lock();
-            // Clients contact the target only once the move has committed, so it is about to open
-            // however long it has been closed. Measure its wait from now, not from when it closed.
+            // On the move's target, start the wait now. Clients only come here once the move has
+            // committed, so our memory is about to open, no matter how long ago the copy finished.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
             let since = if is_target {
                 Instant::now()
@@ -310,9 +310,9 @@ impl MoveState {
         }
     }
 
-    /// Like [`MoveState::hold`], but for a handshake that opens a client session. A move's source
-    /// accepts these even after it has closed, so that clients can still retrieve their cached
-    /// replies.
+    /// Like [`MoveState::hold`], but for a handshake that opens or resumes a client session. A
+    /// move's source accepts these even after it has closed, so that clients can still retrieve
+    /// their cached replies.
     pub(crate) fn hold_session(&self) -> Result<(), RequestError> {
         match self.segment.move_gate().stage {
             Stage::Open | Stage::Closed | Stage::Gone => Ok(()),

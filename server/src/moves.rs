@@ -29,7 +29,8 @@ use crate::options::OnMoved;
 
 use blocker::Blocker;
 
-/// How long the source of a move keeps its memory closed before it proposes to cancel the move.
+/// When a server's memory is moved to another process, this is how long the old process keeps it
+/// closed to clients before it proposes to cancel the move.
 const CLOSED_MAX: Duration = Duration::from_secs(2);
 /// Added to `CLOSED_MAX` for each GiB of memory, because the final copy pass scans all blocks.
 const SCAN_TIME: Duration = Duration::from_millis(4);
@@ -173,7 +174,7 @@ impl ServerContext {
     }
 
     /// Waits until no request or pager can modify the memory any more. The memory must already be
-    /// closed. `own` is the calling thread's connection ID, or 0 if it has none.
+    /// closed to new requests. `own` is the calling thread's connection ID, or 0 if it has none.
     fn quiesce(&self, own: u64) {
         self.waiters.notify_all();
         // Wait for the requests before disconnecting the pagers, because a running request may

@@ -3,7 +3,7 @@
 //! From the beginning of a restore to its end, the memory is closed to all connections except the
 //! restoring one. That state, the *gate*, is stored in the segment. After an interrupted restore,
 //! the memory therefore stays closed, even across server restarts, until another restore completes.
-//! A completed restore increments the *restore epoch*, and requests that carry an older epoch are
+//! A completed restore raises the *restore epoch*, and requests that carry an older epoch are
 //! rejected.
 //!
 //! A restore can be aborted as long as it hasn't attempted any write. The memory then reopens with

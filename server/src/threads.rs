@@ -38,7 +38,7 @@ pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<Jo
 /// The threads that serve a server's connections.
 pub(crate) struct ThreadPool {
     spawn: SpawnThread,
-    /// No other lock is acquired while this one is held.
+    /// The idle threads and their jobs. No other lock is acquired while this one is held.
     state: Mutex<ThreadPoolState>,
     /// Signalled when a job is queued, and at shutdown.
     changed: Condvar,

@@ -320,7 +320,7 @@ impl ServedConnection {
         }
     }
 
-    /// Receives one fragment of a Raft message from another server. There is no reply.
+    /// Receives one fragment of another server's message about the Raft log. There is no reply.
     pub(super) fn peer(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let fragment = PeerFragment::parse(self.input.body(frame));
         let fragment =

@@ -216,9 +216,9 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
     }
 }
 
-/// The slow path of [`wait_for_serial`]. If unreplicated memory fails to catch up with the log, we
-/// record the time in `late_at`, so that the other requests of the same burst don't each wait for
-/// the full timeout again.
+/// The slow path of [`wait_for_serial`]. If a server without replicas fails to catch up with the
+/// log, we record the time in `late_at`, so that the other requests of the same burst don't each
+/// wait for the full timeout again.
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     context.metadata.hurry();
@@ -363,8 +363,8 @@ pub(super) fn requester(
 }
 
 /// Checks that the request is currently allowed, and if so, calls `execute` to append the body of
-/// its reply. The connection is marked as busy throughout. Returns the reply's status, and whether
-/// the request was executed.
+/// its reply. Meanwhile the connection is marked as busy, so that other threads can wait for the
+/// request to finish. Returns the reply's status, and whether the request was executed.
 #[inline(always)]
 pub(super) fn execute_admitted(
     context: &ServerContext,

@@ -27,7 +27,7 @@ pub(crate) struct AddressBook {
     own_address: String,
     /// The path of mcomp.cfg.
     path: PathBuf,
-    /// No other lock is acquired while this one is held.
+    /// The addresses that we have learned so far. No other lock is acquired while this one is held.
     known: Mutex<KnownAddresses>,
 }
 

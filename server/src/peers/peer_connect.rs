@@ -250,8 +250,8 @@ impl PeerConnector {
     }
 
     /// Whether, since the last call, server 0 has turned out to belong to another cluster or has
-    /// rejected our identity. Either suggests that it has lost its log and bootstrapped a cluster
-    /// of its own.
+    /// failed to confirm our identity. Either suggests that it has lost its log and bootstrapped a
+    /// cluster of its own.
     pub(crate) fn has_met_stray_founder(&self) -> bool {
         self.stray_founder.swap(false, Ordering::Relaxed)
     }

@@ -69,7 +69,8 @@ pub(crate) struct DeferredReply {
 #[derive(Debug)]
 pub(crate) struct LentEncoder {
     pub(crate) on_timeout: TimeoutReply,
-    /// Nothing is sent, and no other lock is acquired, while this lock is held.
+    /// Who currently has the encoder. Nothing is sent, and no other lock is acquired, while this
+    /// lock is held.
     state: Mutex<ReplyState>,
     returned: Condvar,
 }

@@ -29,8 +29,8 @@ use uuid::Uuid;
 #[derive(Debug)]
 pub(crate) struct ProgressRecords {
     segment: Arc<Segment>,
-    /// Also guards the owner fields of the records in the segment. No other lock is acquired while
-    /// this one is held.
+    /// Who owns which record. This lock also guards the copy of that information in the segment. No
+    /// other lock is acquired while this one is held.
     table: Mutex<Table>,
 }
 

@@ -172,8 +172,8 @@ impl ReplyCache {
 pub(crate) struct ReplyCaches {
     /// How long we keep a disconnected session.
     keep: Duration,
-    /// No other lock is acquired while this one is held. The only IO under it is a socket
-    /// `shutdown`, which doesn't block.
+    /// All sessions, by the client's origin and session ID. No other lock is acquired while this
+    /// one is held. The only IO under it is a socket `shutdown`, which doesn't block.
     table: Mutex<HashMap<(PeerOrigin, Uuid), SessionSlot>>,
     /// Signalled when a connection releases its session.
     returned: Condvar,

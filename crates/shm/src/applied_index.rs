@@ -19,8 +19,10 @@ use crate::segment::Segment;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// The low bits of the header word `ended` hold a log index. The high bits hold part of the log's
-/// ID, so that a new log, whose indices start over, doesn't produce an old value again.
+/// The header word `ended` identifies the last Raft log entry that ended an allocation, for example
+/// by freeing it. This many low bits hold the entry's index, and the rest holds part of the log's
+/// ID. Clients watch the word for changes, so it must differ even if a new log reaches the same
+/// index.
 const INDEX_BITS: u32 = 48;
 
 impl Segment {

@@ -9,7 +9,7 @@
 //! [`READ_TRIES`] failed attempts, the reader locks the block instead, because the writer may have
 //! been descheduled. The writer's side of the protocol is in the module `change`.
 //!
-//! The lock order is one redo slot, then one block at a time, with no other lock taken meanwhile.
+//! The lock order is one redo slot, then one block at a time, with no other semaphore in between.
 //! [`Segment::copy`] passes its bytes through the redo slot so that it never has to lock two
 //! blocks.
 
@@ -61,7 +61,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes `bytes` to the span. Overwriting a torn (half-written) block completely repairs it.
+    /// Writes `bytes` to the span. A torn (half-written or lost) block becomes readable again if
+    /// the span covers all of it.
     ///
     /// # Errors
     /// - [`BlockError::Torn`] if the span covers only part of a torn block. Nothing has been
@@ -88,8 +89,8 @@ impl Segment {
         }
     }
 
-    /// Sets every byte of the span to `byte`. Filling a torn (half-written) block completely
-    /// repairs it.
+    /// Sets every byte of the span to `byte`. A torn (half-written or lost) block becomes readable
+    /// again if the span covers all of it.
     ///
     /// # Errors
     /// The same as for [`Segment::write`].

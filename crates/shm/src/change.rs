@@ -18,8 +18,9 @@
 //! - The even `seq` is stored with Release, so a thread that sees it also sees the whole change.
 //!
 //! While `seq` is odd, the writer must not panic or wait for another thread, because nobody can
-//! read the block. Its only system calls save a shadow page or unmap the page from programs (see
-//! the module `holders`).
+//! read the block. The one exception is the brief lock on the list of mappings during a snapshot's
+//! hold. The writer's only system calls save a shadow page or unmap the page from programs (see the
+//! module `holders`).
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
@@ -126,7 +127,8 @@ impl Segment {
     }
 
     /// Calls `store` to modify a locked block, and keeps the block's `seq` odd meanwhile. `slot`
-    /// must already hold the redo record for this change. `store` must not panic or wait.
+    /// must already hold the redo record for this change. `store` must not panic or wait for
+    /// another thread.
     ///
     /// Set `is_whole` if `store` overwrites the entire block, which repairs a torn block.
     #[inline]

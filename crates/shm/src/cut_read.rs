@@ -104,9 +104,11 @@ impl SegmentReader {
         let seq = entry.seq.load(Relaxed);
         fence(Acquire);
         self.check_cut(epoch)?;
-        // Pairs with the writer's SeqCst accesses to `seq` and `cut`. A writer that missed this cut
-        // had already made `seq` odd. After this fence, we are sure to notice that writer, either
-        // in the shadow epoch or when we reload `seq`.
+        // A writer can check the header just before the snapshot starts, and so change the block
+        // without saving a shadow page. Such a writer has already made `seq` odd, but our first
+        // load of `seq` may have been too early to see that. This fence pairs with the writer's
+        // SeqCst accesses, so we are sure to notice it below: either `seq` has changed, or a later
+        // writer has saved a shadow page that includes the change.
         fence(SeqCst);
         let shadow_epoch = entry.shadow_epoch.load(Relaxed);
         fence(Acquire);

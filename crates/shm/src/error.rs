@@ -246,8 +246,8 @@ pub enum BlockError {
 /// The block is poisoned. Either a server crashed while writing it and recovery couldn't replay the
 /// write, or its newest contents were lost with the machine that cached them.
 ///
-/// The operation that returned this error had no effect. Writing or filling the whole block repairs
-/// it.
+/// The operation that returned this error didn't change the block. Writing or filling the whole
+/// block repairs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole \
@@ -269,7 +269,7 @@ pub enum ReadError {
     #[error(transparent)]
     Torn(#[from] Torn),
     /// We couldn't get a consistent copy. Either every attempt raced with a write, a writer has
-    /// stalled halfway, or a program has the block mapped writably.
+    /// stalled halfway, or a program on this or another machine has write access to the block.
     #[error("block {block} changed during every read: ask the server")]
     Contended {
         /// Index of the block in the segment.
@@ -281,7 +281,8 @@ pub enum ReadError {
     /// The server is holding back its replies while a snapshot begins.
     #[error("a snapshot is holding back replies: ask the server")]
     Held,
-    /// A restore is in progress, or has completed since the client connected.
+    /// A snapshot has been restored since the client connected, or the memory is closed to
+    /// requests, for example during a restore or a move to another machine.
     #[error("the memory was restored or is being restored: ask the server")]
     Restored,
 }

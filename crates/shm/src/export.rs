@@ -11,7 +11,7 @@
 //!
 //! A page is writable in a program only while its block is exported. This invariant holds after
 //! every single step, so it also holds if the server is killed. The next server leaves such a block
-//! exported, because no redo slot has its bytes. The only exception is a *plain* mapping, made
+//! exported, because no redo slot holds its bytes. The only exception is a *plain* mapping, made
 //! without userfaultfd: we can't intercept its stores, so snapshots of its blocks aren't exact.
 //!
 //! - **Taking a block back.** A server thread that needs an exported block locks it, write-protects

@@ -105,7 +105,7 @@ pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
 /// Set together with [`GATE_RESTORING`] until the restore makes its first write.
 pub(crate) const GATE_UNCHANGED: u32 = 8;
-/// The server is moving to another machine. The header's `move_gate` word has the details.
+/// The server is moving to or from this machine. The header's `move_gate` word has the details.
 pub(crate) const GATE_MOVE: u32 = 16;
 pub(crate) const GATE_REMOVAL: u32 = 64;
 

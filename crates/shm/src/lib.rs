@@ -6,9 +6,9 @@
 //! pages for snapshots. `docs/internals/segment.md` specifies the format.
 //!
 //! The server opens its segment as a [`Segment`] and writes to it from many threads. Three kinds of
-//! processes on the same machine map it read-only as a [`SegmentReader`]: clients, which read
-//! without a round trip to the server, the snapshot process, and other servers, which copy
-//! replicated blocks. Application programs can also map blocks writably, under the server's
+//! processes on the same machine map it read-only as a [`SegmentReader`]: clients (to read
+//! without a round trip to the server), the snapshot process, and other servers (to copy
+//! replicated blocks). Application programs can also map blocks writably, under the server's
 //! control.
 //!
 //! # How it works
@@ -41,7 +41,7 @@
 //! - Memory is allocated before its first use, so a full machine causes an error
 //!   ([`ShmError::Full`]) instead of a SIGBUS.
 //! - Reads and writes don't allocate heap memory, except in [`Segment::send`] and
-//!   [`Segment::read_append`].
+//!   [`Segment::read_append`], and on the slow paths for snapshots and mapped blocks.
 //! - Operations take a bounds-checked [`Span`], never a raw offset and length.
 //! - Memory that another process can write is never exposed as a Rust reference, except to atomics.
 //!

@@ -145,7 +145,8 @@ impl Segment {
         words_to_bytes(&self.header().segment_id)
     }
 
-    /// Returns the server's incarnation number, which grows each time a server opens the segment.
+    /// Returns the server's incarnation number, which grows each time a server opens the segment or
+    /// replaces its contents.
     pub fn incarnation(&self) -> u64 {
         self.header().incarnation.load(Relaxed)
     }

@@ -11,7 +11,7 @@
 //! - **Ordering.** Unlocking is a release operation and locking an acquire operation, so each owner
 //!   sees all changes by earlier owners.
 //! - **Limits.** The locks are neither fair nor reentrant: a thread that takes one twice deadlocks.
-//!   A thread that holds a block's lock never waits for another lock.
+//!   A thread that holds a block's lock never waits for another semaphore.
 
 use crate::sync::atomic::AtomicU32;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};

@@ -19,9 +19,10 @@ use crate::sync::atomic::fence;
 impl Segment {
     /// Sends `head` followed by the contents of the span over a blocking socket.
     ///
-    /// Returns the ranges that the caller must correct, because their block is torn or changed
-    /// during the send. Each range lies within one block. The bytes from every other block were
-    /// sent as an atomic copy.
+    /// Returns the ranges whose sent bytes can't be trusted, because their block either changed
+    /// during the send or is poisoned. The caller must follow up by sending a consistent copy of
+    /// these ranges, or an error. Each range lies within one block. The bytes from every other
+    /// block were sent as an atomic copy.
     ///
     /// # Errors
     /// Any error of `sendmsg(2)`. It is then unknown how many bytes were sent.

@@ -39,8 +39,8 @@ pub(crate) struct RedoSlot<'a> {
 }
 
 impl<'a> RedoSlot<'a> {
-    /// Locks the calling thread's redo slot. This is uncontended unless there are more threads than
-    /// slots.
+    /// Locks the calling thread's redo slot. Threads are assigned to slots round-robin, so the lock
+    /// is uncontended until more threads have written than there are slots.
     #[inline]
     pub(crate) fn lock(map: &'a Map) -> RedoSlot<'a> {
         let index = thread_number() % map.regions().slot_count;

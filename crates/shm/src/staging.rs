@@ -2,9 +2,9 @@
 //! the server.
 //!
 //! The client copies its data into the buffer, and the server copies it from there into the
-//! segment. Going through a socket would take two more copies. The buffer is a memfd that the
-//! server sends to the client over their Unix socket. The server frees the memory when it drops the
-//! buffer, even if the client keeps the file open.
+//! segment. A socket would have to copy the data into the kernel and out again. The buffer is a
+//! memfd that the server sends to the client over their Unix socket. The server frees the memory
+//! when it drops the buffer, even if the client keeps the file open.
 //!
 //! The file is sealed, so neither process can truncate it and cause a SIGBUS in the other. The
 //! client can still change the contents at any time. So the server first copies the data for each

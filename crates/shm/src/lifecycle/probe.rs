@@ -36,8 +36,8 @@ pub enum SegmentProbe {
 /// on the file, which a starting server waits for.
 ///
 /// # Errors
-/// The same as for [`Segment::open`](crate::Segment::open), plus [`ShmError::Missing`] if the
-/// segment doesn't exist.
+/// [`ShmError::Missing`] if the segment doesn't exist. Also fails if `spec` or the file is invalid,
+/// or if they don't match, with the same error as [`Segment::open`](crate::Segment::open).
 pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
     spec.check()?;
     let file = SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadOnly)?;

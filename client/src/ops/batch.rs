@@ -40,7 +40,8 @@ const MAX_COPIED_WRITE: usize = 256;
 ///
 /// A batch is not a transaction: if one item fails, the others are still executed. Items for the
 /// same server are executed in the order in which they were added, but there is no order between
-/// servers. With replication, only items that access the same bytes keep their order.
+/// servers. With replication, only items that access the same bytes keep their order, and a read
+/// that is retried on another replica can see later writes of the same batch.
 ///
 /// If a server runs on this machine, reads that precede all modifications on that server access its
 /// memory directly, as [`Cluster::read_at`] does.

@@ -19,8 +19,8 @@ impl Cluster {
     /// with memmove(3).
     ///
     /// If both ranges lie on the same server, that server copies the bytes itself. A copy between
-    /// two servers passes through this process, at most 4 MiB at a time, and so does a copy between
-    /// overlapping ranges of replicated memory.
+    /// two servers passes through this process, at most 4 MiB at a time. So does a copy between
+    /// overlapping ranges of replicated memory that start less than 1 MiB apart.
     ///
     /// The copy is not atomic, so it might or might not include concurrent writes to the source.
     pub fn copy(&self, from: u64, to: u64, len: u64) -> Result<(), Error> {

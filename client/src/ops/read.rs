@@ -74,10 +74,12 @@ impl Cluster {
         Ok(bytes)
     }
 
-    /// Returns whether reads from `server` access its shared memory directly, without a request.
+    /// Returns whether reads from `server` can access its shared memory directly, without a
+    /// request. Reads that carry a fencing token never do.
     ///
-    /// This requires that the server runs on this machine as the same user, that the memory isn't
-    /// replicated, and that an earlier call has already connected to the server.
+    /// This requires that [`Options::segment`](crate::Options::segment) is enabled, that the server
+    /// runs on this machine as the same user, that the memory isn't replicated, and that an earlier
+    /// call has already connected to the server.
     pub fn is_local(&self, server: u32) -> Result<bool, Error> {
         Ok(self.listed_pool(server)?.is_local())
     }
@@ -160,8 +162,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that this handle's allocation still exists, by sending an empty read that `server`
-    /// would otherwise reject.
+    /// Checks that this handle's allocation still exists. We send an empty read, which `server`
+    /// rejects if the allocation has been freed.
     pub(crate) fn check_allocation(&self, server: u32, addr: u64) -> Result<(), Error> {
         self.call(
             server,

@@ -35,9 +35,10 @@ impl Cluster {
     /// Writes `data` to `addr`, and then adds 1 to a counter. A program that sees the new count
     /// also sees all of `data`.
     ///
-    /// The call needs one round trip if the destination and the counter lie on the same server, the
-    /// memory isn't replicated, and `data` is at most 1 MiB long. Otherwise, it needs two. If
-    /// `data` is empty, the call just increments the counter.
+    /// The call needs one round trip if the destination and the counter lie on the same server and
+    /// use the same fencing token (if any), the memory isn't replicated, and `data` is at most
+    /// 1 MiB long. Otherwise, it needs two. If `data` is empty, the call just increments the
+    /// counter.
     ///
     /// ```no_run
     /// # use mcomp_client::{Cluster, Error, Signal};

@@ -519,7 +519,8 @@ impl SessionConnection {
 
     /// Prepares an idle connection for an API call, and returns whether it is still usable.
     ///
-    /// A forked child might have closed our file descriptor, so we verify it here. We then trust it
+    /// If this process is a forked child, the program might have closed our file descriptor, as
+    /// daemons do. We verify the descriptor once here instead of before every use, and trust it
     /// until the call ends with [`SessionConnection::mark_idle`].
     #[inline]
     pub(crate) fn begin_call(&self) -> bool {
@@ -534,7 +535,8 @@ impl SessionConnection {
     }
 
     /// Whether this idle connection has become unusable: the server has closed it or moved to
-    /// another address, or the program has closed our file descriptor.
+    /// another address, or the program has closed our file descriptor. We only inspect the socket
+    /// once it has been idle for [`FRESH_MS`].
     pub(crate) fn is_stale(&self) -> bool {
         if self.address.is_stale() {
             return true;

@@ -82,7 +82,8 @@ impl Connector {
         let options = &self.options;
         let server = hello.server;
         // A local server's shared memory segment and Unix socket are named after its cluster. A
-        // client that is still bootstrapping doesn't know that name, so it can't look for either.
+        // client that starts from just an address doesn't know that name yet, so it can't look for
+        // either.
         let has_name = !hello.cluster.is_empty();
         let owner = if has_name {
             segment_owner(&hello.cluster, server)

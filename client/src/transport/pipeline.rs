@@ -76,11 +76,11 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     failure: Option<Error>,
     /// Whether any request that modifies memory has succeeded.
     has_changed_memory: bool,
-    /// The number of reconnect attempts since the last reply.
+    /// The number of reconnect attempts since the last reply, not counting MOVED replies.
     attempts: u32,
     /// When we last sent a request or received a reply.
     last_progress: Instant,
-    /// When the connection first failed since the last reply. The timeout for reconnecting counts
+    /// When the current series of failures began. The timeout for reconnecting and resending counts
     /// from here.
     broken_since: Option<Instant>,
     /// The number of requests that we have started to send, not counting resends.

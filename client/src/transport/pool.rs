@@ -66,9 +66,9 @@ pub(crate) struct Pool {
     /// Only written under the `state` lock. We use Release and Acquire, so that a thread that sees
     /// `true` also sees the epochs that were compared.
     is_epoch_checked: AtomicBool,
-    /// Whether `state.offer` names a local segment that we could map. This lets reads skip the lock
-    /// in the common case that it doesn't. Relaxed is enough, because a thread that sees `true`
-    /// acquires the lock before it uses the offer.
+    /// Whether `state.offer` might name a local segment that we could map. This lets reads skip the
+    /// lock in the common case that it doesn't. Relaxed is enough, because a thread that sees
+    /// `true` acquires the lock before it uses the offer.
     has_offer: AtomicBool,
     /// The current reconnect epoch, which `Cluster::reconnect` increments. Connections from earlier
     /// epochs are closed when they are returned.

@@ -85,8 +85,8 @@ impl LocalSegment {
         if !is_served || incarnation < offer.incarnation || reader.k_bytes() != k {
             return None;
         }
-        // The handshake might have been a long time ago, and reads won't check the server until a
-        // full interval has passed. So check now that it is still there.
+        // The handshake might have been a long time ago, so check now that the server is still
+        // there. Reads only repeat this check every `CHECK_INTERVAL_MS`, counting from now.
         if offer.address.is_stale() || offer.connection.has_ended() {
             return None;
         }

@@ -7,9 +7,9 @@
 //! restarted, and if the program uses an unknown memory address or server ID.
 //!
 //! Two clusters can have the same name, and an mcomp.cfg might list servers of both by mistake. So
-//! the first refresh asks all servers, and fails if they belong to different clusters. After that,
-//! we are *bound* to one cluster ID, and ignore the lists of other clusters, which might have taken
-//! over an old address.
+//! until we know our cluster's ID, a refresh asks all servers, and fails if they belong to
+//! different clusters. Once a refresh or a matching checksum has told us the ID, we are *bound* to
+//! it, and ignore the lists of other clusters, which might have taken over an old address.
 //!
 //! Only one thread refreshes at a time, and the others use its result. On their fast path, reads
 //! and writes only access [`ServerList::size`], which needs no lock.
@@ -414,8 +414,9 @@ impl ServerList {
             return Ok(0);
         };
         self.bind(reply.cluster_id);
-        // We keep using an address that reaches a server by another route only if it comes from the
-        // options. An address from an earlier server list might still work now, but not for long.
+        // The options might name a server by a different address than the list does. If that
+        // address has just reached the server, we keep using it. We don't do this for an address
+        // from an earlier server list, which might still work now, but not for long.
         let leads_to = |from: &str, to: &str| {
             self.options().servers.iter().any(|address| address == from)
                 && replies

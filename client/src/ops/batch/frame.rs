@@ -176,10 +176,10 @@ pub(super) struct BatchFrame<'a> {
     reply_len: usize,
     touched_len: u64,
     modifies: bool,
-    /// Set if a direct read from a local server's shared memory couldn't be used, because the
-    /// server must first confirm that the allocation still exists. The value is the segment's
-    /// `ended` word (which changes whenever memory is reassigned), as loaded before sending this
-    /// frame.
+    /// Set if we discarded a direct read from a local server's shared memory, because the server
+    /// must first confirm that the allocation still exists. The value is the segment's `ended`
+    /// word, which changes whenever memory is reassigned. It was loaded before sending this frame,
+    /// so a successful reply confirms the allocation for that value.
     ended: Option<u64>,
     /// Whether the reply has been processed. Only one thread runs a batch, so Relaxed is enough;
     /// the field is atomic only to keep the batch `Sync`.

@@ -1,8 +1,8 @@
 //! Checks connections out of a pool, and returns them.
 //!
 //! On the fast path, a thread finds the connection from its previous call in the thread cache,
-//! without locking. We only need the pool's lock to open a connection, to wait for one, or to hand
-//! one over to a waiting thread.
+//! without locking. We only need the pool's lock to use the shared idle list, to open a connection,
+//! to wait for one, or to hand one over to a waiting thread.
 //!
 //! Waiting threads have priority over new calls: a connection that is returned while threads are
 //! waiting is reserved for one of them. Otherwise, a busy thread could keep grabbing it again

@@ -5,8 +5,8 @@
 //! towards that state (`backup/copier.rs`), and this file holds the state it shares with other
 //! threads.
 //!
-//! - A slow or failing backup never delays a snapshot, and delays shutdown by at most
-//!   [`STOP_TIMEOUT`].
+//! - A slow or failing backup never delays the creation of a snapshot. Only callers of
+//!   [`Backups::copy`] wait for the copy, and stopping the thread takes at most [`STOP_TIMEOUT`].
 //! - A copy counts only once it has been read back and compared (`file/copy.rs`). We record this in
 //!   a *receipt*, which survives restarts (`file/receipts.rs`).
 //! - A missing copy is reported until the copy exists or the original is removed.
@@ -77,7 +77,8 @@ struct BackupState {
     /// Why a copy is missing or the backup is unusable. `None` while the first attempt is still
     /// running.
     error: Option<String>,
-    /// Whether `error` affects the whole backup rather than a single copy.
+    /// Whether the backup itself couldn't be opened or listed, so that we report `error` even if no
+    /// copy is missing. Only the master sets this.
     is_unusable: bool,
     /// The error from an unreadable file in the backup. Such a file prevents pruning of old copies.
     unreadable: Option<String>,

@@ -4,7 +4,8 @@
 //! 0. **Drain** (only without replication). Each server fetches most of the dirty blocks from its
 //!    pagers, the processes that cache its memory on other machines. Only pagers with many dirty
 //!    blocks have to pause.
-//! 1. **Prepare.** Each server reports its current epoch and its segment ID.
+//! 1. **Prepare.** Each server pauses all its pagers and fetches their remaining dirty blocks. It
+//!    then reports its current epoch and its segment ID.
 //! 2. **Switch.** Each server starts the new epoch, and from then on withholds its replies to data
 //!    requests.
 //! 3. **Release.** Once all servers have switched, each server sends the withheld replies.
@@ -231,8 +232,8 @@ impl CutCoordinator {
         }
     }
 
-    /// Starts the range of log entries that brackets the cut at `index`, an entry that was
-    /// committed before the cut.
+    /// Creates the range of metadata log entries that brackets the snapshot's cut. The range starts
+    /// at `index`, an entry that was committed before the cut.
     ///
     /// With replication, we also wait until newly allocated memory has been zeroed up to that
     /// entry. We can't rely on the position that the memory's home server reports later: if that
@@ -288,9 +289,9 @@ impl CutCoordinator {
         Ok(false)
     }
 
-    /// Updates the range of log entries that brackets the cut with the log positions that the
-    /// servers noted during it. Returns `None` if we also need the metadata service and it is
-    /// unavailable.
+    /// Completes `window`, the range of metadata log entries that brackets the cut, using the log
+    /// indices that the servers noted during the cut. If a server didn't take part, we also have to
+    /// query the metadata service, and return `None` if that fails.
     fn end_window(
         &self,
         mut window: LogWindow,
@@ -307,8 +308,9 @@ impl CutCoordinator {
             // A server that didn't take part in the cut may have applied later entries.
             window.last = window.last.max(log_index(metadata)?);
         } else if self.servers.len() == 1 {
-            // With a single server, the cut is exactly that server's epoch switch, so we know its
-            // log position precisely.
+            // With a single server, the snapshot captures the very instant at which that server
+            // switches to the new snapshot epoch. The log index that it noted then is exact, so the
+            // range shrinks to one entry.
             window.last = window.first;
         }
         Some(window)

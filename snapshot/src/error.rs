@@ -1,5 +1,5 @@
-//! Errors from snapshots and restores. The variants are distinguished by what the caller should do
-//! next.
+//! Errors from snapshots and restores. Two errors get separate variants if the caller should react
+//! to them differently.
 
 use std::io;
 use std::path::PathBuf;

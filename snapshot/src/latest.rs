@@ -42,7 +42,7 @@ pub struct Latest {
 
 impl Latest {
     /// Finds the newest complete snapshot and prepares it like [`Restore::prepare_with`]. A
-    /// majority of the servers must be reachable.
+    /// majority of the Raft voters must be reachable, and so must server 0.
     ///
     /// With `skips_unavailable`, unreadable locations and files are skipped instead of failing the
     /// search. `progress` is called with the bytes verified and the total, separately for each
@@ -185,7 +185,8 @@ impl<'a> Search<'a> {
     }
 
     /// Lists a location and adds it to the search. Returns the error message if the listing failed
-    /// or is incomplete.
+    /// or is incomplete. The exception is the local folder, which we silently leave out in that
+    /// case.
     pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
         let mut folder = None;
         let mut listing = Vec::new();

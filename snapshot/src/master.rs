@@ -34,8 +34,9 @@ use crate::members::Members;
 use crate::peer_folder::own_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
-/// How many times we try the cut (the cluster-wide epoch switch) for one snapshot. We retry if the
-/// servers time out, or if too many allocations change while we read their table.
+/// How many times we try the cut (the cluster-wide switch to a new snapshot epoch) before giving
+/// up. The limit applies to each of two nested retry loops: the inner one retries if the servers
+/// time out, and the outer one if too many allocations change while we read their table.
 const MAX_CUTS: u32 = 4;
 
 /// Delay before retrying a snapshot that was interrupted by a server restart.
@@ -513,8 +514,8 @@ impl SnapshotAttempt<'_> {
             && segments.eq(parent_segments)
     }
 
-    /// Ends the cut and prunes old snapshots. We do both concurrently, because each takes about 0.1
-    /// s per GiB.
+    /// Ends the cut and prunes old snapshots. Each takes about 0.1 s per GiB, so we do both
+    /// concurrently.
     fn end_and_prune(&self, cut: CutCoordinator, folder: &Folder) {
         std::thread::scope(|scope| {
             let prune = || self.prune(folder);

@@ -28,13 +28,13 @@ use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between checks for lost memory. Servers exchange their state at least this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum backoff while we wait for an unavailable snapshot location, or to confirm our choice of
-/// snapshot.
+/// Maximum backoff while the restore has to wait, either because a snapshot folder or the backup is
+/// unavailable, or because a newer snapshot might still turn up.
 const MAX_WAIT_DELAY: Duration = Duration::from_secs(4);
 /// Maximum backoff after a failed restore. It is long because each attempt may read every snapshot.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum number of reasons for waiting that we report, so that the status fits in a control
-/// message.
+/// Maximum number of entries in the status's list of reasons why the restore is waiting. This keeps
+/// the status small enough for a control message.
 const MAX_BLOCKERS: usize = 32;
 
 /// The status of the automatic restore, shared with the threads that report it.

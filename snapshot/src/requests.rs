@@ -127,8 +127,8 @@ pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus,
         .map_err(|error| SnapshotError::call(name, error))
 }
 
-/// Returns the least privileged role that we have a key for. Any role is allowed to request the
-/// status and the snapshot list.
+/// Returns a role that we have a key for, preferring the client role. Any role is allowed to
+/// request the status and the snapshot list.
 fn viewer_role(config: &Config) -> Result<Role, SnapshotError> {
     let has_key = |keyring: Keyring| {
         Role::ALL

@@ -52,7 +52,8 @@ pub struct Restore {
     config: Config,
 }
 
-/// Opt-ins for restoring snapshots that would otherwise be rejected or only partly readable.
+/// Opt-ins for restoring snapshots that would otherwise be rejected, or be only partly readable
+/// afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// Whether to accept files that aren't signed with the cluster's secret.
@@ -464,8 +465,7 @@ struct RestoreTarget {
     /// The number of bytes written so far. We write the memory in address order, so this is also
     /// the next address.
     done: u64,
-    /// Whether we haven't modified any memory yet, so that the restore can still be aborted
-    /// cleanly.
+    /// True until we first modify the memory. Up to then, the restore can still be aborted cleanly.
     is_unchanged: bool,
     /// Whether the memory was open to clients when we started, rather than left closed by an
     /// earlier failed restore.

@@ -36,8 +36,8 @@ pub const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of connections from one origin, so that no single peer can lock out the master or
 /// an operator.
 ///
-/// This is ample for legitimate use: the master runs only a few copies here at once, and at most
-/// nine operators can be waiting for a snapshot.
+/// This is ample for legitimate use: the master runs only a few copies here at once, and we limit
+/// how many requests can wait for a snapshot or for its backup copy.
 const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 
 /// How long shutdown waits for the connection threads to exit.
@@ -47,16 +47,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// the copy is left for the next start.
 const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The delay before the first scheduled snapshot, which gives the other processes time to start. It
-/// is also the initial backoff after a failed snapshot.
+/// The minimum delay between startup and the first scheduled snapshot, which gives the other
+/// processes time to start. It is also the initial backoff after a failed snapshot.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum backoff after failed snapshots, and the longest we sleep while waiting for the next
-/// snapshot to become due.
+/// The maximum backoff after failed snapshots. It is also how often we recompute the next
+/// snapshot's due time, if we have found that it isn't due yet.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// How long a standby process waits before checking on the responsible process again, once that
-/// process's snapshot is due.
+/// A standby process checks on the process that makes the scheduled snapshots whenever the next
+/// snapshot is due. This is the minimum time between those checks, unless the schedule's interval
+/// is shorter.
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(10);
 
 /// How often we check whether our server has deleted its segment.
@@ -131,8 +132,8 @@ impl Snapshotter {
             // The master accepts chunks only as fast as its disk can write them, so a write may
             // block for as long as the whole snapshot may take.
             write: config.snapshot().time_limit,
-            // The master connects before it cuts the servers, but sends its request only
-            // afterwards.
+            // The master connects before the servers make the snapshot's cut, but sends its request
+            // only afterwards.
             request: config.snapshot().time_limit,
         };
         let shared = Arc::new(SnapshotterContext {

@@ -1,8 +1,9 @@
 //! The background thread that copies snapshots to the backup.
 //!
-//! The thread works in rounds. Each round lists the backup and copies every local snapshot that has
+//! The thread works in rounds. Each round scans the local folder and copies every snapshot that has
 //! no receipt (the record of a verified copy). A round starts after each new snapshot, with backoff
-//! after a failure, and otherwise once a minute.
+//! after a failure, and otherwise once a minute. The master lists the backup even when no receipt
+//! is missing, so that it notices lost copies.
 //!
 //! Manual snapshots are copied first, because someone is waiting for them or wants to keep them.
 //! Scheduled snapshots follow, newest first. A snapshot whose copy has failed goes to the back of

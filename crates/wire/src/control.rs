@@ -16,6 +16,10 @@
 //!    snapshot processes, with [`SnapshotCollect`].
 //! 4. [`CutEnd`]: they discard the preserved contents.
 //!
+//! With replicated memory, the servers pause all operations in step 2 instead of withholding
+//! replies. They then bring their replicas up to date ([`CutSync`]), and enter the new epoch only
+//! in step 3.
+//!
 //! A restore starts with [`RestoreBegin`], overwrites the memory with ordinary data requests, and
 //! finishes with [`RestoreEnd`].
 
@@ -434,8 +438,8 @@ pub struct SnapshotCounters {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetActivity {
     /// The resolution of the write statistics: the server divides each replica that it stores into
-    /// this many equal slices, and counts block changes per slice. It lowers the number to
-    /// [`GetActivity::MAX_SLICES`], and to one slice per block.
+    /// this many equal slices, and counts block changes per slice. It uses at most
+    /// [`GetActivity::MAX_SLICES`] slices, and never more slices than there are blocks.
     pub slices: u32,
 }
 
@@ -456,11 +460,14 @@ pub struct Activity {
     pub is_leader: bool,
     /// The index of the last Raft log entry that the server has applied to its metadata.
     pub applied: u64,
-    /// A latency histogram of the data requests. Bucket `i` counts the requests that took at most
-    /// 2^i µs and don't belong in an earlier bucket.
+    /// A latency histogram of the data requests, which the server starts recording when it is first
+    /// polled. Bucket `i` counts the requests that took at most 2^i µs and don't belong in an
+    /// earlier bucket.
     pub durations: Vec<u64>,
-    /// For each replica that the server stores, keyed by its home server's ID, the number of block
-    /// changes in each slice of its memory. The counts wrap around.
+    /// A heat map of the writes to each replica that the server stores, keyed by the ID of the
+    /// replica's home server. A replica is divided into [`GetActivity::slices`] equal address
+    /// ranges, and each entry counts the block changes in one range. The counts wrap around, and
+    /// are estimated from a sample if the replica is larger than 1 GiB.
     pub changes: BTreeMap<u32, Vec<u32>>,
 }
 
@@ -490,6 +497,9 @@ pub struct CutPrepared {
 /// The body of CUT_SWITCH, with which the snapshot master tells a server to enter a new snapshot
 /// epoch. The server then withholds its replies to clients until CUT_RELEASE, so that no client can
 /// observe some servers before the snapshot's instant and others after it.
+///
+/// With replicated memory, the server pauses all operations instead, and enters the new epoch only
+/// on CUT_RELEASE.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSwitch {
     /// The ID that the master gave this cut in CUT_PREPARE.
@@ -498,8 +508,8 @@ pub struct CutSwitch {
     pub epoch: u64,
 }
 
-/// The body of CUT_SYNC, which the snapshot master sends for replicated memory once all servers
-/// have switched epochs. The server updates some of its replicas to the values that a majority has
+/// The body of CUT_SYNC, which the snapshot master sends for replicated memory once CUT_SWITCH has
+/// paused all servers. The server updates some of its replicas to the values that a majority has
 /// accepted, so that the snapshot can be copied from its segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSync {
@@ -511,7 +521,7 @@ pub struct CutSync {
 }
 
 /// The body of CUT_RELEASE, with which the snapshot master tells a server that all servers have
-/// entered the new snapshot epoch, so it can resume replying to clients.
+/// completed CUT_SWITCH, so it can resume replying to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutRelease {
     /// The ID that the master gave this cut in CUT_PREPARE.
@@ -532,14 +542,14 @@ pub struct CutReleased {
 /// the saved memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutLog {
-    /// The server had zeroed the memory of all allocations up to this log entry before it switched
-    /// to the new snapshot epoch.
+    /// The server had already zeroed the memory of all allocations up to this log entry when it
+    /// received the snapshot's CUT_SWITCH.
     pub ready: u64,
-    /// The server's last applied log entry at some point after it switched to the new snapshot
-    /// epoch, but before any server resumed replying to clients.
+    /// The server's last applied log entry at some point after it completed the snapshot's
+    /// CUT_SWITCH, but before any server resumed replying to clients.
     pub first: u64,
-    /// The server's last applied log entry at some point after all servers had switched to the new
-    /// snapshot epoch.
+    /// The server's last applied log entry at some point after all servers had completed the
+    /// snapshot's CUT_SWITCH.
     pub last: u64,
 }
 
@@ -588,7 +598,8 @@ pub struct RestoreEnd {
 }
 
 /// The body of RESTORE_ABORT, which cancels a restore so that the server serves clients again under
-/// its old restore epoch. It fails if the restore has already written to the memory.
+/// its old restore epoch. It fails if this restore, or an earlier one that was interrupted, has
+/// already written to the memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreAbort {
     /// The restore's ID from RESTORE_BEGIN.
@@ -654,7 +665,7 @@ pub struct SnapshotCreated {
 pub struct SnapshotCollect {
     /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
-    /// The snapshot epoch that the servers entered with CUT_SWITCH.
+    /// The new snapshot epoch that the master announced in CUT_SWITCH.
     pub epoch: u64,
     /// The segment ID that the server reported for this cut. The request fails if the snapshot
     /// process finds a different segment.

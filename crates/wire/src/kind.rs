@@ -116,10 +116,12 @@ numbered! {
         /// the snapshot captures). The reply is a [`crate::control::CutPrepared`].
         CutPrepare = 0x30 "cut_prepare",
         /// Sent by the snapshot master once all servers are prepared. The server switches to the
-        /// new snapshot epoch, and withholds its replies to clients until CUT_RELEASE.
+        /// new snapshot epoch, and withholds its replies to clients until CUT_RELEASE. With
+        /// replicated memory, it pauses all operations instead, and switches epochs only on
+        /// CUT_RELEASE.
         CutSwitch = 0x31 "cut_switch",
-        /// Sent by the snapshot master once all servers have switched to the new snapshot epoch, so
-        /// that they resume replying to clients. The reply is a [`crate::control::CutReleased`].
+        /// Sent by the snapshot master once all servers have completed CUT_SWITCH, so that they
+        /// resume replying to clients. The reply is a [`crate::control::CutReleased`].
         CutRelease = 0x32 "cut_release",
         /// Sent by the snapshot master when a snapshot has been copied or has failed. The server
         /// frees the old block contents that it was preserving for the snapshot.
@@ -140,9 +142,9 @@ numbered! {
         /// Cancels a restore that hasn't written anything yet, so that the server serves its
         /// unchanged memory again.
         RestoreAbort = 0x3a "restore_abort",
-        /// An operator's request that a server that has lost its memory serve its new, empty memory
-        /// instead. A restore also sends this, to stop replicas from waiting for a rebuild that has
-        /// become impossible.
+        /// Sent by an operator to a server that has lost its memory. It tells the server to resume
+        /// serving with its new, empty memory. A restore also sends this, to stop replicas from
+        /// waiting for a rebuild that has become impossible.
         AcceptLoss = 0x3b "accept_loss",
         /// Sent during a restore, before the first write. The server revokes all programs' mappings
         /// of its memory, but leaves the contents unchanged.
@@ -195,8 +197,9 @@ numbered! {
         /// Sent by a server that has connected to another server, to say who it is before it sends
         /// PEER or REPLICAS frames. The body is a [`crate::control::Identify`].
         Identify = 0x62 "identify",
-        /// Verifies an IDENTIFY. Its receiver connects to the address of the claimed server, and
-        /// asks whether the token really came from there. The reply is empty, or DENIED.
+        /// Verifies an IDENTIFY. The server that received the IDENTIFY connects to the claimed
+        /// sender's address, and uses this request to ask whether the token really came from there.
+        /// The reply is empty, or DENIED.
         ConfirmIdentity = 0x63 "confirm_identity",
         /// Sent by a server's new process to its old process, to copy the memory while the server
         /// moves to another address. The body is a [`crate::moves::CopyRequest`].

@@ -85,7 +85,8 @@ impl CommandRequest {
     }
 
     /// Builds a request that closes a session on behalf of a process that has exited. We don't know
-    /// which sequence numbers that process used, so we take the highest possible one.
+    /// which sequence numbers that process used, so we take the highest one that a non-blocking
+    /// command can have.
     pub fn closing(session: Uuid) -> CommandRequest {
         let number = FIRST_WAIT - 1;
         CommandRequest {
@@ -193,7 +194,7 @@ pub enum Command {
         /// The name of the lock, semaphore or barrier.
         name: String,
         /// The sequence number of the `Acquire` or `Arrive` command to undo. If that command was
-        /// delayed and arrives after this one, it has no effect.
+        /// delayed and arrives after the `Unlock`, it is rejected.
         taken_by: u64,
     },
     /// Waits at a barrier until all parties have arrived. The result is [`CommandResult::Passed`].
@@ -206,8 +207,8 @@ pub enum Command {
         /// How long to wait for the other parties, in milliseconds.
         wait_ms: u64,
     },
-    /// Frees all orphaned allocations (those whose session has expired), except for any that are
-    /// still leased.
+    /// Frees all allocations that have lost their owner ([`Owner::Orphaned`]), except for any that
+    /// are still leased.
     FreeOrphans,
     /// Uploads one part of a snapshot's allocation table during a restore. No memory can be
     /// allocated until the last part arrives. The uploaded table then replaces the current one, and
@@ -711,9 +712,9 @@ pub struct CommandReply {
     pub index: u64,
     /// What the command returned.
     pub result: CommandResult,
-    /// The servers that store allocations which this command freed or gave a new generation, unless
-    /// they are known to have applied it. Until they have, they still accept requests for the old
-    /// allocations, so the client sends each of them an AWAIT.
+    /// The servers that might still accept requests for an allocation that this command freed or
+    /// gave a new generation (unique ID), because they aren't known to have applied the command
+    /// yet. The client sends each of them an AWAIT.
     pub ended_on: Vec<u32>,
 }
 
@@ -743,7 +744,7 @@ pub enum CommandResult {
     /// The lock or semaphore permit was acquired. The two fields form its fencing token
     /// ([`Fence`]).
     Locked {
-        /// The ID that represents this lock in a fencing token.
+        /// The ID part of the fencing token. It is derived from the lock's name; see [`lock_id`].
         id: Uuid,
         /// The fencing token's number, which increases with each acquisition.
         fence: u64,
@@ -1189,7 +1190,11 @@ impl<'a> PeerFragment<'a> {
 }
 
 /// Returns the ID that represents a lock in fencing tokens, which is the 128-bit FNV-1a hash of its
-/// name. Hash collisions are harmless, because token numbers are unique across all locks.
+/// name. A semaphore XORs this with the token's number, so that concurrent holders don't fence each
+/// other off.
+///
+/// A hash collision can't make a stale token valid, because token numbers are unique across all
+/// locks.
 pub fn lock_id(name: &str) -> Uuid {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;

@@ -77,7 +77,8 @@ pub enum ProblemKind {
     MemoryLost,
     /// The server can't read or write its metadata log.
     LogFailed,
-    /// The server hasn't been admitted to the set of replicas yet.
+    /// The server is waiting for the other servers to accept its memory, or can't serve it because
+    /// of a move to another address.
     Joining,
     /// The server is copying its blocks from the other replicas.
     Rebuilding,

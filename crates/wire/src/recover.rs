@@ -108,8 +108,9 @@ pub struct MemoryReport {
     pub membership_epoch: u64,
 }
 
-/// What a segment contains. The number in each variant identifies the last attempt to move the
-/// server to another address, and is 0 if there has been none.
+/// What a segment contains. The number in each variant is the ID of the last attempt to move the
+/// server to another address (the index of the log entry that announced the move), or 0 if there
+/// has been none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contents {
     /// The segment is new, or contains only an incomplete copy.
@@ -178,9 +179,10 @@ pub fn process_of<'a>(
         .or_else(|| remaining().find(|report| record.disk == Some(report.former_disk)))
 }
 
-/// Ranks the memory in `report` by its move attempt and then by its membership epoch, so that newer
-/// memory compares as greater. Returns `None` if the process doesn't hold a current copy of its
-/// server's memory.
+/// Returns a sort key for choosing the newest memory among several processes that claim the same
+/// server ID. The key is the ID of the last server move that the reported segment took part in
+/// (later moves have higher IDs), followed by the segment's membership epoch. Returns `None` if the
+/// segment doesn't hold a current copy of the server's memory.
 fn memory_rank(
     report: &LogReport,
     list: &MembersReport,

@@ -198,22 +198,23 @@ pub struct BlockValue<'a> {
     /// acts as a Lamport clock.
     pub clock: u64,
     /// Operations numbered up to this value can't be deduplicated from `results` alone, because
-    /// their results may have been evicted. Zeroing the block for a new owner also raises it.
+    /// their results may have been evicted. Zeroing the block for a new allocation also raises it.
     pub expired_up_to: u64,
-    /// Identifies the metadata log entry that last gave the block to a new owner. It ensures that
-    /// the block is zeroed only once for that owner, and that requests from earlier owners are
-    /// rejected.
+    /// Identifies the metadata log entry that last gave the block, or part of it, to a new owner (a
+    /// new allocation or lease holder). It ensures that the block is zeroed only once for that
+    /// owner, and that requests from earlier owners are rejected.
     pub generation: u64,
     /// Whether the block was part of an allocation when it was last written. Only data written
     /// outside of allocations can stop a server from being removed.
     pub was_allocated: bool,
-    /// The most recent fencing tokens that were used to access the block, newest first. An
-    /// operation with an older token for the same lock is rejected.
+    /// The highest fencing token seen for each of the last few locks or leases that were used on
+    /// this block. An operation with a lower token for the same lock or lease is rejected.
     pub fences: [BlockFence; MAX_FENCES],
     /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// A bitmap of the 64-byte parts of the block that were given to a new owner since the parent
-    /// value.
+    /// A bitmap of the block's 64-byte parts that were handed to a new allocation or lease holder
+    /// since the parent value. Delayed operations from before the handover must not be executed on
+    /// these parts.
     pub expired_parts: u64,
     /// How many entries at the end of `results` are new since the parent value.
     pub added: u8,
@@ -231,11 +232,12 @@ pub struct BlockValue<'a> {
 pub struct BlockStep<'a> {
     /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// A bitmap of the 64-byte parts of the block that were given to a new owner since the parent
-    /// value.
+    /// A bitmap of the block's 64-byte parts that were handed to a new allocation or lease holder
+    /// since the parent value. Delayed operations from before the handover must not be executed on
+    /// these parts.
     pub expired_parts: u64,
-    /// The highest number of any operation that was executed before this step. A search for a
-    /// higher-numbered operation needn't go further back in the history.
+    /// An upper bound on the numbers of the operations that were executed before this history
+    /// entry. A search for a higher-numbered operation needn't go further back in the history.
     pub floor: u64,
     /// The results of the operations that are new since the parent value, encoded like
     /// [`BlockValue::results`].
@@ -249,8 +251,9 @@ pub struct BlockShortcut<'a> {
     /// The ballot of the value at which the search has to continue, or 0 if no earlier value can
     /// contain the operation.
     pub parent: u64,
-    /// A bitmap of the 64-byte parts of the block that were given to a new owner within the
-    /// searched stretch of the history.
+    /// The union of [`BlockStep::expired_parts`] over the history entries that the replica
+    /// searched: a bitmap of the block's 64-byte parts that those entries handed to a new
+    /// allocation or lease holder. A delayed operation must not be executed on these parts.
     pub expired_parts: u64,
     /// The operation's result, encoded like [`BlockValue::results`]. This is empty if the search
     /// didn't find the operation.

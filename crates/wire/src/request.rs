@@ -403,8 +403,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Returns the number of bytes that the server processes for this request without their being
-    /// sent in either direction, as in a fill or a copy.
+    /// Returns the number of bytes that the server processes for this request, but that don't
+    /// travel in the request or its reply, as in a fill or a copy.
     #[inline]
     pub fn touched_len(&self) -> u64 {
         match self {

@@ -64,7 +64,8 @@ pub enum ZoneRemedy {
 impl ZoneWarning {
     /// Returns a warning if some zone contains a majority of the Raft voters or of a block's
     /// replicas. `zones` gives the zone of each server, indexed by server ID. `voters` lists the
-    /// voters' server IDs, and `None` assumes the best possible choice.
+    /// voters' server IDs. If it is `None`, we assume that the voters are spread over the zones as
+    /// evenly as possible.
     ///
     /// A cluster with a single zone never gets a warning. If the memory isn't replicated, only the
     /// voters are checked.

@@ -8,7 +8,7 @@
 //! body. This lets one batch access several allocations, and have each of them checked.
 //!
 //! If any item has the `STOPS` flag, the whole batch stops at its first failure, and the failed
-//! item is the last one in the reply.
+//! item is the last one in the reply. Servers with replicated memory reject this flag.
 
 use crate::{Generation, Kind, Malformed, Request, Status, limits};
 

@@ -63,7 +63,7 @@ export class Allocations {
     return low
   }
 
-  /** Returns the first allocation that overlaps the address range, or `undefined`. */
+  /** Returns the first row that overlaps the address range, or `undefined`. */
   within(from, to = from + 1) {
     const found = this.get(this.indexFrom(from))
     return found?.addr < to ? found : undefined

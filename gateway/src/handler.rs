@@ -14,8 +14,8 @@
 //! - `Host` must be an IP address or `localhost`, which defeats DNS rebinding.
 //! - `Origin` and `Sec-Fetch-Site` must not indicate another site. The browser sets these headers,
 //!   and a page can't forge them.
-//! - Writes must use PUT, PATCH, or POST with a JSON content type. For all of these, a browser
-//!   first sends a CORS preflight request, which we reject.
+//! - A write must be a PUT, a PATCH, or a POST that has a JSON content type. Before sending any of
+//!   these across sites, a browser makes a CORS preflight request, which we reject.
 
 use std::net::IpAddr;
 use std::sync::Arc;

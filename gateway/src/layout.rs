@@ -126,9 +126,9 @@ pub struct Exchange {
     pub new: u128,
 }
 
-/// The compare-and-swap operations that make up one register write. Execute `claim`, then `stage`
-/// in any order, then `publish`, and stop at the first failure. A write that fails is invisible to
-/// readers.
+/// The compare-and-swap operations that make up one register write. Execute `claim` first, then the
+/// operations in `stage` (in any order), and `publish` last. Stop at the first failure. A write
+/// that fails is invisible to readers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
     /// Marks the register as being written, by making its `turn` counter odd.

@@ -7,8 +7,8 @@
 //!   is always complete.
 //! - A name can be given to a different allocation between two requests. Clients can detect this
 //!   with the `Mcomp-Generation` header, which contains the allocation's unique ID.
-//! - A response's ETag is the BLAKE3 hash of the bytes it contains, so equal ETags mean equal
-//!   bytes.
+//! - A response's ETag is a BLAKE3 hash of the bytes that were read or written, so equal ETags mean
+//!   equal bytes.
 //! - A conditional write that fits into one aligned 16-byte word is a single compare-and-swap, so
 //!   the precondition holds at the instant of the write. The response then has the header
 //!   `mcomp-if-match: atomic`.

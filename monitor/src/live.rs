@@ -65,8 +65,8 @@ pub struct Live {
 #[derive(Debug, Serialize)]
 pub struct LiveServer {
     address: String,
-    /// The server's state as `mcomp status` shows it, or a short reason why we couldn't get its
-    /// status, such as "down".
+    /// The server's state for display, such as "serving" or "no leader". If we couldn't get its
+    /// status, this is a short reason, such as "down".
     pub state: String,
     /// Whether `state` is plain "serving", so that the server needs no attention.
     #[serde(skip)]

@@ -1,5 +1,5 @@
-//! Polls a cluster in the background, for the web page and `mcomp top`. Each of their callers is a
-//! *viewer*.
+//! Polls a cluster in the background, for the web page and `mcomp top`. We call anyone who keeps
+//! asking for the results through [`Monitor::live`] a *viewer*.
 //!
 //! - Each process is polled by its own thread, so a frozen process doesn't delay updates about the
 //!   others.

@@ -91,7 +91,7 @@ pub fn holder_of(inode: u64) -> Option<Holder> {
     })
 }
 
-/// Returns whether all threads of a process are stopped by a signal.
+/// Returns whether all threads of a process are stopped, by a signal or a debugger.
 pub fn is_frozen(pid: u32) -> bool {
     let Ok(mut threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return false;

@@ -17,8 +17,8 @@ pub struct Topology {
     /// The member list, including any membership changes in progress. `None` if no server has
     /// returned it.
     pub list: Option<MembersReport>,
-    /// Whether the set of Raft voters is still changing: there is a leader, but not every server
-    /// has stored the final set yet.
+    /// Whether the Raft configuration has yet to settle: there is a leader, but not every server
+    /// has stored a full set of voters, or a voter has lost its log or is leaving.
     pub is_changing: bool,
 }
 

@@ -14,7 +14,8 @@
 //!
 //! - A file appears under its final name only after it has been completely written and synced.
 //! - Every byte is either covered by a checksum or has only one valid value. Opening a file and
-//!   calling [`SnapshotFile::verify`] therefore detects any modified, removed or added byte.
+//!   calling [`SnapshotFile::verify`] therefore detects any modified, removed or added byte. The
+//!   one exception is the MAC of a signed file, which only [`SnapshotFile::mac`] checks.
 //! - We validate every length, count and name in a file before we use it or allocate memory for it.
 //! - Nobody can tamper with a signed file undetected, unless they have the key.
 //! - A reader keeps in memory only the chunk table, the poisoned ranges, the allocation names, and

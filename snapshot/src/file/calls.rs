@@ -4,9 +4,9 @@
 //! of its data, or kill the process; see [`fault`](super::fault). Without the `faults` feature, the
 //! wrappers just make the system call.
 //!
-//! There are two exceptions. Resolving a path from the command line changes nothing, and we
-//! validate the file after opening it anyway. Writing to an output stream is the business of the
-//! caller that supplied the stream.
+//! There are three exceptions, into which tests can't inject faults: calls that only inspect a path
+//! or file (such as `stat` and `realpath`), setting the owner and mode of an exported image, and
+//! writing an image to a stream.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};

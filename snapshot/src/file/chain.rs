@@ -240,7 +240,7 @@ impl Chain {
     }
 }
 
-/// An index of the snapshot files in a folder by their unique cut ID, which we use to find the
+/// Maps the unique ID of each snapshot in a folder to its file name, so that we can find the
 /// parents of incremental snapshots.
 struct FolderIndex {
     dir: Dir,

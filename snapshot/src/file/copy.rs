@@ -24,8 +24,8 @@ const MAX_WRITES: usize = 2;
 
 /// Callbacks that let the caller track or cancel the copying of a snapshot file.
 pub(crate) trait CopyObserver {
-    /// Called periodically while we copy or compare a file. Returning an error aborts the
-    /// operation.
+    /// Called periodically while we verify, copy or compare a file. Returning an error aborts a
+    /// copy or comparison, but is ignored while we verify the file's checksums.
     fn check_continue(&self) -> io::Result<()>;
 
     /// Called when the destination turns out to have no valid copy of the file `name`.

@@ -129,7 +129,8 @@ fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> 
     Some(format!("its chain has more than {MAX_CHAIN_FILES} files"))
 }
 
-/// Indexes the metadata of all snapshots that aren't broken by their unique cut ID.
+/// Builds a map from each snapshot's unique ID ([`Meta::cut`]) to its metadata. Broken snapshots
+/// are left out.
 pub(super) fn by_cut(entries: &[SnapshotEntry]) -> HashMap<Uuid, Meta> {
     entries
         .iter()

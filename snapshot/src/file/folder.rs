@@ -31,8 +31,8 @@ const MAX_LISTINGS: usize = 4;
 pub struct Folder {
     dir: Dir,
     is_backup: bool,
-    /// ID of the cluster whose newest snapshot [`Folder::prune_verified`] prunes against. If
-    /// `None`, it uses the cluster of the newest snapshot in the folder.
+    /// ID of the cluster whose snapshots [`Folder::prune_verified`] prunes. If `None`, it uses the
+    /// cluster of the newest complete snapshot in the folder.
     owner: Option<u64>,
 }
 

@@ -17,19 +17,22 @@ use uuid::Uuid;
 use super::entry::{by_cut, mark_without_ancestors};
 use super::{FileError, Meta, SnapshotEntry, SnapshotState};
 
-/// After memory was lost, we keep the last snapshot from before the loss until the newest snapshots
-/// are this much younger (a week, in microseconds), or until the cluster is restored.
+/// How long we protect the last snapshot from before a loss of memory: one week, in microseconds.
+/// The protection ends once the newest snapshots were taken at least this long after it, or when
+/// the cluster is restored.
 const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
 /// Which snapshots pruning is allowed to delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PruneScope {
-    /// Only snapshots that were created on a schedule.
+    /// Delete only snapshots that were created on a schedule.
     Scheduled,
-    /// Both scheduled and manually created snapshots.
+    /// Delete both scheduled and manually created snapshots, but only those that the newest
+    /// snapshot descends from.
     All,
-    /// Like `All`, plus the snapshots that the newest one doesn't descend from, because a restore
-    /// rolled back past them or because they come from another cluster with the same name.
+    /// The widest scope. Like `All`, but also delete snapshots that the newest one doesn't descend
+    /// from: those that a restore rolled back past, and those from another cluster with the same
+    /// name.
     Unreplaced,
 }
 

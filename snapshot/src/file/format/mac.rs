@@ -57,9 +57,10 @@ pub enum Mac {
 /// cluster has a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsigned {
-    /// Reject such files.
+    /// Reject a file that we can't authenticate.
     Reject,
-    /// Accept such files, because the user trusts their origin.
+    /// Accept a file that we can't authenticate, because the user trusts its origin. A file with a
+    /// wrong MAC is still rejected.
     Accept,
 }
 

@@ -186,9 +186,9 @@ impl Meta {
     }
 
     /// Whether this snapshot comes from a cluster that is unrelated to the one with the ID
-    /// `cluster_id`. That is the case if the IDs differ, although the given cluster already existed
-    /// when the snapshot was taken. We regard a cluster that was created later as a replacement for
-    /// the snapshot's cluster. If either ID is unknown (0), we return false.
+    /// `cluster_id`. That is the case if the IDs differ and the given cluster already existed when
+    /// the snapshot was taken. If it was created later, we regard it as a replacement for the
+    /// snapshot's cluster instead. If either ID is unknown (0), we return false.
     pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
         // The upper bits of a cluster ID are the time of its first start, in milliseconds.
         let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;

@@ -1,9 +1,12 @@
 //! Exit codes, and the mapping from errors to exit codes.
 //!
-//! Scripts depend on the exit codes, so they never change. Every error is reported with a stable
-//! *kind* (a keyword such as `"busy"`), an outcome and a message, and these are the same on stderr,
-//! with `--json` and in `mcomp shell`. The outcome is `"unknown"` whenever the failed command might
-//! still have modified memory, and `"fail"` otherwise.
+//! Scripts depend on the exit codes, so they never change. The client and snapshot libraries choose
+//! the codes for their own errors, including 124 for a timeout.
+//!
+//! Every error has a message, a stable *kind* (a keyword such as `"busy"`) and an outcome. Stderr
+//! shows only the message, whereas `--json` and `mcomp shell` report all three. The outcome is
+//! `"unknown"` if the error says that the command might still have taken effect, and `"fail"`
+//! otherwise.
 //!
 //! A closed stdout, as in `mcomp ls | head`, is not an error. An error type that this module does
 //! not recognize is reported as a bug.
@@ -34,8 +37,8 @@ pub(crate) struct Exit(u8);
 impl Exit {
     /// The command succeeded. If it asked a question, the answer is yes.
     pub(crate) const DONE: Exit = Exit(0);
-    /// The command worked, but the answer is no: the data differs, a compare-and-swap did not
-    /// match, or nothing was found.
+    /// The command worked, but the answer is no. For example, the data differs, a compare-and-swap
+    /// did not match, or nothing was found.
     pub(crate) const NEGATIVE: Exit = Exit(1);
     /// The outcome is unknown: the command may have taken effect fully, partly, or not at all.
     pub(crate) const UNKNOWN: Exit = Exit(2);

@@ -35,7 +35,7 @@ pub(crate) struct Globals {
     pub(crate) timeout: Option<Duration>,
     /// Whether to use TCP even for servers on this machine.
     pub(crate) remote: bool,
-    /// The fencing token to attach to all writes.
+    /// The fencing token to attach to our reads and writes, from `--fence` or `$MCOMP_FENCE`.
     pub(crate) fence: Option<Fence>,
     /// Whether to print only errors.
     pub(crate) quiet: bool,

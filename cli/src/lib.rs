@@ -16,7 +16,7 @@
 //!
 //! - Data goes to stdout, and messages go to stderr. With `--json`, an error is also printed to
 //!   stdout as one JSON object.
-//! - Exit codes are stable; `exit.rs` lists them. A panic is reported as a bug, with exit code 70.
+//! - Exit codes are stable; see `exit.rs`. A panic is reported as a bug, with exit code 70.
 //! - If the reader closes stdout, the command exits without an error.
 //! - Text that others can choose, such as an allocation's name, is escaped before it is printed, so
 //!   that it cannot inject terminal control sequences. Only explicitly raw output is exempt.

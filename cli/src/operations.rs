@@ -76,8 +76,8 @@ pub(crate) struct FreeReply {
     /// address.
     pub(crate) addr: Option<u64>,
     pub(crate) size: u64,
-    /// `None` if we freed a different allocation than the one we looked up, for example because
-    /// another program allocated at this address in between.
+    /// `None` if the allocation that we freed is not one that we had looked up. This happens if the
+    /// lookup found nothing at the address, and another program then allocated there.
     #[serde(flatten)]
     details: Option<AllocationDetails>,
 }

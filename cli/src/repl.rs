@@ -1,11 +1,12 @@
 //! `mcomp repl`: executes commands line by line, interactively or from a script.
 //!
 //! A line is either an `mcomp` subcommand that finishes by itself, or one of the short commands
-//! that `h` lists. A failed line does not stop the REPL. All lines share one session with the
+//! that `h` lists. A failed line does not stop the REPL. The lines share one session with the
 //! servers; see [`crate::repl_session`].
 //!
-//! On a terminal, the REPL exits with 0. Otherwise it prints no prompt and exits with the code of
-//! the first line that failed. If the reader closes stdout, the REPL exits quietly.
+//! On a terminal, the REPL exits with 0 even if lines have failed. Without a terminal, it prints no
+//! prompt and exits with the code of the first line that failed. If the reader closes stdout, the
+//! REPL exits quietly.
 //!
 //! There are no variables, pipes or conditionals. Users who need them can call `mcomp` from a real
 //! shell.

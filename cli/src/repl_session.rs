@@ -1,9 +1,10 @@
 //! The session that a command uses for allocations, leases and locks.
 //!
 //! A session registers a program with the cluster, and expires if the program stops sending
-//! heartbeats. A standalone command opens its own. In the REPL, all lines share one session, so the
-//! servers see a single program. Their allocations then have the same owner, and are orphaned only
-//! if the REPL itself dies.
+//! heartbeats. A standalone command opens its own session. In the REPL, the lines share one session
+//! (unless their flags change the connection settings), so the servers see a single program. Their
+//! allocations then have the same owner, and are orphaned only if that session is lost, for example
+//! because the REPL was killed.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -170,7 +170,8 @@ pub(crate) struct SnapshotterArgs {
 }
 
 /// The hidden `--die-with` flag, which makes a child process exit together with the `mcomp` process
-/// that started it.
+/// that started it. A server with this flag also stops immediately on SIGTERM, even if other
+/// replicas still need it, because its parent decides the order in which processes stop.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ParentFlag {
     /// Stop when the parent process with this PID exits, and never delay a shutdown

@@ -1,5 +1,5 @@
-//! The REPL's short commands `w`, `r` and `d`. The other short commands are plain aliases for
-//! `mcomp` subcommands, and need no code here.
+//! The REPL's short commands `w`, `r` and `d`. The main loop handles `h` and `exit`, and the
+//! remaining short commands are plain aliases for `mcomp` subcommands.
 
 use mcomp_client::{Cluster, Error, OpenPlace, ServerStatus};
 use mcomp_monitor::{NoStatus, PresentServers, ProcessStatus, UNREACHABLE};

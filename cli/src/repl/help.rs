@@ -23,7 +23,8 @@ or GiB. If a file name looks like a size, write ./64. Quote words that contain s
 These commands accept the same flags as outside of the REPL:
 ";
 
-/// Subcommands that cannot run in the REPL, and so are left out of help and completion.
+/// Subcommands that are left out of help and completion, because they cannot run in the REPL
+/// (except for `up --restart`).
 const EXCLUDED: &[&str] = &[
     "repl",
     "shell",

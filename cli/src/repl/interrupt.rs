@@ -5,7 +5,7 @@
 //! command that is waiting for the servers keeps going until it finishes or times out, so that we
 //! learn its outcome. A second Ctrl-C exits the REPL with code 2, "outcome unknown".
 //!
-//! Commands that install their own [`InterruptGuard`](crate::commands), such as `write` and
+//! Commands that install their own [`InterruptGuard`](crate::commands), such as `fill` and
 //! `restore`, exit the REPL on the first Ctrl-C.
 
 use std::io::{self, Write};
@@ -34,8 +34,8 @@ pub(super) struct Interrupts {
 }
 
 impl Interrupts {
-    /// Starts handling SIGINT. If a second Ctrl-C forces us to exit, we first try to close the
-    /// session `repl`.
+    /// Starts handling SIGINT. `repl` is the REPL's session, which we try to close if a second
+    /// Ctrl-C forces us to exit.
     pub(super) fn catch(repl: &Arc<RenewedSession>) -> Result<Interrupts, CliError> {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT]).map_err(failed)?;

@@ -10,8 +10,8 @@ use super::words::words;
 use crate::exit::{CliError, Exit};
 use crate::flags::value::{self, AddressArg};
 
-/// The largest SIZE allowed in `w ADDR SIZE DATA`. We pad the data to that size in memory, and send
-/// it with a single request per server.
+/// The largest SIZE allowed in `w ADDR SIZE DATA`. We need a limit because we pad the data to that
+/// size in local memory before writing it.
 pub(super) const DATA_LEN_MAX: u64 = 16 << 20;
 
 const W: &str = "w ADDR SIZE DATA, or w ADDR FILE [SIZE]";

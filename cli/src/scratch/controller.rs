@@ -201,9 +201,10 @@ impl Controller {
 
     /// Launches all node daemons and waits until they are connected.
     ///
-    /// If one machine fails, we still wait for the others before returning the error. Closing its
-    /// connection is the only way to make a node daemon exit promptly, so we need to be connected
-    /// first.
+    /// If one machine fails, we still wait for the others before returning the error. We tell a
+    /// node daemon to exit by closing its connection, so we need to be connected first. If the
+    /// owning program (`--owner`) started the node daemon, we have no other way to make it exit
+    /// promptly.
     fn launch(&mut self) -> anyhow::Result<()> {
         let program = crate::arguments::executable()
             .map_err(|error| CliError::io("find this executable", &error))?;
@@ -271,9 +272,10 @@ impl Controller {
         Ok(endpoints)
     }
 
-    /// Chooses the IP address for each machine's servers, which is normally the one at which we
-    /// reached its node daemon. A loopback address is useless to other machines, so if there are
-    /// any, we substitute the local address of our connection to one of them.
+    /// Chooses the IP address for each machine's servers, which is normally the address at which we
+    /// reached its node daemon. If the cluster includes remote machines, though, they cannot reach
+    /// a loopback address. We then replace it with the local address of our connection to one of
+    /// those machines.
     fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
         let streams = self
             .node_daemons

@@ -26,8 +26,8 @@ const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 /// executable, and `$1` is the user ID that owns that file.
 ///
 /// The script prefers the same path on the remote machine, and falls back to `mcomp` on the `PATH`.
-/// Because the node daemon receives the secret, it trusts that path only if the file belongs to
-/// root, the ssh user or that same owner.
+/// Whatever it runs will receive the secret, so it trusts that path only if the file belongs to
+/// root, the ssh user or user `$1`.
 const SSH_SCRIPT: &str = concat!(
     r#"owner=$1; shift; test -x "$0" && "#,
     r#"case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
@@ -98,9 +98,9 @@ impl Machine {
         }
     }
 
-    /// Starts the node daemon on this machine, and sends it the cluster's secret. Returns the
-    /// launcher process, with its stdin still open, and its combined stdout and stderr. Returns
-    /// `None` if the program that owns the cluster starts this node daemon instead.
+    /// Starts a node daemon on the machine that `self` describes, and sends it the cluster's
+    /// secret. Returns the launcher process, with its stdin still open, and its combined stdout and
+    /// stderr. Returns `None` if the program that owns the cluster starts this node daemon instead.
     pub(super) fn launch(
         &self,
         program: &Path,

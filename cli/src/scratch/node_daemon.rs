@@ -31,7 +31,8 @@ use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
 
 /// How long we wait for the controller to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often we poll for signals and new connections until the servers are running.
+/// How often we poll for new connections while waiting for the controller, and for signals while
+/// waiting for its requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of connections that we accept from one IP address. Each one occupies a thread
 /// until its handshake succeeds or fails.

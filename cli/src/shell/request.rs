@@ -250,9 +250,9 @@ fn data_of(fields: &mut RequestFields) -> Result<Vec<u8>, RequestError> {
 /// Returns the request's ID as raw JSON for the reply.
 ///
 /// Re-serializing the parsed `id` could alter it, for example if it is a number that doesn't fit
-/// into 64 bits. Unless it is a simple value, we therefore copy its original text from `line`. We
-/// only strip carriage returns between tokens, because some readers would take them for the end of
-/// the reply line.
+/// into 64 bits. Unless it is null, a string or a 64-bit integer, we therefore copy its original
+/// text from `line`. Our only change is to strip carriage returns between tokens, because some
+/// readers would take them for the end of the reply line.
 fn id_of(line: &[u8], id: &Value) -> Id {
     #[derive(Deserialize)]
     struct RawId {

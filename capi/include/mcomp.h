@@ -182,8 +182,8 @@ int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, 
 
 /* Describes an array of any of the types above, including one whose rows Python has padded with
  * `align_rows`. *dtype receives a static string such as "float64". `shape` and `strides` must each
- * have room for MCOMP_MAX_DIMS numbers. Strides are in bytes, so element (i, j) is at the offset i
- * * strides[0] + j * strides[1]. */
+ * have room for MCOMP_MAX_DIMS numbers. Strides are in bytes, so element (i, j) is at the offset
+ * i * strides[0] + j * strides[1]. */
 int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape,
                          uint64_t *strides);
 

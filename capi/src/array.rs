@@ -146,7 +146,8 @@ fn create(
         parts,
         ..AllocationSpec::default()
     };
-    // The session is temporary. When it closes, the allocation stays and passes to the cluster.
+    // The session exists only for this command. When it closes, the allocation stays, and its
+    // ownership passes to the cluster.
     cluster
         .open_allocation(&cluster.session()?.allocate(spec)?)
         .map(Box::new)

@@ -45,8 +45,8 @@ fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     .allocation(cluster)
 }
 
-/// Looks up the allocation with this name. If `name` is NULL and `cluster` is a handle, returns the
-/// handle's own allocation.
+/// Looks up the allocation with this name. `name` can be NULL if `cluster` is a handle for a single
+/// allocation (from `mcomp_open`), in which case we return that allocation.
 fn find_or_own(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     match cluster.allocation() {
         Some(own) if name.bytes().is_none() => Ok(own.clone()),
@@ -158,7 +158,8 @@ extern "C" fn mcomp_alloc(
             name: Some(name.required("name")?.to_owned()),
             ..AllocationSpec::default()
         };
-        // The session is temporary. When it closes, the allocation stays and passes to the cluster.
+        // The session exists only for this command. When it closes, the allocation stays, and its
+        // ownership passes to the cluster.
         let allocation = cluster.session()?.allocate(spec)?;
         addr.set(allocation.addr);
         Ok(())
@@ -219,7 +220,7 @@ unsafe extern "C" fn mcomp_write(
 ) -> c_int {
     with(cluster, |cluster| {
         // SAFETY: the caller guarantees `len` readable bytes at `data` during this call. If they
-        // lie in a mapping, the client copies them before the write can modify them.
+        // lie in mapped cluster memory, the client copies them before the write can modify them.
         cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() })
     })
 }
@@ -256,7 +257,7 @@ unsafe extern "C" fn mcomp_scatter(
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
         // SAFETY: the caller guarantees that both buffers are readable during this call. If they
-        // lie in a mapping, the client reads them before the write can modify them.
+        // lie in mapped cluster memory, the client reads them before the write can modify them.
         unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
     })
 }
@@ -277,7 +278,7 @@ unsafe extern "C" fn mcomp_accumulate(
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
         // SAFETY: the caller guarantees that both buffers are readable during this call. If they
-        // lie in a mapping, the client reads them before the servers can modify them.
+        // lie in mapped cluster memory, the client reads them before the servers can modify them.
         unsafe { cluster.accumulate_runs(op, element, offsets.as_ref(), len, data.as_ref()) }
     })
 }

@@ -24,7 +24,7 @@ unsafe extern "C" fn mcomp_write_signal(
             addr: counter,
         };
         // SAFETY: the caller guarantees `len` readable bytes at `data` during this call. If they
-        // lie in a mapping, the client copies them before the write can modify them.
+        // lie in mapped cluster memory, the client copies them before the write can modify them.
         cluster.write_and_signal(addr, unsafe { buffer(data, len, "data")?.as_ref() }, signal)
     })
 }

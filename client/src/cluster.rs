@@ -66,8 +66,9 @@ const LONG_WRITE_PART: u64 = 512 << 10;
 #[derive(Clone, Debug)]
 pub struct Cluster {
     inner: Arc<Inner>,
-    /// If set, calls fail once the client has moved past this reconnect epoch. This keeps a handle,
-    /// or an operation with several steps, from continuing on restored memory.
+    /// If set, calls fail once the client has moved past this reconnect epoch (a count of the calls
+    /// to [`Cluster::reconnect`]). This keeps an open allocation, or an operation with several
+    /// steps, from continuing on memory that was restored from a snapshot.
     pinned_epoch: Option<u32>,
     /// The fencing token that we attach to every memory request.
     fence: Option<Fence>,
@@ -75,7 +76,8 @@ pub struct Cluster {
     handle: Option<Arc<Handle>>,
     /// Translates the addresses that callers pass in to cluster addresses.
     layout: Layout,
-    /// `fence` and the allocation's generation, already encoded for the wire.
+    /// The fencing token and the allocation's generation (its unique ID), already encoded for the
+    /// wire.
     prefix: RequestPrefix,
 }
 
@@ -138,8 +140,9 @@ impl Cluster {
         }
     }
 
-    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. This sends no
-    /// message, unless the allocation is on a server that the client doesn't know yet.
+    /// Returns a *handle*: a `Cluster` whose addresses are offsets into `allocation`. Unlike
+    /// [`Cluster::open`], this needs no name lookup. It sends no message, unless the allocation is
+    /// on a server that the client doesn't know yet.
     pub fn open_allocation(&self, allocation: &Allocation) -> Result<Cluster, Error> {
         let whole = self.whole();
         self.check_listed(allocation)?;
@@ -160,8 +163,8 @@ impl Cluster {
         if server < self.space().n() {
             return Ok(());
         }
-        // Ask the preferred metadata server first. It told us about the allocation, so it must know
-        // the allocation's servers.
+        // First ask the server to which we send metadata requests. It told us about the allocation,
+        // so it must know the allocation's servers.
         let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
@@ -178,20 +181,21 @@ impl Cluster {
         }
     }
 
-    /// Returns the handle's allocation as it was when the handle was opened, or `None` if this is
-    /// the whole cluster.
+    /// If this is a [handle](Cluster::open) for one allocation, returns that allocation as it was
+    /// when the handle was opened. Returns `None` for the whole cluster.
     pub fn allocation(&self) -> Option<&Allocation> {
         self.handle.as_deref().map(Handle::allocation)
     }
 
-    /// Translates an offset in this handle to a cluster address, for display. In a split
-    /// allocation, consecutive offsets don't always have consecutive addresses.
+    /// Translates an offset into this handle's allocation to a cluster address, for display. If the
+    /// allocation is split over several servers, consecutive offsets don't always have consecutive
+    /// addresses.
     pub fn address_of(&self, addr: u64) -> u64 {
         self.layout.address_of(addr)
     }
 
-    /// Returns the server whose address range contains `addr`. For a handle, `addr` is an offset
-    /// into the allocation.
+    /// Returns the server whose address range contains `addr`. If this `Cluster` is a handle for
+    /// one allocation, `addr` is an offset into that allocation.
     pub(crate) fn home_server(&self, addr: u64) -> u32 {
         (self.address_of(addr) / self.k()) as u32
     }
@@ -219,14 +223,16 @@ impl Cluster {
         }
     }
 
-    /// Returns the generation of the handle's allocation. Memory requests carry it, so that servers
-    /// can reject them once the allocation is gone.
+    /// If this is a handle for one allocation, returns that allocation's generation (its unique
+    /// ID). Memory requests carry the generation, so that servers can reject them once the
+    /// allocation is gone.
     pub(crate) fn generation(&self) -> Option<Generation> {
         Generation::new(self.allocation()?.generation)
     }
 
-    /// Fails unless `other` comes from the same client. A call that involves two handles needs this
-    /// check, because another client's addresses might belong to a different cluster.
+    /// Fails unless `self` and `other` are derived from the same client. A call that involves two
+    /// allocations needs this check, because another client's addresses might belong to a different
+    /// cluster.
     pub(crate) fn check_same_client(&self, other: &Cluster) -> Result<(), Error> {
         if Arc::ptr_eq(&self.inner, &other.inner) {
             return Ok(());
@@ -275,8 +281,8 @@ impl Cluster {
         self.inner.replicas
     }
 
-    /// Returns the size in bytes of the address space or, for a handle, of the allocation. This
-    /// sends no message.
+    /// Returns the size in bytes of the address space or, if this is a [handle](Cluster::open) for
+    /// one allocation, of that allocation. This sends no message.
     ///
     /// The address space grows and shrinks as servers are added and removed. Use
     /// [`Cluster::present_size`] for an up-to-date value.
@@ -384,14 +390,14 @@ impl Cluster {
         Ok(whole.finalize())
     }
 
-    /// Checks that the range is in bounds and that no restore has invalidated this client, and
-    /// translates the range to cluster addresses.
+    /// Checks that the range is in bounds and translates it to cluster addresses. Also fails if the
+    /// memory has been restored from a snapshot since this client connected.
     pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         Ok(self.check_range_and_epoch(addr, len)?.0)
     }
 
-    /// Like [`Cluster::check_range`], but also returns the reconnect epoch that the new call
-    /// belongs to.
+    /// Like [`Cluster::check_range`], but also returns the new call's reconnect epoch, which counts
+    /// how often the program has called [`Cluster::reconnect`].
     #[inline(always)]
     pub(crate) fn check_range_and_epoch(
         &self,
@@ -402,8 +408,8 @@ impl Cluster {
         Ok((self.locate(addr, len)?, reconnect_epoch))
     }
 
-    /// Checks the bounds of a range and translates it to cluster addresses. For a handle, this also
-    /// waits until the servers have zeroed that part of the allocation.
+    /// Checks the bounds of a range and translates it to cluster addresses. If this is a handle for
+    /// a new allocation, we also wait until the servers have zeroed the range.
     #[inline(always)]
     pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         if self.handle.is_none() && addr.saturating_add(len) > self.list().size() {
@@ -432,9 +438,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the reconnect epoch that a new call belongs to. Fails if a server has reported a
-    /// restore and the program hasn't reconnected yet, or if this `Cluster` is pinned to an earlier
-    /// epoch.
+    /// Returns the reconnect epoch for a new call, which counts how often the program has called
+    /// [`Cluster::reconnect`]. Fails if a server has reported a restore from a snapshot and the
+    /// program hasn't reconnected yet, or if this `Cluster` is pinned to an earlier epoch.
     #[inline(always)]
     pub(crate) fn reconnect_epoch(&self) -> Result<u32, Error> {
         let current = self
@@ -449,8 +455,9 @@ impl Cluster {
         }
     }
 
-    /// Returns a clone whose calls fail once the program reconnects. An operation with several
-    /// steps uses it to avoid running some steps before a restore and the rest after it.
+    /// Returns a clone whose calls fail once the program calls [`Cluster::reconnect`]. An operation
+    /// with several steps uses the clone so that it can't run some steps before a snapshot is
+    /// restored and the rest afterwards.
     pub(crate) fn pin_epoch(&self) -> Result<Cluster, Error> {
         Ok(Cluster {
             pinned_epoch: Some(self.reconnect_epoch()?),
@@ -485,8 +492,9 @@ impl Cluster {
         &self.servers().list
     }
 
-    /// Fails if the program has reconnected since `reconnect_epoch`. Reads check this when they
-    /// finish, because their bytes might then predate a restore.
+    /// Fails if the program has called [`Cluster::reconnect`] since `reconnect_epoch` began. Reads
+    /// check this when they finish, because they might otherwise return bytes from before a
+    /// snapshot was restored.
     pub(crate) fn check_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
         if self.servers().reconnect_epoch.is_latest(reconnect_epoch) {
             Ok(())
@@ -499,8 +507,9 @@ impl Cluster {
         self.fence
     }
 
-    /// Whether our requests carry a fencing token. Only the server can check the token, so fenced
-    /// reads must not take the shortcut through its shared memory segment.
+    /// Whether our requests carry a fencing token. Only the server can check the token, so a fenced
+    /// read must be sent as a request, even if we could read a local server's shared memory
+    /// directly.
     #[inline]
     pub(crate) fn has_fence(&self) -> bool {
         self.fence.is_some()
@@ -528,11 +537,11 @@ impl Cluster {
 
     /// Checks out a pooled connection to a server.
     ///
-    /// The first connection to each server also checks for a restore that we haven't noticed yet. A
-    /// restore gives all servers the same new *restore epoch*. So if this server's epoch differs
-    /// from the one that we saw earlier on another server, we ask the other server whether it has
-    /// been restored since. If it hasn't, this server merely started with fresh memory, which is
-    /// not an error.
+    /// On the first connection to each server, we also check whether the cluster was restored from
+    /// a snapshot without our noticing. A restore gives all servers the same new *restore epoch*.
+    /// So if this server's epoch differs from the one that we saw earlier on another server, we ask
+    /// the other server whether it has been restored since. If it hasn't, this server merely
+    /// started with fresh memory, which is not an error.
     pub(crate) fn checkout(
         &self,
         server: u32,
@@ -639,8 +648,8 @@ impl Cluster {
         combined_result(&pipelines).map_err(|error| self.explain_removal(error))
     }
 
-    /// Invalidates the reconnect epoch if any pipeline failed because of a restore. All calls then
-    /// fail until the program reconnects.
+    /// Checks whether any pipeline failed because the memory was restored from a snapshot. If so,
+    /// all further calls fail until the program calls [`Cluster::reconnect`].
     pub(crate) fn note_failures<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         reconnect_epoch: u32,
@@ -651,8 +660,9 @@ impl Cluster {
         }
     }
 
-    /// Passes on a call's result. If the call failed because of a restore, this invalidates the
-    /// reconnect epoch, so that all calls fail until the program reconnects.
+    /// Passes on a call's result. If the call failed because the memory was restored from a
+    /// snapshot, we record that, so that all further calls fail until the program calls
+    /// [`Cluster::reconnect`].
     pub(crate) fn note_result<T>(
         &self,
         reconnect_epoch: u32,
@@ -665,7 +675,8 @@ impl Cluster {
     }
 
     /// Translates "the server was removed" into the error that the call would have returned if our
-    /// server list had been up to date: not found for a handle, and out of range otherwise.
+    /// server list had been up to date: "not found" for a call on one allocation, and "out of
+    /// range" for a call with cluster addresses.
     #[cold]
     pub(crate) fn explain_removal(&self, error: Error) -> Error {
         let k = self.k();

@@ -32,8 +32,8 @@ pub struct DedicatedConnection {
     process: u32,
     /// `None` only after `drop` has taken it.
     connection: Option<SessionConnection>,
-    /// Requests still waiting for a reply, oldest first. `window` accounts for exactly these
-    /// requests.
+    /// The requests that are still waiting for a reply, oldest first. The flow control in `window`
+    /// counts exactly these requests.
     in_flight: VecDeque<InFlight>,
     window: SendWindow,
 }
@@ -51,8 +51,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] if called on a [handle](Cluster::open), because a dedicated connection
-    /// works with cluster addresses.
+    /// [`Error::Usage`] if called on a [handle](Cluster::open) for one allocation, because a
+    /// dedicated connection works with cluster addresses.
     pub fn dedicated(&self, server: u32) -> Result<DedicatedConnection, Error> {
         if self.handle().is_some() {
             return Err(Error::Usage(
@@ -73,8 +73,8 @@ impl Cluster {
 }
 
 impl DedicatedConnection {
-    /// Returns the server's handshake message, which contains its restore epoch, incarnation and
-    /// segment ID.
+    /// Returns the message that the server sent in the handshake. It identifies the server's
+    /// memory, and shows whether the server has restarted or been restored.
     pub fn welcome(&self) -> &Welcome {
         self.connection
             .as_ref()
@@ -138,8 +138,9 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Sends a zero-length fill, without waiting for the reply. It modifies nothing, but tells the
-    /// server that modifications are about to follow.
+    /// Sends a zero-length fill, without waiting for the reply. It modifies nothing, but the server
+    /// counts it as a write. A restore uses it to tell each server that its memory is about to be
+    /// overwritten.
     pub fn change_nothing(&mut self) -> Result<(), Error> {
         let addr = u64::from(self.label.server) * self.space.k();
         self.send(&OutgoingRequest::new(

@@ -40,8 +40,8 @@ use crate::records::Records;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The range lies outside the address space or, for a handle, outside the allocation. Nothing
-    /// was sent. Fix the address or the length.
+    /// The range lies outside the address space, or outside the allocation if the call was made on
+    /// a handle for one allocation. Nothing was sent. Fix the address or the length.
     #[error(
         "address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})"
     )]
@@ -117,8 +117,8 @@ pub enum Error {
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     StaleEpoch(Box<ServerError>),
     /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during this call, or after the
-    /// handle was opened. Open the allocation again, and retry the call if it still makes sense for
-    /// the new memory.
+    /// allocation that it accesses was opened. Open the allocation again, and retry the call if it
+    /// still makes sense for the new memory.
     #[error(
         "the cluster was reconnected during this call, or after its allocation was opened: open \
          it again"
@@ -127,8 +127,8 @@ pub enum Error {
     /// The server has reached one of its limits. The call had no effect. Retry a little later.
     #[error("server {} at {} is busy: {}", .0.server, .0.address, .0.message)]
     Busy(Box<ServerError>),
-    /// A restore is in progress, or was interrupted and must be run again. The call had no effect.
-    /// Retry when the restore has finished.
+    /// A snapshot is being restored, or a restore was interrupted and must be run again. The call
+    /// had no effect. Retry when the restore has finished.
     #[error("server {} at {} is being restored: {}", .0.server, .0.address, .0.message)]
     Restoring(Box<ServerError>),
     /// The server has lost its memory, for example because its machine rebooted. The call had no
@@ -173,8 +173,8 @@ pub enum Error {
     /// call had no effect. The status gives the reason, for example [`Status::Locked`] if the wait
     /// for a lock timed out.
     ///
-    /// On a [handle](crate::Cluster::open), [`Status::NotFound`] means that the allocation no
-    /// longer exists. Open the name again.
+    /// If a read or write on an [open allocation](crate::Cluster::open) fails with
+    /// [`Status::NotFound`], the allocation no longer exists. Open the name again.
     #[error("{message}")]
     Metadata {
         /// The reason as a status code.
@@ -427,7 +427,7 @@ impl ServerLabel {
         }
     }
 
-    /// A label whose address never changes.
+    /// Creates a label that always shows `address`, instead of looking it up in the server list.
     pub(crate) fn fixed(server: u32, address: &str) -> ServerLabel {
         ServerLabel {
             server,

@@ -40,7 +40,7 @@ pub(crate) fn is_immutable(allocation: &Allocation) -> bool {
 /// that the allocation exists.
 const UNCONFIRMED: u64 = u64::MAX;
 
-/// An open allocation, shared by all clones of a handle.
+/// The state of an open allocation, shared by all clones of the `Cluster` that accesses it.
 #[derive(Debug)]
 pub(crate) struct Handle {
     allocation: Allocation,
@@ -55,12 +55,13 @@ pub(crate) struct Handle {
 /// What we know about the allocation's memory on one server.
 #[derive(Debug)]
 struct Part {
-    /// Whether the server has zeroed the memory. We use Release and Acquire so that direct reads
-    /// from the server's segment see the zeros.
+    /// Whether the server has zeroed the memory. We use Release and Acquire so that a thread which
+    /// reads a local server's shared memory directly sees the zeros.
     is_ready: AtomicBool,
-    /// A value of the segment's `ended` word for which the server confirmed that the allocation
-    /// still exists. While the word keeps this value, no memory has changed owner. Relaxed is
-    /// enough, because any value that was ever stored here remains valid.
+    /// A server's shared memory segment has a word, `ended`, that changes before any memory gets a
+    /// new owner. This is a value of that word at which the server confirmed that our allocation
+    /// still exists, so we needn't ask again while the word keeps this value. Relaxed is enough,
+    /// because any value that was ever stored here remains valid.
     confirmed: AtomicU64,
 }
 
@@ -69,8 +70,8 @@ impl Handle {
     pub(crate) fn new(allocation: Allocation, k: u64) -> Handle {
         let servers = allocation.servers(k);
         let is_ready = allocation.ready_at == 0;
-        // A split allocation can skip servers. We mark those as ready, so that no call waits for
-        // them.
+        // An allocation that is split over several servers can skip some server IDs. We mark the
+        // skipped servers as ready, so that no call waits for them.
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
         let part = |server| Part {
             is_ready: is_ready_on(server).into(),
@@ -115,16 +116,17 @@ impl Handle {
         }
     }
 
-    /// Whether bytes copied directly from `server`'s segment are known to belong to this
-    /// allocation. `ended` is the segment's word that changes whenever memory is reassigned, and it
-    /// must have been loaded *after* the copy.
+    /// Whether the bytes that we copied directly from `server`'s shared memory are known to belong
+    /// to this allocation. `ended` is the word in that memory which changes whenever any memory
+    /// gets a new owner, and it must have been loaded *after* the copy.
     #[inline]
     pub(crate) fn is_confirmed(&self, server: u32, ended: u64) -> bool {
         self.part(server).confirmed.load(Relaxed) == ended
     }
 
-    /// Records that the server has confirmed that the allocation still exists. `ended` must have
-    /// been loaded from the server's segment *before* we asked for the confirmation.
+    /// Records that the server has confirmed that the allocation still exists. `ended` is the word
+    /// in the server's shared memory which changes whenever any memory gets a new owner, and it
+    /// must have been loaded *before* we asked for the confirmation.
     pub(crate) fn set_confirmed(&self, server: u32, ended: u64) {
         self.part(server).confirmed.store(ended, Relaxed);
     }

@@ -21,7 +21,8 @@ use mcomp_wire::{AddressRange, OutOfRange, ServerRange, Space};
 
 use crate::Error;
 
-/// Where the memory of a `Cluster` or handle lies in the cluster's address space.
+/// Where the memory that a `Cluster` accesses (the whole address space or one allocation) lies in
+/// the cluster's address space.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     /// The extent (contiguous range) at offset 0. Ranges within it take the fast path, without a
@@ -38,8 +39,8 @@ struct PlacedExtent {
     range: AddressRange,
 }
 
-/// A bounds-checked range, translated to cluster addresses. It can span several extents of a split
-/// allocation.
+/// A bounds-checked range, translated to cluster addresses. If the allocation is split into several
+/// extents (contiguous address ranges), the range can span more than one of them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Located<'a> {
     /// The part of the range that lies in the first extent it touches.

@@ -116,9 +116,11 @@
 //! - [`Outcome::Fail`]: the call had no effect, and is safe to retry.
 //! - [`Outcome::Unknown`]: the call might have taken effect. Read the memory before you retry.
 //!
-//! The library retries by itself after a broken connection. It does not retry after a restore,
-//! after an unknown outcome, or when a server is busy, because only the program knows whether a
-//! retry makes sense. Match on an error's variant, [`Status`] or [`Cause`], never on its text.
+//! The library retries by itself after a broken connection. It does not retry after a restore or
+//! after an unknown outcome, because only the program knows whether a retry makes sense. If a
+//! server is busy, metadata requests and requests for replicated memory try other servers, but a
+//! request for unreplicated memory fails. Match on an error's variant, [`Status`] or [`Cause`],
+//! never on its text.
 //!
 //! # Where to go next
 //!

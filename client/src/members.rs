@@ -24,8 +24,9 @@ impl Cluster {
         Ok(self.space())
     }
 
-    /// Like [`Cluster::size`], but based on the [refreshed server list](Cluster::present_space).
-    /// For a handle, this returns the allocation's size without sending a message.
+    /// Like [`Cluster::size`], but based on the [refreshed server list](Cluster::present_space). If
+    /// this is a handle for one allocation, it returns the allocation's size without sending a
+    /// message.
     pub fn present_size(&self) -> Result<u64, Error> {
         if self.handle().is_some() {
             Ok(self.size())
@@ -106,8 +107,8 @@ fn entry_of(
             zone,
         });
     };
-    // If we reach the server at a different address than the recorded one, we are probably behind
-    // NAT. In that case, prefer the snapshot process's address from mcomp.cfg as well.
+    // If we reach the server at a different address than the cluster has recorded, we are probably
+    // behind NAT. In that case, also prefer mcomp.cfg's address for the server's snapshot process.
     let snapshot = if location.address == address {
         recorded.or(listed.snapshot)
     } else {
@@ -178,8 +179,8 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
     })
 }
 
-/// Asks each seed to describe its cluster, whose name we don't know yet. Returns at least one
-/// reply, or an error.
+/// Asks each seed server to describe its cluster, whose name we don't know yet. Returns at least
+/// one reply, or an error.
 fn ask_for_introductions(
     connector: &Connector,
     addresses: &[HostPort],

@@ -57,8 +57,8 @@ enum MetadataCallError {
     Unreachable(Error),
     /// We reached a server but got no reply in time, so a command might have been executed.
     NoReply(Error),
-    /// The program cancelled the call. The outcome applies to commands; a query never has an
-    /// effect.
+    /// The program cancelled the call. The `Outcome` only matters for commands, because a query
+    /// never has an effect.
     Cancelled(Outcome),
 }
 
@@ -227,8 +227,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the cluster's membership: each server's record and the incarnation of its memory.
-    /// Unlike [`Cluster::renew_servers`], this needs a Raft leader.
+    /// Returns the cluster's membership, which records each server's address and identifies the
+    /// memory that it holds. Unlike [`Cluster::renew_servers`], this needs a Raft leader.
     pub fn members(&self) -> Result<MembersReport, Error> {
         match self.query(&Query::Members)? {
             QueryResult::Members(report) if report.shape.is_sound() => {
@@ -358,8 +358,9 @@ impl Cluster {
         }
     }
 
-    /// Sends a control request without side effects to one server. It uses a metadata connection,
-    /// so it doesn't compete with reads and writes for the server's connection pool.
+    /// Sends a control request without side effects to one server. We use one of the connections
+    /// that are set aside for metadata requests, so that the request doesn't compete with reads and
+    /// writes for the server's connection pool.
     pub(crate) fn call_outside_pool<A: DeserializeOwned>(
         &self,
         server: u32,
@@ -378,9 +379,9 @@ impl Cluster {
             })
     }
 
-    /// Returns how long `server` might have to wait for dead pagers (the processes that cache its
-    /// mapped memory on other machines) before it can give memory to a new owner or to a restore.
-    /// This is zero if the server has no pagers.
+    /// Returns how long `server` might have to wait for dead pagers before it can hand memory to a
+    /// new owner or restore a snapshot. Pagers are the processes that cache the server's mapped
+    /// memory on other machines. The result is zero if the server has none.
     pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
         self.revocation_time_within(server, self.listed_pool(server)?.timeout())
     }

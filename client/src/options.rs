@@ -72,9 +72,9 @@ pub struct Options {
     /// servers that run as root, as this process's user, or as the owner of the server's shared
     /// memory segment, and refuses all others. Default: none.
     pub server_user: Option<u32>,
-    /// Routes all mappings through the pager process with this name, even for servers on this
-    /// machine. Programs that use different names behave as if they ran on different machines.
-    /// Default: `$MCOMP_PAGER`, or none.
+    /// Routes all mappings through the pager process (the machine's cache of remote memory) with
+    /// this name, even for servers on this machine. Programs that use different names behave as if
+    /// they ran on different machines. Default: `$MCOMP_PAGER`, or none.
     pub pager: Option<String>,
     /// The `mcomp` executable that we run when a mapping needs a pager process. Default:
     /// `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.

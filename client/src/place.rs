@@ -44,8 +44,8 @@ pub enum Place {
 /// [`Place::open`].
 #[derive(Clone, Debug)]
 pub struct OpenPlace {
-    /// A handle for the named allocation. If the place is an address, this is the whole cluster,
-    /// and requests aren't checked against any allocation.
+    /// A `Cluster` that is restricted to the named allocation. If the place is an address, this is
+    /// the whole cluster, and requests aren't checked against any allocation.
     pub memory: Cluster,
     /// The address of the first byte, for use in calls on `memory`.
     pub offset: u64,
@@ -155,8 +155,8 @@ impl Place {
         }
     }
 
-    /// Opens the whole range of a named place. Fails for an address, because an address has no
-    /// length.
+    /// Opens the whole byte range of a [`Place::Named`]. Fails for a [`Place::Addr`], because an
+    /// address has no length.
     pub(crate) fn open_named(&self, cluster: &Cluster) -> Result<OpenPlace, Error> {
         match self {
             Place::Addr(_) => Err(Error::Usage(format!(
@@ -191,8 +191,8 @@ impl Place {
         Ok((first, second))
     }
 
-    /// Opens the first `len` bytes of the range `from..to` in the handle `memory`, after checking
-    /// the bounds.
+    /// Opens the first `len` bytes of the range `from..to` within the open allocation `memory`,
+    /// after checking the bounds.
     fn part_of(
         &self,
         memory: Cluster,
@@ -242,7 +242,7 @@ impl Place {
 }
 
 impl OpenPlace {
-    /// Returns a handle like `memory` that also covers the padding at the end of the allocation.
+    /// Returns a copy of `memory` that can also access the padding at the end of the allocation.
     /// Atomics and waits need this for a word that extends past the allocation's last byte.
     ///
     /// Including its padding, every allocation starts and ends at a multiple of 16 bytes.

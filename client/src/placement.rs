@@ -22,12 +22,12 @@ use crate::{Cluster, Error};
 /// fall on a row that starts a block.
 const TOLERANCE: u128 = 8;
 
-/// A contiguous range of a handle's bytes that is stored on one server.
+/// A contiguous part of an allocation that is stored on one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
     /// The ID of the server that stores the bytes, or their first replica.
     pub server: u32,
-    /// The range, as offsets into the handle.
+    /// The range, as offsets into the allocation.
     pub bytes: Range<u64>,
 }
 
@@ -119,8 +119,9 @@ fn cut_block(rows: u64, row_bytes: u64, share: u64, shares: u64) -> u64 {
     } else if row_bytes < block {
         rounded(rows * share * row_bytes, shares * block)
     } else {
-        // A row is assigned to the server that stores its first byte. Rounding down to a block puts
-        // the first byte of the next share's first row on the next server.
+        // Rows are at least a block long here. A row counts as belonging to the server that stores
+        // its first byte, so we round down: that puts the start of the next server's first row on
+        // that server.
         rounded(rows * share, shares) * row_bytes / block
     };
     cut as u64
@@ -145,8 +146,8 @@ impl Cluster {
         split_rows(space, rows, row_bytes, servers)
     }
 
-    /// Returns which server stores which bytes of this handle, in the order of their offsets. This
-    /// sends no message.
+    /// Returns which server stores which bytes of this [handle](Cluster::open)'s allocation, in the
+    /// order of their offsets. This sends no message.
     pub fn shards(&self) -> Vec<Shard> {
         let all = self
             .layout()

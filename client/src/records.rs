@@ -25,7 +25,8 @@ use crate::health::now_us;
 /// entries, so that error messages can still name their addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct Records {
-    /// The cluster whose metadata log `position` refers to.
+    /// The ID of the cluster that the list describes. `position` is a position in this cluster's
+    /// metadata log.
     pub(crate) cluster_id: Option<u64>,
     pub(crate) position: ListPosition,
     pub(crate) placement: ReplicaPlacement,
@@ -45,15 +46,16 @@ pub(crate) struct ServerAddress {
     /// The address in the cluster's membership record. `peer`, which we dial, can be a different
     /// route to the same process.
     recorded: String,
-    /// The server's [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) at the last
-    /// checked handshake, or 0 if there was none. We use it to detect restarts.
+    /// The server's [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) from our
+    /// last validated handshake, or 0 if there was none. It changes whenever the server restarts.
     incarnation: AtomicU64,
     is_stale: AtomicBool,
     /// When connection attempts started to fail, in microseconds since boot, or 0 if the last
     /// attempt succeeded.
     unresponsive_since_us: AtomicU64,
-    /// The last server list checksum from this process that we have already checked by refreshing
-    /// our own list. Seeing it again needs no further refresh.
+    /// A server sends the checksum of its server list in each handshake, and we refresh our own
+    /// list if it differs. This is the last checksum for which we did so, so that seeing it again
+    /// triggers no further refresh.
     compared_checksum: AtomicU64,
 }
 
@@ -241,8 +243,8 @@ impl ServerAddress {
         }
     }
 
-    /// Whether the server at this address has restarted since our last checked handshake, judging
-    /// by the `incarnation` that it reports now.
+    /// Whether the server at this address has restarted since our last validated handshake.
+    /// `incarnation` is the number that it reports now, which changes with every restart.
     pub(crate) fn has_restarted(&self, incarnation: u64) -> bool {
         let known = self.incarnation.load(Relaxed);
         known != 0 && known != incarnation
@@ -252,8 +254,8 @@ impl ServerAddress {
         self.incarnation.store(incarnation, Relaxed);
     }
 
-    /// Whether we have already refreshed our server list in response to this checksum from this
-    /// process.
+    /// Whether we have already refreshed our server list because the server at this address
+    /// reported this checksum for its own list.
     pub(crate) fn is_compared(&self, checksum: u32) -> bool {
         self.compared_checksum.load(Relaxed) == u64::from(checksum)
     }

@@ -28,9 +28,10 @@ use crate::{Cluster, Error};
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 /// How many times the backoff doubles as further rounds fail.
 const MAX_DOUBLINGS: u32 = 3;
-/// We give up on a resent request after this many rounds in which every replica reported its retry
-/// ID as expired. More rounds can help, because in each one a replica fetches another missing part
-/// of its result history from the others.
+/// Replicas deduplicate a resent request by looking it up in their history of results. If that
+/// history has a gap, a replica can't tell whether the request was executed, and answers "retry ID
+/// expired". Trying again can help, because each attempt makes the replica fill one more gap from
+/// its peers. We give up after this many rounds in which all replicas gave that answer.
 const EXPIRED_ROUNDS: u32 = 16;
 
 /// The result of sending a request to one replica.
@@ -42,8 +43,8 @@ enum Attempt {
     NotDone(Error),
     /// This replica might have executed the request, or still might.
     Unknown(Error),
-    /// This replica didn't execute the request, because its retry ID is too old to check for a
-    /// duplicate.
+    /// This replica didn't execute the request, because it can no longer tell whether the request
+    /// is a duplicate.
     RetryExpired(Error),
 }
 
@@ -80,7 +81,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the servers that replicate `home`'s blocks, with the responsive ones first.
+    /// Returns the servers that replicate the address range of the server `home`, with the
+    /// responsive ones first.
     pub(crate) fn replicas_to_try(&self, home: u32) -> Result<Vec<u32>, Error> {
         let (mut servers, avoided): (Vec<u32>, Vec<u32>) = self
             .replicas_of(home)?
@@ -89,8 +91,8 @@ impl Cluster {
         Ok(servers)
     }
 
-    /// Returns the servers that replicate `home`'s blocks, starting with `home` itself. Fails if
-    /// `home` has been removed from the address space.
+    /// Returns the servers that replicate the address range of the server `home`, starting with
+    /// `home` itself. Fails if `home` has been removed from the address space.
     fn replicas_of(&self, home: u32) -> Result<impl Iterator<Item = u32> + use<>, Error> {
         let placement = self.list().records().placement;
         if home >= placement.shape().n {
@@ -99,12 +101,15 @@ impl Cluster {
         Ok((0..placement.replicas()).map(move |replica| placement.server(home, replica)))
     }
 
-    /// Sends a request to one replica of `home`'s blocks after another, until one of them executes
-    /// it or the timeout expires.
+    /// Sends a request for the address range of the server `home` to one replica after another,
+    /// until one of them executes it or the timeout expires.
     ///
     /// Pass `may_be_done` if the request has already been sent to a replica. On success, returns
-    /// whether an earlier replica might also have executed it. If the retry ID expires, we assign a
-    /// new one, so `request` ends up with the ID of the last attempt.
+    /// whether an earlier replica might also have executed it.
+    ///
+    /// Replicas deduplicate the request by its retry ID. If a replica rejects the ID as too old and
+    /// the request can't have been executed yet, we assign a new ID, so `request` ends up with the
+    /// ID of the last attempt.
     pub(crate) fn call_replicas(
         &self,
         home: u32,
@@ -176,9 +181,9 @@ impl Cluster {
                         may_be_done |= request.modifies;
                         unknown = Some(error);
                     }
-                    // The request might already have been executed, so it must keep its retry ID.
-                    // Each replica has its own result history, and another one might still remember
-                    // the result.
+                    // The request might already have been executed, so it must keep the retry ID by
+                    // which replicas deduplicate it. Each replica has its own history of results,
+                    // and another one might still remember this request.
                     Attempt::RetryExpired(error) if may_be_done => {
                         expired_at += 1;
                         if expired_at == self.replicas() {
@@ -193,8 +198,9 @@ impl Cluster {
                         request.retry_id = None;
                         last = Some(error);
                         has_expired = true;
-                        // No replica has executed the request, so start over with a new retry ID.
-                        // We stay with the same replica, because a second one would compete with it
+                        // The replica rejected the request's retry ID as too old, but no replica
+                        // has executed the request, so it is safe to start over with a new ID. We
+                        // stay with the same replica, because a second one would compete with it
                         // for the block's Paxos round.
                         break;
                     }
@@ -208,7 +214,8 @@ impl Cluster {
                     .renew_while_down()
                     .map_err(|error| end(error, may_be_done))?;
             }
-            // With a new retry ID, we can try again without a backoff.
+            // If the only problem was an outdated retry ID, the request now gets a new one, so we
+            // can try again without a backoff.
             if has_expired && Instant::now() < deadline {
                 continue;
             }
@@ -266,9 +273,9 @@ fn retry_delay(rounds: u32) -> Duration {
     Duration::from_millis(fastrand::u64(RETRY_DELAY_MS) << rounds.min(MAX_DOUBLINGS))
 }
 
-/// Sends a request to one replica and classifies the result. After a failure, we advance
-/// `retry_ids` past the clock that the block reported, so that the next retry ID is new enough to
-/// be accepted.
+/// Sends a request to one replica and classifies the result. A replica that rejects the request's
+/// retry ID as too old also reports the block's logical clock. We advance `retry_ids` past that
+/// clock, so that the next ID is accepted.
 fn try_replica(
     mut connection: PooledConnection<'_>,
     request: &OutgoingRequest<'_>,
@@ -346,8 +353,8 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
 impl Cluster {
     /// Like [`Cluster::call_many`], but for replicated memory.
     ///
-    /// We pipeline all requests for one home server to a single replica. Any requests that this
-    /// replica leaves unfinished then fail over to the others, one at a time.
+    /// We pipeline all requests for one server's address range to a single replica. Any requests
+    /// that this replica leaves unfinished then fail over to the others, one at a time.
     pub(crate) fn call_many_replicated<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         shares: impl Iterator<Item = (u32, W)>,
@@ -370,8 +377,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Executes as many shares (the requests for one home server each) as we can concurrently, and
-    /// returns the rest.
+    /// Executes as many shares as we can concurrently, and returns the rest. A *share* consists of
+    /// the call's requests for one server's address range.
     ///
     /// A share is postponed if it would go to a replica that an earlier share already uses. While
     /// we hold a connection to a server, waiting for a second one could deadlock if the pool is
@@ -432,8 +439,8 @@ impl Cluster {
         Ok(postponed)
     }
 
-    /// Checks out a connection to the first reachable replica of `home`'s blocks. Returns `None` if
-    /// this call already holds a connection to that replica.
+    /// Checks out a connection to the first reachable replica of the server `home`'s address range.
+    /// Returns `None` if this call already holds a connection to that replica.
     ///
     /// We keep trying until the timeout, because all replicas might be restarting at the same time.
     fn checkout_replica(
@@ -473,15 +480,17 @@ impl Cluster {
     }
 }
 
-/// The requests for one home server's blocks, and their index among the call's shares.
+/// The part of a call that goes to the address range of the server `home`. `index` is its position
+/// among the call's parts.
 struct ReplicaShare<W> {
     index: usize,
     home: u32,
     work: W,
 }
 
-/// Wraps a reply sink and translates each pipeline's index to the index of its share in the
-/// original call. The two differ once shares have been postponed.
+/// Wraps a reply sink, which expects pipelines to be numbered in the order of the original call. We
+/// might run only some of the pipelines at a time, so this translates their current indexes back to
+/// the original ones.
 struct IndexedSink<'s, S> {
     indexes: &'s [usize],
     sink: &'s mut S,

@@ -18,9 +18,9 @@ impl Cluster {
         request_report(self.listed_pool(server)?, Kind::Status, Vec::new())
     }
 
-    /// Returns one server's status along with its write activity. For the activity, each replica
-    /// that the server stores is divided into `slices` equal ranges, and the modifications in each
-    /// range are counted. Also returns the server's cluster ID, for use with
+    /// Returns one server's status along with its write activity. To report the activity, the
+    /// server divides each replica that it stores into `slices` equal ranges, and counts the
+    /// modifications in each range. Also returns the server's cluster ID, for use with
     /// [`Cluster::check_cluster_id`].
     pub fn activity(&self, server: u32, slices: u32) -> Result<(Activity, Option<u64>), Error> {
         request_with_cluster_id(
@@ -89,8 +89,9 @@ impl Cluster {
     }
 
     /// Accepts the loss of blocks whose latest contents were cached on a machine that has failed,
-    /// so that the server serves its older copies of them. This also expels the expired pagers that
-    /// hold writable blocks, which revokes their mappings.
+    /// so that the server serves its older copies of them. The server also expels every pager (a
+    /// machine's cache process) whose lease expired while it held writable blocks, which revokes
+    /// that pager's mappings.
     ///
     /// Returns the number of affected blocks. Requires [`Role::Admin`](crate::Role).
     pub fn accept_lost_blocks(&self, server: u32) -> Result<u64, Error> {

@@ -2,8 +2,9 @@
 //!
 //! This module sets up a [`Mapping`]. For each server, it chooses between mapping the server's
 //! shared memory segment in place and going through the cache of a local pager process. It also
-//! takes a reference to the allocation, which keeps the memory from being reused while it is
-//! mapped. The `mcomp_pager` crate does the actual mapping and handles the page faults.
+//! registers a *reference* to the allocation with the servers, which keeps them from reusing the
+//! memory while it is mapped. The `mcomp_pager` crate does the actual mapping and handles the page
+//! faults.
 
 use std::io::ErrorKind;
 use std::num::NonZeroUsize;
@@ -23,20 +24,21 @@ use crate::mapping::pager::PagerStart;
 use crate::metadata::{Reference, Referent};
 use crate::{Cause, Cluster, Error, Place};
 
-/// Polling interval while we wait for the servers to confirm a reference, or for a pager's socket
-/// to accept a connection.
+/// Polling interval while we wait for the servers to confirm that a mapped allocation still exists,
+/// or for a pager's socket to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// How long a forked child keeps trying to renew a mapping while a server doesn't reply, unless the
-/// options set a limit.
+/// How long a forked child keeps trying to map its parent's memory again while a server doesn't
+/// reply, unless the options set a limit.
 const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(600);
-/// How long a forked child keeps trying to renew a mapping while a server isn't running at all.
+/// How long a forked child keeps trying to map its parent's memory again while a server or the
+/// pager isn't running at all.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay between a forked child's attempts to renew a mapping.
+/// Delay between a forked child's attempts to map its parent's memory again.
 const RENEWAL_DELAY: Duration = Duration::from_millis(200);
 
-/// Until this time, in seconds since boot, a failed renewal gives up at once instead of retrying.
-/// We set it when a renewal gives up, so that a child with a hundred mappings doesn't wait a
-/// hundred times. Relaxed, because it guards no other data.
+/// Until this time, in seconds since boot, [`Mapping::renew_after_fork`] fails at once instead of
+/// retrying. We set the time whenever that method gives up, so that a child with a hundred mappings
+/// doesn't wait a hundred times. Relaxed, because it guards no other data.
 static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 
 /// Cluster memory that is mapped into this program. It dereferences to [`MappedMemory`], which
@@ -58,11 +60,11 @@ static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 /// - **Remote memory.** Stores to another machine's memory stay in this machine's cache for a
 ///   second or more. They are written back at the latest by [`Mapping::sync`], on drop or at exit,
 ///   and are lost if this machine fails before then. Accesses block while a server is unresponsive.
-/// - **Freeing.** An allocation that was mapped by name keeps its address and memory until the
-///   mapping is dropped, even if it is freed. This doesn't apply to leased memory, or while this
-///   program is paused or disconnected for more than ten seconds. Dropping the mapping sends a
-///   metadata command. If most servers are down, the drop waits for one second and leaves the
-///   retries to a background thread.
+/// - **Freeing.** An allocation that was mapped by name or through a [handle](Cluster::open) keeps
+///   its address and memory until the mapping is dropped, even if it is freed. This doesn't apply
+///   to leased memory, or while this program is paused or disconnected for more than ten seconds.
+///   Dropping the mapping sends a metadata command. If most servers are down, the drop waits for
+///   one second and leaves the retries to a background thread.
 /// - **Revocation.** The mapping is revoked if the memory is restored from a snapshot or gets a new
 ///   owner. The next access then raises SIGBUS, and a message on stderr explains why.
 /// - **Split allocations.** An allocation that is split over several servers still appears as one
@@ -72,8 +74,8 @@ static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 ///   [`Mapping::renew_after_fork`] to map it again.
 #[derive(Debug)]
 pub struct Mapping {
-    /// Declared before `reference` so that it is dropped first: the memory must be unmapped before
-    /// the allocation can be reused.
+    /// Declared before `reference` so that it is dropped first. Dropping `reference` allows the
+    /// servers to reuse the allocation's memory, so it must be unmapped by then.
     memory: MappedMemory,
     reference: Option<Arc<Reference>>,
     cluster: Cluster,
@@ -88,10 +90,10 @@ struct Target {
     /// The offset of the first mapped byte within `layout`.
     addr: u64,
     len: u64,
-    /// The allocation that contains the bytes, if they were mapped through a name or a handle.
+    /// The allocation that contains the bytes, or `None` if they were mapped by cluster address.
     allocation: Option<Referent>,
     /// Whether the allocation is leased. A lease expires at its deadline even while the memory is
-    /// mapped, so we hold no reference to keep it alive.
+    /// mapped, so we don't ask the servers to keep the memory for us.
     is_leased: bool,
     is_read_only: bool,
     /// The virtual address at which to map the first page, if the caller chose one.
@@ -196,7 +198,7 @@ impl Mapping {
                 renewed => return renewed,
             };
             // We treat a mapping error like a refused connection and give up sooner, because the
-            // attempt has already waited a full timeout for the pager.
+            // attempt has already waited a full timeout for the pager to answer.
             let is_refused =
                 error.server_cause() == Cause::NoListener || matches!(error, Error::Map(_));
             if !is_refused {
@@ -222,8 +224,8 @@ impl Mapping {
     }
 
     fn renew_once(&self) -> Result<Mapping, Error> {
-        // Check that the lease is still valid before mapping, because other threads can start using
-        // their old pointers as soon as the memory is back.
+        // Check that the allocation's lease is still valid before mapping, because other threads
+        // can use their pointers from before the fork as soon as the memory is mapped again.
         if self.target.is_leased
             && let Some(allocation) = self.target.allocation
         {
@@ -273,9 +275,9 @@ impl Cluster {
 
     /// Maps the `len` bytes starting at `addr`, like [`Cluster::map`].
     ///
-    /// A handle maps its own allocation, even if the name refers to a different allocation by now.
-    /// On the whole cluster, the mapping ignores allocations and stays valid when those in its
-    /// range are freed.
+    /// If this is a [handle](Cluster::open) for one allocation, we map that allocation, even if its
+    /// name refers to a different one by now. On the whole cluster, the mapping ignores allocations
+    /// and stays valid when those in its range are freed.
     ///
     /// # Errors
     ///
@@ -350,8 +352,9 @@ impl Cluster {
         if len > 0
             && let Some(allocation) = self.allocation()
         {
-            // Ask the server whether the allocation still exists. Taking a reference wouldn't prove
-            // that, because it also succeeds on a freed allocation that another program still maps.
+            // Ask the server whether the allocation still exists. `retain`, which `map_with` calls
+            // to keep the memory from being reused, wouldn't prove that, because it also succeeds
+            // on a freed allocation that another program still maps.
             self.check_allocation(self.home_server(addr), self.address_of(addr))?;
             target.allocation = Some(Referent {
                 addr: allocation.addr,
@@ -421,10 +424,10 @@ impl Cluster {
                 spec,
             });
         }
-        // A reference keeps the memory from being reused while it is mapped. Leased memory must
-        // expire on time, so it keeps no reference. For a leased range smaller than a block, we
-        // still take one briefly, because that tells the allocator not to place other allocations
-        // next to it.
+        // Register a reference with the servers, which keeps them from reusing the memory while it
+        // is mapped. Leased memory must expire on time, so we hold no reference to it. For a leased
+        // range smaller than a block, we still take one briefly, because that tells the allocator
+        // not to place other allocations next to it.
         let reference = match allocation {
             Some(allocation) if !is_leased => Some(self.retain(allocation)?),
             Some(allocation) if allocation.size < BLOCK_SIZE => {
@@ -484,8 +487,8 @@ impl Cluster {
         let pool = self.pool(id.server);
         let options = self.pool(id.server).options();
         let is_local = options.pager.is_none() && pool.has_local_address();
-        // Matching the segment ID isn't enough: after a server has moved to another machine, the
-        // segment that it left behind has the same ID.
+        // Comparing the ID of the shared memory segment isn't enough: after a server has moved to
+        // another machine, the segment that it left behind still has the same ID.
         let is_served = |own: SegmentReader| {
             own.segment_id() == id.segment_id
                 && own.incarnation() >= incarnation
@@ -509,8 +512,9 @@ impl Cluster {
         }
     }
 
-    /// Switches to a pager's cache for every segment that was closed after we chose it, because its
-    /// server is moving to another machine. Returns whether any source was changed.
+    /// Handles local servers that began moving to another machine after we chose to map their
+    /// shared memory segments directly. We map their memory through a pager's cache instead.
+    /// Returns whether any source was changed.
     fn follow_moves(&self, sources: &mut [Source], job_pager: &str) -> bool {
         let mut has_changed = false;
         for Source { backing, .. } in sources {

@@ -25,8 +25,8 @@ use crate::{Cluster, Error, Outcome};
 const PART: u64 = 4 << 20;
 
 impl Cluster {
-    /// Reads into a buffer that lies in a mapping. `target` is the cluster address that the buffer
-    /// maps.
+    /// Reads into a buffer that itself lies in mapped cluster memory. `target` is the buffer's
+    /// address in the cluster.
     #[cold]
     pub(crate) fn read_to_mapping(
         &self,
@@ -48,7 +48,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes data that lies in a mapping. `source` is the cluster address that `data` maps.
+    /// Writes data that itself lies in mapped cluster memory. `source` is the data's address in the
+    /// cluster.
     #[cold]
     pub(crate) fn write_from_mapping(
         &self,
@@ -74,7 +75,8 @@ impl Cluster {
     }
 
     /// Checks the range, and splits the buffer into index ranges, in an order that is safe to copy
-    /// despite any overlap. `mapped` is the cluster address that the buffer maps.
+    /// despite any overlap. The buffer lies in mapped cluster memory, at the cluster address
+    /// `mapped`.
     fn ordered_parts(
         &self,
         addr: u64,

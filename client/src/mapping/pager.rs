@@ -25,14 +25,15 @@ pub(crate) use start::PagerStart;
 
 impl Options {
     /// Returns the name of the service pager, which an operator starts for all programs of a user.
-    /// The name depends only on the first server address, so it distinguishes clusters with the
-    /// same name but survives adding or removing servers in mcomp.cfg.
+    /// Of the server addresses, only the first goes into the name. That tells apart clusters with
+    /// the same name, but doesn't change when servers are added to or removed from mcomp.cfg.
     pub(crate) fn service_name(&self) -> String {
         self.pager_name(&self.servers[..self.servers.len().min(1)])
     }
 
-    /// Returns the name of the pager for the job that this process currently belongs to. Programs
-    /// share the pager only if their options list the same servers.
+    /// Returns the name of the pager for this process's current job (the processes with the same
+    /// user, control groups and namespaces). Programs share the pager only if their options list
+    /// the same servers.
     pub(crate) fn job_pager_name(&self) -> String {
         format!("{}.{}", self.pager_name(&self.servers), job::id())
     }

@@ -16,7 +16,7 @@ use crate::cluster::zeros;
 use crate::{Barrier, Cluster, Error, Lock, Place, Session};
 
 /// How many bytes we fetch or send at a time. This bounds the temporary memory that we need on top
-/// of the program's copy and its twin.
+/// of the two full copies in a [`ReleaseMapping`].
 const STEP_BYTES: usize = 2 << 20;
 /// Within a modified block, we compare chunks of this size first, and compare single bytes only in
 /// the chunks that differ.
@@ -38,8 +38,8 @@ const LINE_BYTES: usize = 64;
 /// - **Restores and frees.** Acquires and releases fail once the memory has been restored from a
 ///   snapshot or the allocation has been freed.
 pub struct ReleaseMapping {
-    /// The client for our reads and writes, pinned so that they fail after a restore. While we hold
-    /// a lock, it carries the lock's fencing token.
+    /// The client for our reads and writes, which fail once the memory has been restored from a
+    /// snapshot. While we hold a lock, they carry the lock's fencing token.
     cluster: Cluster,
     addr: u64,
     /// The program's copy of the memory. We store it as words so that it is 8-byte aligned.
@@ -70,8 +70,9 @@ impl Cluster {
         place.memory.map_release_range(place.offset, place.len)
     }
 
-    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_release`]. If this is the whole
-    /// cluster rather than a handle, the mapping ignores allocations.
+    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_release`]. On the whole
+    /// cluster, as opposed to a [handle](Cluster::open) for one allocation, the mapping ignores
+    /// allocations.
     pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
@@ -156,7 +157,8 @@ impl ReleaseMapping {
         Ok(runs.iter().map(Range::len).sum())
     }
 
-    /// Makes the error's outcome unknown if the call has already written `sent` bytes.
+    /// Makes the error's outcome unknown if the failed call has already written some bytes (`sent`
+    /// is not zero).
     fn after_sending(&self, sent: usize, error: Error) -> Error {
         if sent == 0 {
             error

@@ -17,8 +17,8 @@ use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
 use crate::{Cause, Cluster, Error, Outcome};
 
-/// How long a server gets to apply a new allocation before we allocate elsewhere. The time for
-/// zeroing the memory is added to this.
+/// How long we wait for a server to apply the log entry of a new allocation before we allocate
+/// elsewhere. The time for zeroing the memory is added to this.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces [`SERVER_TIMEOUT`] for replicated memory. It is shorter because another replica can
 /// zero the memory if the home server is slow.
@@ -34,7 +34,8 @@ const MAX_PUBLISH_BYTES: usize = limits::MAX_CONTROL - 128;
 /// How long to wait for a server to zero a new allocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadyTimeout {
-    /// Wait for [`SERVER_TIMEOUT`] only, because we can still allocate on another server.
+    /// Wait only briefly ([`SERVER_TIMEOUT`] or [`HOME_TIMEOUT`], plus the time for zeroing),
+    /// because we can still allocate on another server.
     Short,
     /// Wait for [`Options::timeout`](crate::Options::timeout), plus the time that the server needs
     /// to [revoke the memory from dead pagers](Cluster::revocation_time).
@@ -43,7 +44,8 @@ pub(super) enum ReadyTimeout {
 
 impl Session {
     /// Allocates zeroed memory. The allocation exists until some session frees it or its lease
-    /// expires.
+    /// expires. With the label [`EPHEMERAL`](crate::meta::EPHEMERAL), it is also freed when this
+    /// session closes or expires.
     ///
     /// If a server doesn't reply, the allocation is placed on other servers. If those have no
     /// space, the call fails with [`Error::Unavailable`] or [`Error::Timeout`] and allocates
@@ -181,8 +183,9 @@ impl Session {
         self.command(Command::Publish(publications)).map(drop)
     }
 
-    /// Checks that a list of publications fits into one command. The result doesn't depend on
-    /// addresses or generations, so a program can call this before it allocates anything.
+    /// Checks that a list of publications fits into the single command that
+    /// [`Session::publish_all`] sends. The result depends only on the names, the labels and what
+    /// they replace, so a program can call this before it allocates anything.
     ///
     /// # Errors
     ///
@@ -229,13 +232,13 @@ impl Session {
         .map(|(_, bytes)| bytes)
     }
 
-    /// Frees the allocation that starts at `addr`, and returns its size in bytes as originally
-    /// requested.
+    /// Frees the allocation that starts at `addr`, and returns its size in bytes, without any
+    /// padding.
     ///
     /// Programs that have mapped the allocation keep its memory until they unmap it.
     ///
-    /// Pass a `generation` to free only that particular allocation, and not a newer one that has
-    /// reused the address.
+    /// Pass the allocation's `generation` (its unique ID) to free only that particular allocation,
+    /// and not a newer one that has reused the address.
     pub fn free(&self, addr: u64, generation: Option<u64>) -> Result<u64, Error> {
         self.free_command(Command::Free { addr, generation })
             .map(|(_, bytes)| bytes)
@@ -360,8 +363,9 @@ impl Cluster {
         }
     }
 
-    /// Waits until all of the allocation's servers have zeroed its memory, and then clears
-    /// `allocation.ready_at`. On failure, returns the server that failed along with its error.
+    /// Waits until all of the allocation's servers have zeroed its memory, and then records that by
+    /// setting `allocation.ready_at` to 0. On failure, returns the server that failed along with
+    /// its error.
     pub(super) fn await_memory(
         &self,
         allocation: &mut Allocation,
@@ -377,16 +381,16 @@ impl Cluster {
             self.await_server(allocation, server, ready_timeout)
                 .map_err(|error| (server, error))?;
         }
-        // If the confirmation fails, leave `ready_at` set. A handle's first call then waits and
-        // confirms again, and reports the error.
+        // If we can't confirm the zeroing, leave the allocation marked as not ready. The first read
+        // or write then waits and tries to confirm again, and reports the error.
         if self.confirm_zeroing(allocation).is_ok() {
             allocation.ready_at = 0;
         }
         Ok(())
     }
 
-    /// Waits until the servers that store `range` have zeroed their part of a handle's allocation.
-    /// It doesn't matter if the allocation's other servers are down.
+    /// Waits until the servers that store `range` have zeroed their part of an open allocation. It
+    /// doesn't matter if the allocation's other servers are down.
     #[cold]
     pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
         for part in range.pieces(self.k()) {
@@ -400,10 +404,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that a replicated allocation still exists, after its servers have answered our AWAIT
-    /// request.
+    /// Checks that a replicated allocation still exists, after its servers have reported that they
+    /// have applied its log entry.
     ///
-    /// That answer normally means that the memory has been zeroed, but a server might skip the
+    /// That report normally means that the memory has been zeroed, but a server might skip the
     /// zeroing if it already knows that the allocation was freed. A lagging replica would then
     /// still accept our requests for the allocation, and return the previous owner's bytes.
     fn confirm_zeroing(&self, allocation: &Allocation) -> Result<(), Error> {
@@ -428,8 +432,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until the part of the allocation whose home is `server` has been zeroed. With
-    /// replication, another replica can do the zeroing if the home server doesn't reply.
+    /// Waits until the part of the allocation in `server`'s address range has been zeroed. With
+    /// replication, another replica can do the zeroing if `server` doesn't reply.
     fn await_server(
         &self,
         allocation: &Allocation,
@@ -453,8 +457,9 @@ impl Cluster {
                 timeout + zeroing,
             )
         };
-        // Threads share one request to the server only if their allocations are small. Otherwise a
-        // thread could get stuck behind the lengthy zeroing of another thread's allocation.
+        // Threads that wait for the same server share one request, but only if their allocations
+        // are small. Otherwise a thread could get stuck behind the lengthy zeroing of another
+        // thread's allocation.
         let single_flight = &self.metadata_pool().ready[server as usize];
         let ready = if zeroing.is_zero() {
             single_flight.wait(index, self.cancellation(), ask)
@@ -467,8 +472,8 @@ impl Cluster {
         }
         let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
         match ready {
-            // Keep waiting only if the server is slow. If it is unreachable, it has already had its
-            // chance.
+            // Keep waiting only if the server is slow. If it is unreachable, we have already
+            // retried for long enough.
             Err(Error::Timeout(_)) if ready_timeout == ReadyTimeout::Full => {
                 self.await_revocations(server, index, left)
             }
@@ -477,7 +482,8 @@ impl Cluster {
     }
 
     /// Like [`Cluster::await_applied`], but extends `timeout` by the time that the server might
-    /// need to revoke the memory from dead pagers.
+    /// need to take its memory back from dead pagers (the processes that cache mapped memory on
+    /// other machines).
     pub(super) fn await_revocations(
         &self,
         server: u32,
@@ -494,10 +500,12 @@ impl Cluster {
     }
 
     /// Waits briefly until `servers` have applied the log entry at `index`, which freed allocations
-    /// on them. After that, they reject requests from handles for those allocations.
+    /// on them. After that, they reject requests from programs that still have those allocations
+    /// open.
     ///
-    /// An unresponsive server is not an error. At worst, it keeps serving an old handle's own bytes
-    /// for a while, because the memory's next owner has to wait until the server has caught up.
+    /// An unresponsive server is not an error. At worst, it keeps serving a freed allocation's own
+    /// bytes for a while, because the memory's next owner has to wait until the server has caught
+    /// up.
     pub(super) fn await_end(&self, servers: &[u32], index: u64) {
         let body = control::encode(&AwaitApplied { index, home: None });
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
@@ -573,7 +581,8 @@ impl Cluster {
     }
 }
 
-/// Whether the allocation starts at `addr` and, if a generation is specified, has that generation.
+/// Whether the allocation starts at `addr` and, if `generation` is specified, has that generation
+/// (its unique ID).
 fn is_identified_by(allocation: &Allocation, addr: u64, generation: Option<u64>) -> bool {
     allocation.addr == addr && generation.is_none_or(|meant| allocation.generation == meant)
 }

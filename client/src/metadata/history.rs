@@ -65,8 +65,9 @@ impl Cluster {
         Ok(Some(history))
     }
 
-    /// Appends all changes from position `from` up to now. Returns the position at which to
-    /// continue later, or `None` if the servers no longer know some of the changes.
+    /// Appends all changes to allocations from position `from` in the metadata log up to now.
+    /// Returns the position at which to continue later, or `None` if the servers no longer know
+    /// some of the changes.
     fn append_changes(
         &self,
         changes: &mut Vec<AllocationChange>,

@@ -22,11 +22,12 @@ use super::session::DEFAULT_TTL;
 use crate::lock::Mutex;
 use crate::{Cluster, Error, Status};
 
-/// Delay between attempts to reacquire a reference after its session has expired.
+/// Delay between attempts to reacquire a mapping's reference to its allocation, after the session
+/// that held the reference has expired.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The target of a reference: an allocation, and how many of its leading bytes must continue to
-/// exist.
+/// Identifies the allocation that a mapping refers to, and says how many of its leading bytes must
+/// continue to exist.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Referent {
     pub(crate) addr: u64,
@@ -34,8 +35,8 @@ pub(crate) struct Referent {
     pub(crate) size: u64,
 }
 
-/// A reference to a mapped allocation. While it exists, the allocation can't move, and its memory
-/// isn't given to a new owner.
+/// A counted reference to a mapped allocation, which the servers record in the metadata. While it
+/// exists, the allocation can't move, and its memory isn't given to a new owner.
 #[derive(Debug)]
 pub(crate) struct Reference {
     referent: Referent,
@@ -47,8 +48,8 @@ pub(crate) struct Reference {
     taken: Mutex<Option<TakenReference>>,
 }
 
-/// A reference that is registered with the servers in a particular session. Dropping it releases
-/// the reference.
+/// A reference to a mapped allocation, as registered with the servers in a particular session.
+/// Dropping this value releases the reference.
 #[derive(Debug)]
 struct TakenReference {
     /// `None` only while this value is being dropped.
@@ -59,7 +60,8 @@ struct TakenReference {
 #[derive(Debug)]
 struct ReferenceSession {
     session: Session,
-    /// The references that we must reacquire if the session expires. This is a leaf lock.
+    /// The references to mapped allocations that we must reacquire if the session expires. This is
+    /// a leaf lock.
     references: Arc<Mutex<Vec<Weak<Reference>>>>,
 }
 
@@ -77,8 +79,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that an allocation still exists with the same generation and enough bytes, without
-    /// acquiring a reference to it.
+    /// Checks that the allocation still exists and is still large enough. Unlike
+    /// [`Cluster::retain`], this doesn't keep its memory from being reused.
     pub(crate) fn check_referent(&self, referent: Referent) -> Result<(), Error> {
         let Referent {
             addr,
@@ -120,9 +122,9 @@ impl Cluster {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
         let cluster = self.clone();
         let lost = Arc::clone(&references);
-        // If the session expires, reacquire its references on a new thread. We can't use the
-        // session's heartbeat thread, which calls this closure, because dropping the expired
-        // session waits for that thread.
+        // If the session expires, the servers release its references to mapped allocations, so we
+        // reacquire them on a new thread. We can't use the session's heartbeat thread, which calls
+        // this closure, because dropping the expired session waits for that thread.
         let renew = move || {
             drop(thread::spawn(c"mcomp-reference", move || {
                 cluster.take_again(&lost)
@@ -134,8 +136,9 @@ impl Cluster {
         })
     }
 
-    /// Offers `opened` as the session for all future references, and returns the session to use. If
-    /// several threads have opened a session concurrently, the first one wins.
+    /// All of this client's mappings hold their references in one shared session. This offers
+    /// `opened` as that session, and returns the session to use. If several threads have opened a
+    /// session concurrently, the first one wins.
     fn share(&self, opened: Arc<ReferenceSession>) -> Arc<ReferenceSession> {
         let mut shared = self.metadata_pool().reference_session.lock();
         let first = shared.as_ref().and_then(upgrade);
@@ -150,9 +153,11 @@ impl Cluster {
         chosen
     }
 
-    /// Reacquires the references of an expired session. Retries each one until it succeeds, its
-    /// allocation turns out to be gone, or its mapping is dropped.
+    /// Reacquires the references to mapped allocations that an expired session held. We retry each
+    /// reference until we get it, its allocation turns out to be gone, or its mapping is dropped.
     fn take_again(&self, references: &Mutex<Vec<Weak<Reference>>>) {
+        // This doesn't wait for anything. It gives this thread a cancellation flag of its own, so
+        // that we keep retrying even if the program cancels its calls.
         HelperThreads::new(self.cancellation()).join();
         let mut references = std::mem::take(&mut *references.lock());
         while let Some(weak) = references.pop() {
@@ -175,7 +180,8 @@ fn upgrade(session: &Weak<dyn Any + Send + Sync>) -> Option<Arc<ReferenceSession
     session.upgrade()?.downcast().ok()
 }
 
-/// Whether the servers refused a reference because the allocation was freed or resized.
+/// Whether the servers refused to give us a reference to an allocation because it was freed or
+/// resized.
 fn has_ended(error: &Error) -> bool {
     let ended = [
         Status::NotFound,
@@ -200,7 +206,7 @@ impl Referent {
 }
 
 impl Reference {
-    /// Returns the ID of the session that currently holds the reference.
+    /// Returns the ID of the session that currently holds this reference to the allocation.
     pub(crate) fn session(&self) -> Option<Uuid> {
         Some(self.taken.lock().as_ref()?.session.as_ref()?.session.id())
     }
@@ -211,8 +217,8 @@ impl Reference {
         self.process == process_number() && self.taken.lock().is_none()
     }
 
-    /// Whether the reference's session might have expired, and we don't know yet whether the
-    /// allocation has survived.
+    /// Whether the session that holds this reference might have expired, so that we don't know yet
+    /// whether the mapped allocation still exists.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         if self.process != process_number() {
             return false;
@@ -252,8 +258,8 @@ impl Reference {
 
 impl Drop for TakenReference {
     fn drop(&mut self) {
-        // If this is the session's last reference, dropping the session releases it. Otherwise we
-        // have to release it explicitly.
+        // If no other mapping uses the session, dropping it closes the session, which also releases
+        // our reference to the allocation. Otherwise we have to release the reference explicitly.
         if let Some(session) = self.session.take()
             && let Err(shared) = Arc::try_unwrap(session)
         {

@@ -9,8 +9,8 @@ use super::Session;
 use super::allocation::ZEROED_PER_SECOND;
 use crate::{Cluster, Error};
 
-/// Time to live of the restore's session. If we stop sending heartbeats, the servers abort the
-/// restore after this long, and nobody can allocate until then.
+/// Time to live of the session in which we restore a snapshot's allocations. If we stop sending
+/// heartbeats, the servers abort the restore after this long, and nobody can allocate until then.
 const TTL: Duration = Duration::from_secs(20);
 /// Maximum encoded size of the allocations in one command. It leaves room in the control message
 /// for the other fields.
@@ -26,7 +26,8 @@ pub struct AllocationRestore {
     session: Session,
     /// How many commands we have sent, which is also the number of the next part.
     parts: u32,
-    /// Fencing tokens and generations that are issued after the restore must be greater than this.
+    /// Fencing tokens and generations (allocation IDs) that are issued after the restore must be
+    /// greater than this.
     above: u64,
 }
 
@@ -51,7 +52,8 @@ impl Cluster {
             parts: 0,
             above: 0,
         };
-        // Part 0 is empty and cancels an earlier restore.
+        // We send the allocations in numbered parts. Part 0 is empty, and cancels any earlier
+        // restore that wasn't committed.
         let mut index = restore.send(false, Vec::new())?;
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -86,8 +88,8 @@ impl AllocationRestore {
         Ok(index)
     }
 
-    /// Makes future fencing tokens and generations greater than any that were ever issued for this
-    /// memory.
+    /// Makes future fencing tokens and generations (allocation IDs) greater than any that were ever
+    /// issued for this memory.
     ///
     /// Call this if the snapshot comes from a different cluster, or from an earlier incarnation of
     /// this one. The log that tracked the old tokens might no longer exist, so this cluster could

@@ -40,11 +40,11 @@ use crate::{Cluster, Error, Outcome};
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Delay before we retry a failed heartbeat.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long the caller waits for a [`Command::Discard`] before leaving the retries to the heartbeat
-/// thread.
+/// How long a caller waits for the servers to free its unpublished allocations
+/// ([`Command::Discard`]) before leaving the retries to the heartbeat thread.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long dropping a mapping waits for the servers to release its reference or close its session.
-/// After that, the heartbeat thread takes over.
+/// When a mapping is dropped, we tell the servers that they can reuse its memory. This is how long
+/// the drop waits for their reply before the heartbeat thread takes over.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that a command is allowed to wait for a lock or at a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
@@ -53,9 +53,10 @@ const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 /// locks.
 ///
 /// A background thread keeps the session alive with heartbeats. When the session is closed or
-/// expires, its locks are released, but its unleased allocations remain. They pass to the cluster
-/// if the session was closed, and become *orphans* if it expired. Dropping a session closes it,
-/// like [`Session::close`].
+/// expires, its locks are released, and its allocations with the label
+/// [`EPHEMERAL`](crate::meta::EPHEMERAL) are freed. Its other unleased allocations remain. They
+/// pass to the cluster if the session was closed, and become *orphans* if it expired. Dropping a
+/// session closes it, like [`Session::close`].
 ///
 /// If a virtual machine is cloned while it has a session, both copies lose the session at their
 /// next heartbeats.
@@ -89,7 +90,8 @@ struct SessionInner {
     /// The process that opened the session. A forked child must not use it.
     process: u32,
     ttl: Duration,
-    /// Command numbers and pending cleanup commands. This is a leaf lock, never held during IO.
+    /// The sequence numbers of our commands, and the cleanup commands that the heartbeat thread
+    /// still has to send. This is a leaf lock, never held during IO.
     numbers: Mutex<CommandNumbers>,
     /// Signalled when a command finishes, to wake threads that are waiting because too many
     /// commands were in flight.
@@ -121,8 +123,9 @@ struct CommandNumbers {
     last_wait: u64,
     /// How many blocking commands are still waiting for a reply.
     waiting: usize,
-    /// Commands that release locks, references or allocations which we might hold without knowing,
-    /// because a reply was lost. The heartbeat thread retries them until the servers reply.
+    /// Commands that release locks, mapped memory or allocations which we might hold without
+    /// knowing, because a reply was lost. The heartbeat thread retries them until the servers
+    /// reply.
     cleanups: VecDeque<Command>,
 }
 
@@ -237,7 +240,8 @@ impl Cluster {
 
 impl Cluster {
     /// Terminates any client's session as if it had expired: its locks are released, and its
-    /// allocations become orphans. Requires [`Role::Admin`](crate::Role::Admin).
+    /// remaining allocations become orphans (see [`Session`]). Requires
+    /// [`Role::Admin`](crate::Role::Admin).
     pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
         let command = Command::EndSession { session: id };
         let request = CommandRequest::without_session(command);
@@ -358,7 +362,7 @@ impl Session {
     }
 
     /// Whether the servers have terminated the session, for example because it expired. Its locks
-    /// have then been released, and its allocations have become orphans.
+    /// have then been released, and it no longer owns any allocations.
     ///
     /// This is also true in a forked child, because the session belongs to the parent.
     pub fn is_lost(&self) -> bool {
@@ -398,8 +402,8 @@ impl Session {
         }
     }
 
-    /// Releases a lease and frees its memory. Returns the allocation's size in bytes, as originally
-    /// requested.
+    /// Releases a lease and frees its memory. Returns the allocation's size in bytes, without any
+    /// padding.
     pub fn release(&self, lease: Uuid) -> Result<u64, Error> {
         self.free_command(Command::Release { lease })
             .map(|(_, bytes)| bytes)
@@ -508,9 +512,10 @@ impl Session {
         }
     }
 
-    /// Releases the reference to a mapped allocation that command number `taken_by` acquired. We
-    /// wait for at most [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down,
-    /// and then leave the retries to the heartbeat thread.
+    /// Releases a mapping's reference to its allocation, so that the servers can reuse the memory.
+    /// `taken_by` is the number of the command that acquired the reference. We wait for at most
+    /// [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down, and then leave
+    /// the retries to the heartbeat thread.
     pub(super) fn unretain(&self, taken_by: u64) {
         if self.is_lost() {
             return;
@@ -625,7 +630,7 @@ impl Session {
     }
 
     /// Closes the session and releases its locks. Its allocations without a lease then belong to
-    /// the cluster.
+    /// the cluster, except that [ephemeral](crate::meta::EPHEMERAL) ones are freed.
     pub fn close(mut self) -> Result<(), Error> {
         self.end()
     }
@@ -665,8 +670,8 @@ impl Session {
     }
 
     /// Executes a command. If the command frees allocations, we also wait briefly until their
-    /// servers have applied it, so that they reject old handles by the time we return. An
-    /// unresponsive server might lag behind.
+    /// servers have applied it, so that programs which still have them open can't access them once
+    /// we return. An unresponsive server might lag behind.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
         self.cluster().await_end(&reply.ended_on, reply.index);
@@ -776,8 +781,9 @@ impl SessionInner {
         (boot_time() + self.ttl).saturating_sub(alive_until)
     }
 
-    /// Whether the servers appear to be down, because a cleanup command is still pending or a
-    /// heartbeat is overdue. Waiting for another command would then probably be futile.
+    /// Whether the servers appear to be down, because a heartbeat is overdue or the heartbeat
+    /// thread is still retrying a command. Waiting for another command would then probably be
+    /// futile.
     fn is_stalled(&self) -> bool {
         !self.numbers.lock().cleanups.is_empty()
             || self.time_since_contact() > self.ttl / 3 + LEAVE_TIMEOUT
@@ -795,8 +801,9 @@ impl SessionInner {
         }
     }
 
-    /// Builds the request for a command. It includes a nonce from the operating system's random
-    /// source, so that the servers can tell the clones of a virtual machine apart.
+    /// Builds the request for a command. Cloning a virtual machine can leave two processes with the
+    /// same session, so the request includes a nonce from the operating system's random source, by
+    /// which the servers tell the two apart.
     fn request(&self, number: u64, command: Command) -> CommandRequest {
         CommandRequest {
             session: self.id,
@@ -810,9 +817,9 @@ impl SessionInner {
     /// Sends a command and updates the session's state from the reply. Every command also counts as
     /// a heartbeat.
     fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
-        // Don't rely on the servers to reject a lost session. If we gave it up because a clone of
-        // this process shares it, and our report of that didn't arrive, the clone might be keeping
-        // it alive.
+        // Don't rely on the servers to reject a lost session. We might have given it up because a
+        // copy of this process in a cloned virtual machine uses it too. If our report of that
+        // didn't arrive, the copy might be keeping the session alive.
         if self.lost.load(Ordering::Relaxed) {
             let message = format!("session {} has ended or expired: open a new one", self.id);
             return Err(Error::Metadata {
@@ -821,8 +828,9 @@ impl SessionInner {
             });
         }
         let sent = boot_time();
-        // Recompute the acknowledgement for every attempt, because other replies can arrive in
-        // between. The servers might keep answering "busy" until we acknowledge those replies.
+        // Each request acknowledges the replies that we have received so far. Recompute that for
+        // every attempt, because more replies can arrive in between, and the servers might keep
+        // answering "busy" until we acknowledge them.
         let encode = || {
             control::encode(&CommandRequest {
                 acked_up_to: self.numbers.lock().acked_up_to(),
@@ -846,7 +854,8 @@ impl SessionInner {
                 ..
             }) => self.set_lost(),
             // The servers have discarded the reply to this command number although we never
-            // acknowledged it. So a clone of this process must be using the same session.
+            // acknowledged it. So another process must be using the same session, which happens
+            // when our virtual machine is cloned.
             Err(Error::Metadata {
                 status: Status::ResultLost,
                 ..
@@ -861,9 +870,11 @@ impl SessionInner {
         self.wake.notify_all();
     }
 
-    /// Reports that a clone of this process shares the session, so that both copies lose it.
-    /// Returns the error for the command that revealed the clone. Its outcome is unknown, because
-    /// the clone might have sent the same command.
+    /// Tells the servers that two copies of this process use the session because our virtual
+    /// machine was cloned. Both copies then lose the session.
+    ///
+    /// Returns the error for the command that revealed the other copy. That command's outcome is
+    /// unknown, because the other copy might have sent it too.
     fn report_copy(&self, deadline: Instant) -> Error {
         self.set_lost();
         // Ignore the reply. On success, it only says that the session is lost.
@@ -895,8 +906,8 @@ impl SessionInner {
         })
     }
 
-    /// The heartbeat thread's main loop, which runs until the session is closed or lost. Pending
-    /// cleanup commands are sent first and double as heartbeats.
+    /// The heartbeat thread's main loop, which runs until the session is closed or lost. Any
+    /// commands that were queued for this thread are sent first, and double as heartbeats.
     fn send_heartbeats(&self) {
         // Keep the timeout short, because closing the session waits for a heartbeat in progress.
         let timeout = (self.ttl / 3)
@@ -914,8 +925,8 @@ impl SessionInner {
         }
     }
 
-    /// Sleeps for `pause`, waking early if a cleanup command is queued or the session is closed or
-    /// lost. Returns whether this program has closed the session.
+    /// Sleeps for `pause`, waking early if a command is queued for the heartbeat thread or the
+    /// session is closed or lost. Returns whether this program has closed the session.
     fn has_ended_after(&self, pause: Duration) -> bool {
         let mut ended = self.ended.lock();
         // Check before sleeping, because we might have missed the notification, for example if the
@@ -926,9 +937,9 @@ impl SessionInner {
         *ended
     }
 
-    /// Sends the oldest pending cleanup command, or otherwise a keep-alive. We give it a command
-    /// number if one is available, because numbered commands are how we detect that a clone of this
-    /// process shares the session.
+    /// Sends the oldest command that was queued for the heartbeat thread, or otherwise a
+    /// keep-alive. We give it a sequence number if one is available, because conflicting numbers
+    /// reveal that a copy of this process in a cloned virtual machine uses the same session.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
         let command = numbers
@@ -947,8 +958,8 @@ impl SessionInner {
         let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
-        // A rejection also completes a cleanup. It just means that we didn't hold the lock after
-        // all.
+        // A queued cleanup command is also finished if the servers reject it. That just means that
+        // we didn't hold what it was meant to release.
         let has_reply = matches!(result, Ok(_) | Err(Error::Metadata { .. }));
         if has_reply && numbers.cleanups.front() == Some(&request.command) {
             numbers.cleanups.pop_front();

@@ -12,7 +12,8 @@ use std::os::unix::ffi::OsStringExt;
 /// the 107 bytes that are allowed.
 const ID_DIGITS: usize = 24;
 
-/// Returns an ID that distinguishes this process's current job from the user's other jobs.
+/// Returns an ID for this process's job, by hashing its namespaces and control groups. The ID
+/// distinguishes the job from the user's other jobs.
 pub(super) fn id() -> String {
     let mut hasher = blake3::Hasher::new();
     for link in ["/proc/self/ns/pid", "/proc/self/ns/cgroup"] {

@@ -33,8 +33,8 @@ pub(crate) struct PagerStart<'a> {
     options: &'a Options,
     name: &'a str,
     deadline: Instant,
-    /// A socket that acts as a lock: while we hold its name, the job's other programs don't spawn a
-    /// pager. The kernel releases the name if this process dies.
+    /// A socket that acts as a lock: while we are bound to its name, the job's other programs don't
+    /// spawn a pager. The kernel releases the name if this process dies.
     turn: Option<UnixListener>,
     /// The earliest time at which we spawn a pager again.
     next_start: Instant,
@@ -57,13 +57,14 @@ impl<'a> PagerStart<'a> {
         Instant::now() < self.deadline
     }
 
-    /// Does one of three things after the caller found no pager: acquires our turn to spawn one,
-    /// spawns it, or sleeps briefly. The caller then looks for a pager again.
+    /// Takes the next step after the caller has found no running pager. Programs take turns to
+    /// spawn one, so we either acquire our turn, spawn the pager, or sleep briefly. The caller then
+    /// looks for a pager again.
     pub(crate) fn step(&mut self) -> Result<(), MapError> {
         let now = Instant::now();
         let is_due = now >= self.next_start;
-        // The program whose turn it is might be paused. After half the timeout, we spawn a pager
-        // without waiting for our turn.
+        // The program whose turn it is to spawn the pager might be paused. So after half the
+        // timeout, we spawn one without waiting for our turn.
         let is_late = now + self.options.timeout / 2 >= self.deadline;
         if is_due && (self.turn.is_some() || is_late) {
             self.start()?;

@@ -1,9 +1,9 @@
-//! The buffer protocol of Python: memory of objects such as `bytes` and NumPy arrays, and mapped
-//! memory as such an object.
+//! Both sides of Python's buffer protocol: we access the memory of objects such as `bytes` and
+//! NumPy arrays, and we expose mapped cluster memory as a buffer.
 //!
-//! Other threads of the program can change such memory during a call. Like NumPy, this package
-//! leaves it to the program to prevent that. A call only copies bytes, so a change leads to wrong
-//! bytes and to nothing else.
+//! We release the GIL during a call, so other threads can modify a buffer while we are using it.
+//! Like NumPy, we leave it to the program to prevent that. We only copy the bytes, so such a race
+//! can produce wrong data but does no other harm.
 
 use std::ffi::c_int;
 use std::ops::{Deref, Range};
@@ -19,21 +19,22 @@ use pyo3::types::PyTuple;
 
 use crate::error::call;
 
-/// A contiguous buffer. The interpreter keeps its memory until it is dropped.
+/// A view of a Python object's memory, which stays valid until this value is dropped.
 pub(crate) struct Buffer(Box<ffi::Py_buffer>);
 
 impl Buffer {
-    /// The memory of `object` for reading.
+    /// Borrows the contiguous memory of `object` for reading.
     pub(crate) fn readable(object: &Bound<'_, PyAny>) -> PyResult<Buffer> {
         Buffer::request(object, ffi::PyBUF_SIMPLE)
     }
 
-    /// The memory of `object` for writing.
+    /// Borrows the contiguous memory of `object` for writing.
     pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<Buffer> {
         Buffer::request(object, ffi::PyBUF_WRITABLE)
     }
 
-    /// Addresses of the memory of `object`, which is contiguous in any order.
+    /// Returns the range of virtual addresses that `object`'s data occupies. The data must be
+    /// contiguous, in either C or Fortran order.
     fn addresses(object: &Bound<'_, PyAny>) -> PyResult<Range<usize>> {
         let (pointer, length) = Buffer::request(object, ffi::PyBUF_ANY_CONTIGUOUS)?.parts();
         Ok(pointer.addr()..pointer.addr() + length)
@@ -41,8 +42,8 @@ impl Buffer {
 
     fn request(object: &Bound<'_, PyAny>, flags: c_int) -> PyResult<Buffer> {
         let mut view = Box::new(ffi::Py_buffer::new());
-        // SAFETY: `object` is alive, the interpreter lock is held, and `view` stays at its address
-        // until it is released.
+        // SAFETY: `object` is alive and we hold the GIL. `view` is boxed, so it stays at the same
+        // address until it is released.
         match unsafe { ffi::PyObject_GetBuffer(object.as_ptr(), &raw mut *view, flags) } {
             0 => Ok(Buffer(view)),
             _ => Err(PyErr::take(object.py())
@@ -52,15 +53,17 @@ impl Buffer {
 
     pub(crate) fn bytes(&self) -> &[u8] {
         let (pointer, length) = self.parts();
-        // SAFETY: the view has `length` contiguous bytes at `pointer` until it is released.
+        // SAFETY: the view guarantees `length` contiguous bytes at `pointer` until it is released,
+        // which only happens when `self` is dropped.
         unsafe { std::slice::from_raw_parts(pointer, length) }
     }
 
-    /// Only for a writable buffer.
+    /// Returns the bytes for writing. Panics if the buffer is read-only.
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         assert_eq!(self.0.readonly, 0, "a writable buffer");
         let (pointer, length) = self.parts();
-        // SAFETY: as in `bytes`, and the view is writable.
+        // SAFETY: the view guarantees `length` contiguous bytes at `pointer` until `self` is
+        // dropped, and we have just checked that they are writable.
         unsafe { std::slice::from_raw_parts_mut(pointer, length) }
     }
 
@@ -80,13 +83,13 @@ impl Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         Python::attach(|_| {
-            // SAFETY: the view came from `PyObject_GetBuffer`, and the interpreter lock is held.
+            // SAFETY: the view was filled in by `PyObject_GetBuffer`, and we hold the GIL.
             unsafe { ffi::PyBuffer_Release(&raw mut *self.0) }
         });
     }
 }
 
-/// A copy of a contiguous buffer of uint64, as the argument of a call.
+/// A function argument that holds byte offsets, copied from a contiguous Python buffer of uint64.
 pub(crate) struct Offsets(pub(crate) Vec<u64>);
 
 impl FromPyObject<'_, '_> for Offsets {
@@ -107,14 +110,16 @@ impl FromPyObject<'_, '_> for Offsets {
     }
 }
 
-/// Address of the first element of a buffer with any strides; `None` without elements.
+/// Returns the virtual address of a buffer's first element, or `None` if the buffer is empty. The
+/// buffer can have any strides.
 #[pyfunction]
 pub(crate) fn address_of(buffer: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
     let (pointer, length) = Buffer::request(buffer, ffi::PyBUF_STRIDES)?.parts();
     Ok((length > 0).then(|| pointer.addr()))
 }
 
-/// A value whose drop waits for servers. Other threads of the interpreter run meanwhile.
+/// Wraps a value whose drop can block on the servers. We release the GIL while dropping it, so that
+/// other Python threads keep running.
 pub(crate) struct Detached<T: Send>(Option<T>);
 
 impl<T: Send> Detached<T> {
@@ -134,19 +139,22 @@ impl<T: Send> Deref for Detached<T> {
 impl<T: Send> Drop for Detached<T> {
     fn drop(&mut self) {
         let value = self.0.take();
-        // While the interpreter ends, the value is dropped with the closure.
+        // If the interpreter is shutting down, the closure never runs, and dropping the closure
+        // drops the value.
         Python::try_attach(|py| py.detach(|| drop(value)));
     }
 }
 
-/// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a
-/// copy, and keep this object.
+/// Cluster memory that is mapped into this process. It supports the buffer protocol, so
+/// `memoryview` and NumPy can use it without a copy. Each such view keeps this object alive.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Mapping {
     mapping: Detached<mcomp_client::Mapping>,
-    /// The same memory at the same address, in a child of a fork. A later fork adds to it.
+    /// A forked child has to map the memory again, at the same address. This holds one such mapping
+    /// for each fork since `mapping` was created, and the last one belongs to this process.
     renewed: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
-    /// Number of buffers that are in use. Relaxed: it guards nothing.
+    /// The number of exported buffers, such as memoryviews, that are still in use. Relaxed, because
+    /// it guards no other data.
     views: AtomicUsize,
 }
 
@@ -159,7 +167,8 @@ impl Mapping {
         }
     }
 
-    /// Runs a call on the mapping of this process.
+    /// Calls `run` without the GIL, and passes it this process's mapping. In a forked child, that
+    /// is the mapping that `after_fork` created.
     fn call<T: Send, E: Into<Error>>(
         &self,
         py: Python<'_>,
@@ -179,7 +188,8 @@ impl Mapping {
 
 #[pymethods]
 impl Mapping {
-    /// Makes the memory accessible in the child of a fork. Call this in the child.
+    /// Maps the memory again at the same address. A forked child must call this before it accesses
+    /// the memory.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
         self.renewed
@@ -194,38 +204,41 @@ impl Mapping {
         self.views.load(Relaxed)
     }
 
-    /// Waits until the servers have all stores of this process.
+    /// Waits until earlier stores to the mapping have reached the servers.
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, mcomp_client::Mapping::sync)
     }
 
-    /// Whether each store is a SIGSEGV.
+    /// Whether the mapping is read-only, so that a store raises SIGSEGV.
     #[getter]
     fn is_read_only(&self) -> bool {
         self.mapping.is_read_only()
     }
 
-    /// Bytes of the pager's cache, if the mapping is larger.
+    /// If the mapped memory of other machines doesn't fit into this machine's cache, the capacity
+    /// of that cache in bytes. Otherwise `None`.
     #[getter]
     fn exceeded_cache(&self) -> Option<u64> {
         self.mapping.exceeded_cache()
     }
 
-    /// Whether the memory has this address of the process.
+    /// Whether the virtual address `address` lies within the mapping.
     fn contains(&self, address: usize) -> bool {
         address.wrapping_sub(self.mapping.as_ptr().addr()) < self.mapping.len()
     }
 
+    /// Makes a read-only mapping writable, without changing its address.
     fn allow_stores(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, |mapping| mapping.allow_stores())
     }
 
-    /// Fetches the pages of the bytes from `start` to `end`.
+    /// Fetches the pages that hold the bytes `start..end` of the mapping, before they are accessed.
     fn prefetch(&self, py: Python<'_>, start: usize, end: usize) -> PyResult<()> {
         self.call(py, |mapping| mapping.prefetch(start..end))
     }
 
-    /// Pins the pages of a contiguous part of the memory.
+    /// Pins the pages of `part`, a contiguous buffer within the mapping, so that system calls can
+    /// use them for IO.
     fn pin(&self, py: Python<'_>, part: &Bound<'_, PyAny>) -> PyResult<Pinned> {
         let addresses = Buffer::addresses(part)?;
         let first = self.mapping.as_ptr().addr();
@@ -234,16 +247,18 @@ impl Mapping {
             .map(|pages| Pinned(Some(pages)))
     }
 
+    /// Counts an exported buffer as released.
+    ///
     /// # Safety
-    /// The interpreter calls this once for each view of `__getbuffer__`.
+    /// Only the interpreter calls this, once for each view that `__getbuffer__` has filled in.
     unsafe fn __releasebuffer__(&self, _view: *mut ffi::Py_buffer) {
         self.views.fetch_sub(1, Relaxed);
     }
 
-    /// The buffer protocol.
+    /// Exports the mapped memory as a buffer of bytes.
     ///
     /// # Safety
-    /// The interpreter gives a valid `view`.
+    /// `view` must be a valid pointer, which the interpreter guarantees.
     unsafe fn __getbuffer__(
         slf: &Bound<'_, Self>,
         view: *mut ffi::Py_buffer,
@@ -253,7 +268,8 @@ impl Mapping {
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
         let pointer = mapping.as_ptr().cast();
         let is_read_only = mapping.is_read_only().into();
-        // SAFETY: the view gets a reference to this object, which keeps the memory.
+        // SAFETY: the view holds a reference to this object, so the memory stays mapped for as long
+        // as the view exists.
         match unsafe {
             ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags)
         } {
@@ -266,13 +282,15 @@ impl Mapping {
     }
 }
 
-/// Pinned pages of a [`Mapping`].
+/// Pages of a [`Mapping`] that are temporarily kept in this process, so that system calls can use
+/// them for IO.
 #[pyclass(module = "mcomp._core")]
 pub(crate) struct Pinned(Option<PinnedPages>);
 
 #[pymethods]
 impl Pinned {
-    /// Raises if the pin has ended before. Later calls have no effect.
+    /// Unpins the pages. Raises an exception if the pin had already expired, in which case the
+    /// caller must repeat its IO. Further calls do nothing.
     fn unpin(&mut self, py: Python<'_>) -> PyResult<()> {
         match self.0.take() {
             Some(pages) => call(py, || Ok(pages.unpin()?)),
@@ -281,20 +299,22 @@ impl Pinned {
     }
 }
 
-/// A private copy of memory of the cluster, in release mode. `memoryview` and NumPy use it like a
-/// [`Mapping`].
+/// A private copy of cluster memory, whose changes reach the servers only when `release` is called.
+/// Like a [`Mapping`], it supports the buffer protocol.
 #[pyclass(module = "mcomp._core")]
 pub(crate) struct ReleaseMapping(pub(crate) mcomp_client::ReleaseMapping);
 
 #[pymethods]
 impl ReleaseMapping {
-    /// Sends the bytes that have changed.
+    /// Sends the bytes that the program has modified to the servers.
     fn release(&mut self, py: Python<'_>) -> PyResult<()> {
         call(py, || self.0.release()).map(drop)
     }
 
+    /// Exports the private copy as a writable buffer of bytes.
+    ///
     /// # Safety
-    /// The interpreter gives a valid `view`.
+    /// `view` must be a valid pointer, which the interpreter guarantees.
     unsafe fn __getbuffer__(
         mut slf: PyRefMut<'_, Self>,
         view: *mut ffi::Py_buffer,
@@ -302,7 +322,8 @@ impl ReleaseMapping {
     ) -> PyResult<()> {
         let length = slf.0.len().cast_signed();
         let pointer = slf.0.as_mut_ptr().cast();
-        // SAFETY: the view gets a reference to this object, whose bytes never move.
+        // SAFETY: the view holds a reference to this object, which keeps the bytes alive and never
+        // reallocates them.
         match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, 0, flags) } {
             0 => Ok(()),
             _ => Err(PyErr::fetch(slf.py())),
@@ -310,28 +331,32 @@ impl ReleaseMapping {
     }
 }
 
-/// Base class of arrays. It rejects the buffer protocol, because `bytes` and `bytearray` would
-/// otherwise iterate over an array and take each element as one byte.
+/// The base class of mcomp's shared arrays, which explicitly rejects the buffer protocol.
+/// Otherwise, `bytes(array)` and `bytearray(array)` would fall back to iterating over the array,
+/// and silently convert each element to one byte.
 #[pyclass(frozen, subclass, module = "mcomp._core")]
 pub(crate) struct Unbuffered;
 
 #[pymethods]
 impl Unbuffered {
-    /// The arguments are those of the subclass.
+    /// Ignores the arguments, which are meant for the subclass's `__init__`.
     #[new]
     #[pyo3(signature = (*_arguments))]
     fn new(_arguments: &Bound<'_, PyTuple>) -> Unbuffered {
         Unbuffered
     }
 
+    /// Always raises `TypeError`.
+    ///
     /// # Safety
-    /// The interpreter gives a valid `view`.
+    /// `view` must be a valid pointer, which the interpreter guarantees.
     unsafe fn __getbuffer__(
         _slf: &Bound<'_, Self>,
         view: *mut ffi::Py_buffer,
         _flags: c_int,
     ) -> PyResult<()> {
-        // SAFETY: `view` is valid. The protocol demands a null object after a failure.
+        // SAFETY: the caller guarantees that `view` is valid. The buffer protocol requires us to
+        // set `obj` to NULL when we fail.
         unsafe { (*view).obj = ptr::null_mut() };
         Err(PyTypeError::new_err(
             "a shared array has no buffer: use the result of read() or map()",

@@ -1,4 +1,5 @@
-//! [`Cluster`]: memory, atomics, allocations and locks.
+//! The Python class [`Cluster`], which wraps the Rust client's reads, writes, atomics, allocations
+//! and locks.
 
 use std::ffi::CString;
 use std::path::PathBuf;
@@ -22,30 +23,34 @@ mod lock;
 
 pub(crate) use lock::Lock;
 
-/// A client of one cluster, or a handle of one allocation. Addresses and lengths are in bytes.
+/// A client for a whole cluster, or a *handle* whose addresses are offsets into one allocation.
+/// Addresses and lengths are in bytes.
 #[derive(Clone)]
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Cluster {
     pub(crate) client: Client,
-    /// Contents of its mcomp.cfg.
+    /// The client's configuration, from mcomp.cfg or from the seed servers.
     pub(crate) settings: Arc<Config>,
-    /// Name of the cluster.
+    /// The cluster's name.
     #[pyo3(get)]
     name: String,
-    /// Absolute path of its mcomp.cfg, or `seeds:` and its seeds.
+    /// Where the configuration came from: either the absolute path of mcomp.cfg, or `seeds:`
+    /// followed by the addresses of the seed servers.
     #[pyo3(get)]
     config: PathBuf,
-    /// Number of the fencing token that requests carry, if any.
+    /// The number of the fencing token that our requests carry, if any.
     #[pyo3(get)]
     fence: Option<u64>,
-    /// Shared with all handles.
+    /// The session for metadata commands. It is shared with all allocations that were opened
+    /// through this client.
     pub(crate) session: Arc<RenewedSession>,
 }
 
-/// An operation, the client or handle of its address, the address, and an operand.
+/// One request in a batch: the operation's name, the cluster or open allocation to access, the
+/// address within it, and the operand.
 type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
 
-/// A handle, and the address of a word in it.
+/// The location of a 64-bit counter: a cluster or open allocation, and an address within it.
 type Counter<'py> = (Bound<'py, Cluster>, u64);
 
 /// A piece of allocated cluster memory, as returned by `mcomp.alloc`.
@@ -118,7 +123,7 @@ impl From<meta::Allocation> for Allocation {
 }
 
 impl Cluster {
-    /// A handle for the owner of a lock or a lease.
+    /// Returns a clone whose requests carry `fence`, the fencing token of a lock or a lease.
     pub(crate) fn fenced(&self, fence: Fence) -> Cluster {
         Cluster {
             client: self.client.fenced(fence),
@@ -127,7 +132,8 @@ impl Cluster {
         }
     }
 
-    /// Runs a call for memory.
+    /// Runs a memory operation without the GIL. If it fails because the allocation no longer
+    /// exists, the exception names the allocation.
     fn access<T: Send>(
         &self,
         py: Python<'_>,
@@ -138,7 +144,8 @@ impl Cluster {
         })
     }
 
-    /// Puts the name of a handle's allocation into the error that reports its end.
+    /// If `error` says that our allocation no longer exists, replaces its message with one that
+    /// names the allocation. Other errors are returned unchanged.
     fn with_name(&self, error: Error) -> Error {
         let name = self
             .client
@@ -161,14 +168,16 @@ impl Cluster {
         }
     }
 
-    /// Runs a write that increments the word at `addr` of `counters`.
+    /// Runs `write`, which writes data and then signals its arrival by incrementing the 64-bit
+    /// counter at `addr` in `counters`.
     fn signal(
         &self,
         py: Python<'_>,
         (counters, addr): (&Cluster, u64),
         write: impl FnOnce(&Client, Signal<'_>) -> Result<(), Error> + Send,
     ) -> PyResult<()> {
-        // The error of an allocation that has ended does not say which one it was.
+        // A "not found" error doesn't say whether the data's or the counter's allocation is gone.
+        // We read the counter to find out, so that the message names the right one.
         let with_name = |error| match counters.client.read_vec(addr, 8) {
             Err(
                 ended @ Error::Metadata {
@@ -195,8 +204,8 @@ impl Cluster {
         })
     }
 
-    /// Runs a command. If the session turns out to have ended, for example with a restore, a new
-    /// one runs it.
+    /// Runs a metadata command in this process's session, without the GIL. If the session turns out
+    /// to be gone, for example because a snapshot was restored, we retry once in a new session.
     fn command<T: Send>(
         &self,
         py: Python<'_>,
@@ -212,7 +221,8 @@ impl Cluster {
     }
 }
 
-/// Finds the value that has this name.
+/// Returns the element of `all` whose string form is `name`, or raises a `ValueError` that lists
+/// the valid names.
 fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
     let names = || all.iter().map(T::to_string).collect::<Vec<_>>().join(", ");
     let found = all.iter().find(|value| value.to_string() == name);
@@ -223,8 +233,9 @@ fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
 
 #[pymethods]
 impl Cluster {
-    /// Reads mcomp.cfg, or asks the seeds, which are separated by commas. The first call that needs
-    /// a server connects to it.
+    /// Creates a client, either from mcomp.cfg or by asking `seeds`, a comma-separated list of
+    /// server addresses. Connections for reads and writes are opened lazily, by the first call that
+    /// needs each server.
     #[new]
     fn new(
         py: Python<'_>,
@@ -274,8 +285,8 @@ impl Cluster {
         })
     }
 
-    /// A handle whose addresses are offsets in the allocation. Its calls fail after the allocation
-    /// has ended.
+    /// Returns a *handle*: a `Cluster` whose addresses are offsets into `allocation`. Its calls
+    /// fail once the allocation no longer exists.
     fn open(&self, py: Python<'_>, allocation: &Allocation) -> PyResult<Cluster> {
         let client = call(py, || self.client.open_allocation(&allocation.0))?;
         Ok(Cluster {
@@ -284,7 +295,8 @@ impl Cluster {
         })
     }
 
-    /// Present size of the address space, or size of the allocation of a handle.
+    /// The current size of the address space in bytes or, if this is a handle for one allocation,
+    /// the size of that allocation.
     #[getter]
     fn size(&self, py: Python<'_>) -> PyResult<u64> {
         if self.client.allocation().is_some() {
@@ -294,8 +306,8 @@ impl Cluster {
         }
     }
 
-    /// The server and the bytes of each part, for rows that are divided among `servers`; none
-    /// stands for all.
+    /// Divides `rows` rows of `row_bytes` bytes evenly among `servers`, or among all servers if
+    /// that list is empty. Returns each part's server and size in bytes.
     fn split_rows(
         &self,
         py: Python<'_>,
@@ -306,7 +318,8 @@ impl Cluster {
         call(py, || self.client.split_rows(rows, row_bytes, &servers))
     }
 
-    /// The home server of each shard, and the offset at which it ends.
+    /// Returns the server and the end offset of each shard, in order. A shard is a contiguous part
+    /// of the allocation that is stored on one server.
     fn shard_ends(&self) -> Vec<(u32, u64)> {
         self.client
             .shards()
@@ -315,7 +328,7 @@ impl Cluster {
             .collect()
     }
 
-    /// IP address of a server.
+    /// Returns the IP address of a server's machine.
     fn host(&self, py: Python<'_>, server: u32) -> PyResult<String> {
         call(py, || self.client.host(server)).map(|address| address.to_string())
     }
@@ -334,36 +347,40 @@ impl Cluster {
         addr: u64,
         length: usize,
     ) -> PyResult<Bound<'py, PyBytes>> {
-        // Before memory is allocated for a length that cannot be right.
+        // Check the bounds first, so that an invalid length doesn't make us allocate a huge `bytes`
+        // object.
         call(py, || self.client.range(addr, length as u64))?;
         PyBytes::new_with(py, length, |bytes| {
             self.access(py, |client| client.read_at(addr, bytes))
         })
     }
 
-    /// Reads as many bytes as `into` has. It may be a mapping of the same bytes.
+    /// Fills the buffer `into` with the bytes starting at `addr`. The buffer can be mapped cluster
+    /// memory, even if it overlaps those bytes.
     fn read_into(&self, py: Python<'_>, addr: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         self.access(py, |client| client.read_at(addr, bytes))
     }
 
-    /// Writes `data`. It may be a mapping of the same bytes.
+    /// Writes `data` to `addr`. `data` can be mapped cluster memory, even if it overlaps the
+    /// destination.
     fn write(&self, py: Python<'_>, addr: u64, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         self.access(py, |client| client.write_at(addr, bytes))
     }
 
-    /// Whether `buffer` lies in a mapping. It may then overlap the memory, and must be copied in
-    /// one call.
+    /// Whether `buffer` lies in mapped cluster memory. Such a buffer might overlap the memory that
+    /// a read or write accesses, so the caller must transfer it in a single call rather than in
+    /// pieces.
     #[staticmethod]
     fn is_mapped(buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
         Ok(mcomp_client::mapped_address(Buffer::readable(buffer)?.bytes().as_ptr()).is_some())
     }
 
-    /// Reads `length` bytes from each offset into `into`, one run after the other. `offsets` is a
-    /// buffer of uint64.
+    /// Reads `length` bytes at each of the `offsets`, and stores these ranges back to back in
+    /// `into`. `offsets` is a buffer of uint64.
     fn gather(
         &self,
         py: Python<'_>,
@@ -376,8 +393,8 @@ impl Cluster {
         self.access(py, |client| client.gather(&offsets.0, length, bytes))
     }
 
-    /// Writes `length` bytes of `data` to each offset, one run after the other. `offsets` is a
-    /// buffer of uint64.
+    /// Writes `length` bytes at each of the `offsets`. `data` holds these ranges back to back, and
+    /// `offsets` is a buffer of uint64.
     fn scatter(
         &self,
         py: Python<'_>,
@@ -390,8 +407,9 @@ impl Cluster {
         self.access(py, |client| client.scatter(&offsets.0, length, bytes))
     }
 
-    /// Like `scatter`, but the servers combine each element with that of `data`. `op` is "add",
-    /// "min" or "max", and `dtype` a code of NumPy such as "f4".
+    /// Like `scatter`, but instead of overwriting each element, the servers combine it with the
+    /// corresponding element of `data`. `op` is "add", "min" or "max", and `dtype` is a NumPy type
+    /// code such as "f4".
     fn accumulate(
         &self,
         py: Python<'_>,
@@ -410,7 +428,8 @@ impl Cluster {
         })
     }
 
-    /// Maps the allocation of a handle into the process, or `length` bytes of it.
+    /// Maps the `length` bytes starting at `addr` into this process. By default, this maps the
+    /// whole allocation that was opened.
     #[pyo3(signature = (is_read_only, addr=0, length=None))]
     fn map(
         &self,
@@ -431,7 +450,8 @@ impl Cluster {
             };
             map_range(client, addr, length)
         })?;
-        // The warning may raise, and the drop must release the interpreter lock then.
+        // Wrap the mapping before we warn. The warning can raise an exception, which drops the
+        // mapping, and only the wrapper releases the GIL while that drop waits for the servers.
         let userfault = mapping.userfault_level();
         let mapping = Mapping::new(mapping);
         if userfault == UserfaultLevel::Plain
@@ -443,13 +463,15 @@ impl Cluster {
         Ok(mapping)
     }
 
-    /// Fetches bytes in release mode.
+    /// Fetches a private copy of the `length` bytes starting at `addr`. Changes to the copy reach
+    /// the servers only when its `release` method is called.
     fn map_release(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
         self.access(py, |client| client.map_release_range(addr, length))
             .map(ReleaseMapping)
     }
 
-    /// CRC-32 of the bytes. The servers compute it.
+    /// Returns the CRC-32 of the `length` bytes starting at `addr`. The servers compute the
+    /// checksum.
     fn checksum(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<u32> {
         self.access(py, |client| client.checksum(addr, length))
     }
@@ -458,13 +480,14 @@ impl Cluster {
         self.access(py, |client| client.fill(addr, length, byte))
     }
 
-    /// Adds to 8 bytes, modulo 2^64, and returns the value before.
+    /// Atomically adds `delta` to the 64-bit word at `addr`, wrapping around on overflow. Returns
+    /// the previous value.
     fn add(&self, py: Python<'_>, addr: u64, delta: u64) -> PyResult<u64> {
         self.access(py, |client| client.fetch_add(addr, delta))
     }
 
-    /// Stores `new` in 8 bytes if they contain `expected`. Returns whether they did, and the value
-    /// before.
+    /// Atomically stores `new` in the 64-bit word at `addr` if the word equals `expected`. Returns
+    /// whether it did so, and the previous value.
     fn compare_exchange(
         &self,
         py: Python<'_>,
@@ -476,7 +499,8 @@ impl Cluster {
             .map(|done| (done.swapped, done.previous))
     }
 
-    /// Waits until 8 bytes differ from `seen`, and returns them; `None` after `timeout` seconds.
+    /// Waits until the 64-bit word at `addr` differs from `seen`, and returns its new value.
+    /// Returns `None` if `timeout` seconds pass first.
     fn wait(
         &self,
         py: Python<'_>,
@@ -492,8 +516,8 @@ impl Cluster {
         self.access(py, |client| client.notify(addr))
     }
 
-    /// Waits until `parties` callers have arrived at 8 bytes, at most for `timeout` seconds.
-    /// Returns the number of the round.
+    /// Waits for at most `timeout` seconds until `parties` callers have arrived at the barrier in
+    /// the 64-bit word at `addr`. Returns the number of the barrier's round.
     fn barrier_at(
         &self,
         py: Python<'_>,
@@ -505,7 +529,8 @@ impl Cluster {
         self.access(py, |client| client.barrier(addr, parties)?.wait(timeout))
     }
 
-    /// Like `write`, and then adds 1 to the 8 bytes of `signal`, a handle and an address.
+    /// Like `write`, but afterwards increments a 64-bit counter. `signal` is the counter's
+    /// location: a cluster or open allocation, and an address within it.
     fn write_and_signal(
         &self,
         py: Python<'_>,
@@ -520,7 +545,8 @@ impl Cluster {
         })
     }
 
-    /// Like `scatter`, with the signal of `write_and_signal`.
+    /// Like `scatter`, but afterwards increments the 64-bit counter at `signal`, as
+    /// `write_and_signal` does.
     fn scatter_and_signal(
         &self,
         py: Python<'_>,
@@ -537,7 +563,8 @@ impl Cluster {
         })
     }
 
-    /// Sends items together. Returns the value or the exception of each.
+    /// Sends several requests together, and returns one result per request. If a request fails, its
+    /// result is the exception, which is returned rather than raised.
     fn batch(&self, py: Python<'_>, items: Vec<BatchItem<'_>>) -> PyResult<Vec<Py<PyAny>>> {
         let mut batch = self.client.batch();
         for (operation, handle, addr, operand) in &items {
@@ -566,8 +593,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is
-    /// published.
+    /// Allocates `size` bytes of zeroed memory. An ephemeral allocation is freed when this
+    /// process's session closes or expires, unless it has been published by then.
     #[pyo3(signature = (size, name, labels, is_ephemeral, parts = Vec::new()))]
     fn allocate(
         &self,
@@ -589,7 +616,9 @@ impl Cluster {
             ..AllocationSpec::default()
         };
         let allocation = self.command(py, |session| session.allocate(spec.clone()))?;
-        // The interpreter would run a pending handler before the caller has the result.
+        // If a signal such as Ctrl-C is pending, Python would raise its exception before the caller
+        // can store our result, and the allocation would leak. So we run the signal handlers here,
+        // and free the allocation if one of them raises.
         if let Err(exception) = py.check_signals() {
             drop(self.free(py, allocation.addr, allocation.generation));
             return Err(exception);
@@ -597,8 +626,9 @@ impl Cluster {
         Ok(Allocation(allocation))
     }
 
-    /// Gives a name and labels to an allocation. An allocation that `replace` allows loses the name
-    /// at the same instant.
+    /// Attaches a name and labels to an unnamed allocation. If the name is taken, `replace` decides
+    /// whether its current allocation is freed in the same atomic step: `True` replaces any
+    /// allocation, an `Allocation` only that one, and `False` none.
     fn publish(
         &self,
         py: Python<'_>,
@@ -620,47 +650,49 @@ impl Cluster {
         .map(Allocation::from)
     }
 
-    /// Frees the unpublished allocations of this process that have the label, now or as soon as the
-    /// servers reply.
+    /// Frees this process's unnamed allocations that carry `label`. If the servers don't reply
+    /// promptly, we keep retrying in the background.
     fn discard(&self, py: Python<'_>, label: (String, String)) {
         py.detach(|| self.session.discard(label));
     }
 
-    /// Moves an allocation to the name `target`, and frees the one that had this name.
+    /// Renames the allocation `source` to `target`. If another allocation is already named
+    /// `target`, it is freed.
     fn rename(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
         self.command(py, |session| session.rename(source, target))
             .map(drop)
     }
 
-    /// Frees the allocation that has the name.
+    /// Frees the allocation with this name.
     fn free_named(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         self.command(py, |session| session.free_named(name))
             .map(drop)
     }
 
-    /// Frees an allocation if it still has this generation.
+    /// Frees the allocation at `addr`, but only if its generation (its unique ID) matches. This
+    /// protects a newer allocation that has reused the address.
     fn free(&self, py: Python<'_>, addr: u64, generation: u64) -> PyResult<()> {
         self.command(py, |session| session.free(addr, Some(generation)))
             .map(drop)
     }
 
-    /// The allocation that has the name, if any.
+    /// Returns the allocation with this name, if there is one.
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Option<Allocation>> {
         Ok(call(py, || self.client.allocation_named(name))?.map(Allocation::from))
     }
 
-    /// The allocation that contains the address, if any.
+    /// Returns the allocation that contains `addr`, if there is one.
     fn find_at(&self, py: Python<'_>, addr: u64) -> PyResult<Option<Allocation>> {
         Ok(call(py, || self.client.allocation_at(addr))?.map(Allocation::from))
     }
 
-    /// The allocations whose names begin with `prefix`, by name.
+    /// Returns the allocations whose names start with `prefix`, sorted by name.
     fn with_prefix(&self, py: Python<'_>, prefix: &str) -> PyResult<Vec<Allocation>> {
         let found = call(py, || self.client.allocations_with_prefix(prefix))?;
         Ok(found.into_iter().map(Allocation::from).collect())
     }
 
-    /// Takes a lock, and waits for it at most for `wait` seconds.
+    /// Acquires the lock `name`, waiting for at most `wait` seconds.
     fn lock(slf: &Bound<'_, Self>, name: &str, wait: f64) -> PyResult<Lock> {
         let cluster = slf.get();
         let wait = duration(wait)?;
@@ -668,19 +700,21 @@ impl Cluster {
         Ok(Lock::new(lock, slf.clone().unbind()))
     }
 
-    /// Waits until `parties` callers have arrived, at most for `wait` seconds. Returns the id of
-    /// the round.
+    /// Waits for at most `wait` seconds until `parties` callers have arrived at the barrier `name`.
+    /// Returns the ID of the round, which increases each time the barrier opens.
     fn barrier(&self, py: Python<'_>, name: &str, parties: u32, wait: f64) -> PyResult<u64> {
         let wait = duration(wait)?;
         self.command(py, |session| session.barrier(name, parties, wait))
     }
 
-    /// Accepts the present memory after a restore.
+    /// Accepts the cluster's current memory after it was restored from a snapshot, so that calls
+    /// work again.
     fn reconnect(&self, py: Python<'_>) {
         py.detach(|| self.client.reconnect());
     }
 
-    /// The status of each server as JSON, or its error.
+    /// Returns one pair per server: `(True, status as JSON)`, or `(False, error message)` if we
+    /// couldn't get its status.
     fn status(&self, py: Python<'_>) -> PyResult<Vec<(bool, String)>> {
         let statuses = call(py, || Ok(self.client.statuses()))?;
         let text = |status| {
@@ -693,9 +727,9 @@ impl Cluster {
         each.collect()
     }
 
-    /// Ends the session of this process, which releases its locks.
+    /// Closes this process's session, which releases its locks.
     fn close(&self, py: Python<'_>) {
-        // If this fails, the session expires.
+        // We can ignore an error, because the session then simply expires.
         py.detach(|| drop(self.session.close()));
     }
 }

@@ -1,4 +1,5 @@
-//! [`Dataset`]: an open snapshot, and the call that makes one.
+//! Snapshots for Python: creating one, and reading or restoring the named allocations in its files
+//! through a [`Dataset`].
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,24 +14,30 @@ use crate::buffer::{Buffer, Offsets};
 use crate::cluster::{Allocation, Cluster};
 use crate::error::{call_with, cancellation, exception, report};
 
-/// The names of a snapshot, and their bytes. Its files stay open.
+/// An open snapshot, from which we can read named allocations without a running cluster. Its files
+/// stay open for as long as this object exists.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Dataset(mcomp_snapshot::Dataset);
 
-/// A new snapshot.
+/// Describes a snapshot that was just created.
 #[pyclass(frozen, get_all, module = "mcomp._core")]
 pub(crate) struct Created {
-    /// Path of the file on the machine of `master`.
+    /// The path of the snapshot file, on the machine where `master` runs.
     path: PathBuf,
-    /// Id and address of the snapshot process that has written the file.
+    /// The ID and address of the snapshot process that wrote the file.
     master: String,
+    /// The ID of the snapshot's cut, the instant that it captures.
     cut: String,
-    /// The first names that changed during the cut; `None` if the file has no names at all.
+    /// The names of up to 64 allocations that were left out, because they changed just as the
+    /// snapshot was being taken. `None` if the snapshot has no allocation table at all.
     missing: Option<Vec<String>>,
+    /// The number of blocks that were unreadable (half written or lost) when the snapshot was
+    /// taken.
     poisoned_blocks: u64,
 }
 
-/// Makes a full snapshot. `progress` gets the bytes saved so far, and in total.
+/// Creates a full (not incremental) snapshot. `progress` is called with the number of bytes saved
+/// so far and the total.
 #[pyfunction]
 pub(crate) fn create_snapshot(
     py: Python<'_>,
@@ -53,14 +60,16 @@ pub(crate) fn create_snapshot(
 
 #[pymethods]
 impl Dataset {
-    /// Opens a snapshot and its ancestors. Their signatures are not checked yet.
+    /// Opens a snapshot file and, if it is incremental, the earlier files that it builds on. This
+    /// doesn't check their signatures; call `authenticate` for that.
     #[new]
     fn new(py: Python<'_>, path: PathBuf) -> PyResult<Dataset> {
         call(py, || mcomp_snapshot::Dataset::of(Chain::open(path)?)).map(Dataset)
     }
 
-    /// Checks the signatures with the secret of `cluster`, or else with that of the default
-    /// mcomp.cfg, if there is one.
+    /// Checks the files' signatures, using the secret of `cluster`. Without a cluster, we use the
+    /// secret of the default mcomp.cfg, if there is one. With `unsigned`, we also accept files that
+    /// have no signature, or whose signature we have no key to check.
     fn authenticate(
         &self,
         py: Python<'_>,
@@ -97,7 +106,8 @@ impl Dataset {
         self.0.chain().meta().cut.to_string()
     }
 
-    /// Text that is the same only for the same files.
+    /// A hash that identifies the snapshot's files, so that another process can check that it has
+    /// opened the same ones.
     #[getter]
     fn fingerprint(&self) -> String {
         self.0.chain().fingerprint()
@@ -107,7 +117,8 @@ impl Dataset {
         self.0.names(prefix).map(str::to_owned).collect()
     }
 
-    /// The allocation that had the name. Its addresses are those of the snapshot.
+    /// Returns the allocation that had this name when the snapshot was taken. Its address refers to
+    /// the snapshot, not to the live cluster.
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Allocation> {
         self.0
             .find(name)
@@ -115,7 +126,7 @@ impl Dataset {
             .map_err(|error| exception_of(py, &error))
     }
 
-    /// Reads as many bytes of a name as `into` has.
+    /// Fills the buffer `into` with the bytes of the allocation `name`, starting at `offset`.
     fn read_into(
         &self,
         py: Python<'_>,
@@ -128,7 +139,8 @@ impl Dataset {
         call(py, || self.0.read_at(name, offset, bytes))
     }
 
-    /// Reads `length` bytes of a name from each offset into `into`, one run after the other.
+    /// Reads `length` bytes at each of the `offsets` in the allocation `name`, and stores these
+    /// ranges back to back in `into`.
     fn gather(
         &self,
         py: Python<'_>,
@@ -145,8 +157,9 @@ impl Dataset {
         })
     }
 
-    /// Restores the names with a prefix, and returns their new names. `progress` gets the bytes so
-    /// far, and in total.
+    /// Restores the allocations whose names start with `prefix` into `cluster`, replacing that
+    /// prefix with `to`. Returns their new names. `progress` is called with the number of bytes
+    /// restored so far and the total.
     fn restore(
         &self,
         py: Python<'_>,
@@ -169,7 +182,9 @@ impl Dataset {
     }
 }
 
-/// Keys of the default mcomp.cfg. An invalid file is an error, because it may name a secret.
+/// Returns the keys for checking snapshot signatures from the default mcomp.cfg, or `None` if there
+/// is no such file or it names no secret. An invalid file is an error, because it might name a
+/// secret, and ignoring it would skip the check.
 fn default_keys() -> Result<Option<FileKeys>, SnapshotError> {
     match Config::load(&Search::of_process(None)) {
         Ok(config) => file_keys(&config),
@@ -192,7 +207,8 @@ fn call<T: Send>(
     call_with(py, run, exception_of)
 }
 
-/// The exception for an error. Advice about flags of the command becomes advice for Python.
+/// Converts a snapshot error to a Python exception. Where the message recommends a flag of the
+/// `mcomp` command, we substitute advice that suits a Python program.
 fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
     let outcome = if error.outcome_unknown() {
         Outcome::Unknown

@@ -1,4 +1,8 @@
-//! Errors as exceptions, and calls that Ctrl-C can end.
+//! Converts errors to Python exceptions, and runs blocking calls so that Ctrl-C can interrupt them.
+//!
+//! A call releases the GIL. While it waits, the client library polls [`cancellation`], which
+//! briefly takes the GIL to run Python's signal handlers. If a handler raises an exception, we
+//! cancel the call and raise that exception in place of its result.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -7,15 +11,16 @@ use mcomp_client::{Cancellation, Error, Outcome};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-/// State of a thread in the extension.
+/// Whether the current thread is executing a call from Python, and whether that call has been
+/// interrupted.
 #[derive(Default)]
 enum CallState {
-    /// No call of Python. Threads of the client library stay in this state, and never ask the
-    /// interpreter.
+    /// The thread isn't executing a call from Python. The client library's own threads always stay
+    /// in this state, so checking for cancellation never makes them take the GIL.
     #[default]
     None,
     Running,
-    /// The handler of a signal has raised an exception during the call.
+    /// A signal handler or a progress callback has raised this exception during the call.
     Interrupted(PyErr),
 }
 
@@ -23,12 +28,13 @@ thread_local! {
     static CALL: Cell<CallState> = const { Cell::new(CallState::None) };
 }
 
-/// Cancels a call when the handler of a signal raises an exception, as that of Ctrl-C does.
+/// Returns a token that cancels a call as soon as a Python signal handler raises an exception, such
+/// as `KeyboardInterrupt` after Ctrl-C.
 pub(crate) fn cancellation() -> Cancellation {
     Cancellation::when(|| run_in_call(|py| py.check_signals()))
 }
 
-/// Runs a call without the global interpreter lock.
+/// Calls `run` with the GIL released, and converts its error to a Python exception.
 pub(crate) fn call<T: Send>(
     py: Python<'_>,
     run: impl FnOnce() -> Result<T, Error> + Send,
@@ -36,7 +42,7 @@ pub(crate) fn call<T: Send>(
     call_with(py, run, exception_of)
 }
 
-/// Like [`call`], for another type of error.
+/// Like [`call`], but for any error type. `exception_of` converts the error to an exception.
 pub(crate) fn call_with<T: Send, E: Send>(
     py: Python<'_>,
     run: impl FnOnce() -> Result<T, E> + Send,
@@ -45,23 +51,25 @@ pub(crate) fn call_with<T: Send, E: Send>(
     let outer = CALL.replace(CallState::Running);
     let result = py.detach(run);
     match CALL.replace(outer) {
-        // The handler has run, so its exception is raised even if the call has ended in another
-        // way.
+        // The signal handler has already run and won't run again, so we must raise its exception
+        // even if the call has succeeded or failed for another reason.
         CallState::Interrupted(exception) => Err(exception),
         _ => result.map_err(|error| exception_of(py, &error)),
     }
 }
 
-/// Passes the progress of a call to a function of Python. Its exception cancels the call, because
-/// it may be that of Ctrl-C.
+/// Calls the Python function `progress` with `done` and `total`. If it raises an exception, we
+/// cancel the running call, because the exception might be a `KeyboardInterrupt` from Ctrl-C.
 pub(crate) fn report(progress: &Py<PyAny>, done: u64, total: u64) {
     run_in_call(|py| progress.call1(py, (done, total)).map(drop));
 }
 
-/// Runs code of the interpreter during a call, unless the call is interrupted. Returns whether it
-/// is interrupted afterwards.
+/// Runs Python code in the middle of a call that has released the GIL. An exception from that code
+/// interrupts the call. Does nothing outside a call, or if the call is already interrupted. Returns
+/// whether the call is now interrupted.
 fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
-    // The code may make calls itself. So the state is not borrowed while it runs.
+    // The Python code might call into this extension again, so we move the state out of the
+    // thread-local instead of borrowing it.
     let state = match CALL.take() {
         CallState::Running => match Python::try_attach(run).unwrap_or(Ok(())) {
             Ok(()) => CallState::Running,
@@ -74,12 +82,13 @@ fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
     is_interrupted
 }
 
-/// The exception for an error of the client library.
+/// Converts an error of the client library to a Python exception.
 pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
     exception(py, error.kind(), error.outcome(), &error.to_string())
 }
 
-/// The exception for an error of this kind. `mcomp._errors` has the classes.
+/// Builds the Python exception for an error of this `kind`. The module `mcomp._errors` chooses the
+/// exception's class.
 pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &str) -> PyErr {
     let is_unknown = outcome == Outcome::Unknown;
     let made = py
@@ -91,16 +100,17 @@ pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &
     }
 }
 
-/// A time in seconds, as the functions of Python take it.
+/// Converts a time in seconds, as Python callers pass it, to a `Duration`. Raises `ValueError` if
+/// it is negative or NaN.
 pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
-    // Infinity is a valid time to wait.
+    // Infinity is a valid timeout, so we clamp large values instead of rejecting them.
     let longest = Duration::from_secs(u64::from(u32::MAX));
     Duration::try_from_secs_f64(seconds.clamp(f64::MIN, longest.as_secs_f64())).map_err(|_| {
         PyValueError::new_err(format!("{seconds} is not a time: pass at least 0 seconds"))
     })
 }
 
-/// Like [`duration`]. `None` is no limit.
+/// Like [`duration`], but `None` means no time limit.
 pub(crate) fn time_limit(seconds: Option<f64>) -> PyResult<Duration> {
     seconds.map_or(Ok(Duration::MAX), duration)
 }

@@ -1,11 +1,12 @@
-//! Native part of the Python package: memory, atomics, allocations and locks of a cluster.
+//! The native extension of the Python package, `mcomp._core`. It exposes a cluster's memory,
+//! atomics, allocations, locks and snapshots.
 //!
-//! The module `mcomp` in `python/mcomp` has the interface for programs. This part only converts
-//! arguments, releases the global interpreter lock during each call, and turns errors into
-//! exceptions.
+//! Programs use the Python module `mcomp` in `python/mcomp`, which is built on this one. This crate
+//! only converts arguments, releases the global interpreter lock (GIL) during each blocking call,
+//! and turns errors into exceptions.
 //!
-//! `unsafe` code is in `buffer.rs` and `subclass.rs` only: Python's buffers and classes belong to
-//! the interpreter.
+//! Only `buffer.rs` and `subclass.rs` contain `unsafe` code, because they use Python's C API for
+//! buffers and classes.
 
 #[expect(
     unsafe_code,
@@ -38,15 +39,15 @@ mod _core {
     use super::{main, printable};
 }
 
-/// Runs the command `mcomp`, and returns its exit code. `arguments` begin with the path of the
-/// script.
+/// Runs the `mcomp` command and returns its exit code. As in `sys.argv`, the first of the
+/// `arguments` is the script's path.
 #[pyfunction]
 fn main(py: Python<'_>, arguments: Vec<OsString>) -> u8 {
     py.detach(|| mcomp_cli::exit_code_of(arguments))
 }
 
-/// The text as one line, with escapes for the characters that could drive a terminal or reverse the
-/// line.
+/// Returns `text` as a single line that is safe to print. Characters that could control the
+/// terminal or reverse the text's direction are escaped.
 #[pyfunction]
 fn printable(text: &Bound<'_, PyString>) -> String {
     mcomp_client::printable::line(&text.to_string_lossy())

@@ -1,11 +1,12 @@
-//! A subclass of `numpy.ndarray` whose indexing gives views of the same class, and copies of the
-//! plain class.
+//! Creates a subclass of `numpy.ndarray` for mapped memory. Indexing it returns the same subclass
+//! if the result is a view, but a plain `ndarray` if the result is a copy, since a copy isn't
+//! mapped.
 //!
-//! A method `__getitem__` in Python would triple the time of each access to an element. So this
-//! class has a slot in C.
+//! Overriding `__getitem__` in Python would triple the time of every element access, so we
+//! implement it natively, in the type's `mp_subscript` slot.
 //
-// UNSAFETY: PyO3 cannot extend a class that is known only at run time. This extension must not
-// import NumPy before its use.
+// UNSAFETY: PyO3 can't subclass a type that is only known at run time, so we use Python's C API. We
+// get `ndarray` at run time because this extension must not import NumPy before it is needed.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -16,15 +17,16 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyTuple, PyType};
 use pyo3::{ffi, intern};
 
-/// `numpy.ndarray`, and its own slot for indexing.
+/// The class `numpy.ndarray`, and its original implementation of indexing.
 static BASE: PyOnceLock<(Py<PyType>, ffi::binaryfunc)> = PyOnceLock::new();
 
-/// Makes the subclass of `ndarray`. Call this once.
+/// Creates the subclass of `ndarray` whose indexing returns copies as plain arrays. The caller
+/// passes in `numpy.ndarray`, so that this extension doesn't have to import NumPy.
 #[pyfunction]
 pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<'py, PyAny>> {
     let py = ndarray.py();
-    // SAFETY: `ndarray` is a class. This slot is NULL or a binary function, and `Option` has the
-    // same layout.
+    // SAFETY: `ndarray` is a type object. Its `mp_subscript` slot is either NULL or a `binaryfunc`,
+    // which is exactly the layout of `Option<binaryfunc>`.
     let inherited = unsafe {
         let slot = ffi::PyType_GetSlot(ndarray.as_type_ptr(), ffi::Py_mp_subscript);
         std::mem::transmute::<*mut c_void, Option<ffi::binaryfunc>>(slot)
@@ -55,8 +57,8 @@ pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<
         slots: slots.as_mut_ptr(),
     };
     let bases = PyTuple::new(py, [ndarray])?;
-    // SAFETY: the slots end with a zero, the name is static, and the interpreter copies the rest of
-    // `spec`.
+    // SAFETY: the slot array is terminated by a zero entry, the name is static, and the interpreter
+    // copies the rest of `spec`.
     unsafe {
         Bound::from_owned_ptr_or_err(
             py,
@@ -65,18 +67,20 @@ pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<
     }
 }
 
-/// The slot for `array[index]`.
+/// Implements `array[index]` for the subclass.
 ///
 /// # Safety
-/// The interpreter calls this with its lock, an instance of the subclass and a valid index.
+/// The caller must hold the GIL, `array` must be an instance of the subclass, and `index` must be a
+/// valid object. The interpreter guarantees all three.
 unsafe extern "C" fn subscript(
     array: *mut ffi::PyObject,
     index: *mut ffi::PyObject,
 ) -> *mut ffi::PyObject {
-    // SAFETY: the caller has the lock.
+    // SAFETY: the caller holds the GIL.
     let py = unsafe { Python::assume_attached() };
     let (ndarray, inherited) = BASE.get(py).expect("set before the class exists");
-    // SAFETY: `array` is an instance of `ndarray`. The result is NULL or a new reference.
+    // SAFETY: `array` is an instance of `ndarray`, so we can pass it to `ndarray`'s indexing
+    // function. That function returns either NULL or a new reference, which we then own.
     let found = unsafe {
         let found = inherited(array, index);
         if found.is_null() || ffi::Py_TYPE(found) != ffi::Py_TYPE(array) {
@@ -93,7 +97,9 @@ unsafe extern "C" fn subscript(
     }
 }
 
-/// The base of a view has the class of the view. A copy has a plain base, or none.
+/// Returns `found` unchanged if it is a view of the indexed array, and as a plain `ndarray` if it
+/// is a copy. We tell them apart by the `base` attribute: a view's base has the same class as the
+/// view, whereas a copy's base is a plain array or `None`.
 fn plain_unless_view<'py>(
     found: Bound<'py, PyAny>,
     ndarray: &Py<PyType>,

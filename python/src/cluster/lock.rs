@@ -1,4 +1,4 @@
-//! Locks of the cluster.
+//! The Python wrapper for a held cluster-wide lock.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,10 +7,10 @@ use pyo3::prelude::*;
 use super::Cluster;
 use crate::error::call;
 
-/// A lock that this process holds.
+/// A cluster-wide lock that this process holds.
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Lock {
-    /// `None` after its release.
+    /// `None` once the lock has been released.
     lock: Mutex<Option<mcomp_client::Lock>>,
     cluster: Py<Cluster>,
 }
@@ -26,8 +26,8 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
-    /// The cluster with the fencing token of the lock. The servers reject its writes after the lock
-    /// was lost.
+    /// A client whose requests carry the lock's fencing token, so that the servers can reject its
+    /// writes if we lose the lock. `None` once the lock has been released.
     #[getter]
     fn cluster(&self) -> Option<Cluster> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
@@ -35,7 +35,7 @@ impl Lock {
             .map(|lock| self.cluster.get().fenced(lock.fence()))
     }
 
-    /// Releases the lock. Later calls have no effect.
+    /// Releases the lock. Further calls do nothing.
     fn release(&self, py: Python<'_>) -> PyResult<()> {
         let lock = self
             .lock

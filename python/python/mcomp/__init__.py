@@ -1,9 +1,9 @@
 """NumPy arrays that processes on many machines share by name.
 
 The module-level functions are the methods of a default `Cluster`, which is opened on first use. It
-takes its configuration from `$MCOMP_SEEDS`, from the file or bundle in `$MCOMP_CONFIG`, from
-`./mcomp.cfg`, or from the mcomp.cfg installed for this user (as by `mcomp join`) or this machine.
-Use `connect` to reach a different cluster, or `scratch` to start a temporary one.
+takes its configuration from `$MCOMP_SEEDS`, from the file in `$MCOMP_CONFIG`, from `./mcomp.cfg`,
+or from the mcomp.cfg that is installed for this user (for example by `mcomp join`) or for this
+machine. Use `connect` to reach a different cluster, or `scratch` to start a temporary one.
 
 Examples
 --------
@@ -72,12 +72,13 @@ def connect(
     """Create a client for a cluster other than the default one.
 
     With a configuration file, no server is contacted until the first operation. With `seeds`, this
-    call asks the seeds for the cluster's configuration.
+    call fetches the cluster's configuration from one of those servers.
 
     Parameters
     ----------
     config : str or path-like, optional
-        Path to mcomp.cfg or to a bundle. By default, search as the module-level functions do.
+        Path to mcomp.cfg, or to a bundle (a configuration packed with credentials). By default,
+        search as the module-level functions do.
     seeds : str or sequence of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
@@ -117,8 +118,8 @@ def scratch(
 
     The module-level functions then use this cluster, in this process, in the processes that it
     starts, and in the Dask or Ray workers given by `on`. The cluster and its memory disappear when
-    the `with` block exits, on `close`, or when this process exits or is killed. A secret keeps
-    other users out.
+    the `with` block exits, on `close`, or when this process exits or is killed. The cluster gets
+    its own secret, so other users cannot connect.
 
     Parameters
     ----------

@@ -25,7 +25,7 @@ class Batch:
     """Operations that are queued during a `with` block and sent together when it exits.
 
     Create one with `Cluster.batch`. A batch saves round trips, but it is not a transaction: each
-    operation succeeds or fails on its own. If the body of the block raises, nothing is sent.
+    operation succeeds or fails on its own. If the `with` block raises, nothing is sent.
 
     Parameters
     ----------
@@ -35,14 +35,15 @@ class Batch:
     Attributes
     ----------
     results : list
-        After the block, one entry per operation: bytes for a read, the previous value for an
+        After the `with` block, one entry per operation: bytes for a read, the previous value for an
         addition, None for a write, or the `mcomp.Error` with which the operation failed.
 
     Raises
     ------
     mcomp.UnknownOutcomeError
-        On leaving the block, if an operation failed and the batch might still have had an effect.
-        If all operations failed without any effect, the first one's error is raised instead.
+        On leaving the `with` block, if an operation failed and the batch might still have had an
+        effect. If all operations failed without any effect, the first one's error is raised
+        instead.
 
     Examples
     --------
@@ -184,7 +185,8 @@ class Batch:
         ------
         ValueError
             If the selection is not contiguous, or if the array is read-only, belongs to another
-            cluster, or was attached under a lock that this batch does not carry.
+            cluster, or was attached through a lock's `Held` client while this batch was not created
+            through it.
 
         Examples
         --------

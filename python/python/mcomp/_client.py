@@ -1,4 +1,4 @@
-"""The holder of a native client, shared by `Cluster` and by the modules that it builds on."""
+"""A lazily opened native (Rust) client, which `Cluster` shares with the modules below it."""
 
 from __future__ import annotations
 

@@ -52,7 +52,8 @@ class Cluster:
     Parameters
     ----------
     config : str or path-like, optional
-        Path to mcomp.cfg or to a bundle. See `mcomp.connect`.
+        Path to mcomp.cfg, or to a bundle (a configuration packed with credentials). See
+        `mcomp.connect`.
     seeds : str or iterable of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
@@ -110,7 +111,7 @@ class Cluster:
 
     @property
     def config(self) -> str:
-        """The path to the cluster's mcomp.cfg, or "seeds:" followed by the client's seeds."""
+        """The path to the cluster's mcomp.cfg, or "seeds:" followed by the `seeds` argument."""
         return str(self._core.config)
 
     @property
@@ -124,7 +125,7 @@ class Cluster:
     def close(self) -> None:
         """Release this client's locks, and free the arrays it created with lifetime "process".
 
-        The client stays usable: the next call that needs a session opens a new one.
+        The client stays usable: it starts a new session with the cluster when it next needs one.
 
         Examples
         --------
@@ -425,7 +426,7 @@ class Cluster:
         return value
 
     def notify(self, place: Place) -> bool:
-        """Make all callers of `wait` check their integer again, after a store through a mapping.
+        """Wake the callers of `wait` on this integer. Use this after a store through a mapping.
 
         Parameters
         ----------
@@ -458,7 +459,7 @@ class Cluster:
         Returns
         -------
         Batch
-            A context manager that queues operations, and sends them when its block exits.
+            A context manager that queues operations, and sends them when its `with` block exits.
 
         Examples
         --------
@@ -827,8 +828,9 @@ class Cluster:
     def snapshot(self) -> Snapshot:
         """Save all of the cluster's memory to a file, while writers keep running.
 
-        The file shows the memory as of a single instant, the *cut*. It is written to the snapshot
-        folder of the master (the snapshot process in charge), and stays there until it is deleted.
+        The file shows the memory as of a single instant, the *cut*. The cluster's leading snapshot
+        process (the *master*) writes it to its own snapshot folder, where it stays until it is
+        deleted.
 
         Returns
         -------
@@ -845,7 +847,7 @@ class Cluster:
         -----
         RuntimeWarning
             If the file is incomplete. For example, it contains no value for a name that was created
-            or replaced during the cut.
+            or replaced so close to the cut that the order of the two is unknown.
 
         Examples
         --------
@@ -863,8 +865,8 @@ class Cluster:
         """Open a snapshot file.
 
         No server has to be running, and `mcomp.open_snapshot` even works without a mcomp.cfg. If
-        there is a configuration with a secret, the file must be signed by a node key derived from
-        that secret. Without a secret, only the file's checksums are verified.
+        there is a configuration with a secret, the file must be signed with a key derived from that
+        secret. Without a secret, only the file's checksums are verified.
 
         Parameters
         ----------
@@ -907,7 +909,8 @@ class Cluster:
 
         A holder can lose the lock without noticing, for example while its machine is suspended. To
         be safe against that, write through the yielded `Held` client. Its requests carry the lock's
-        fencing token, so the servers reject its writes to any block that a later holder has used.
+        fencing token, so the servers reject its writes to any memory block that a later holder has
+        accessed.
 
         Parameters
         ----------
@@ -926,7 +929,7 @@ class Cluster:
         TimeoutError
             If the lock is still held by someone else after `wait` seconds.
         mcomp.LockLostError
-            On leaving the block, if the lock was lost in the meantime.
+            On leaving the `with` block, if the lock was lost in the meantime.
 
         Examples
         --------
@@ -991,8 +994,8 @@ _LONG_WAIT = 600.0
 class Held(Cluster):
     """A `Cluster` whose requests carry the fencing token of a lock. See `Cluster.lock`.
 
-    The token protects bytes, not names: `remove` still succeeds after the lock was lost. Neither
-    this client nor its arrays can be pickled.
+    The token only fences accesses to memory, not operations on names, so `remove` still succeeds
+    after the lock was lost. Neither this client nor its arrays can be pickled.
 
     Examples
     --------

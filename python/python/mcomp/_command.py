@@ -58,6 +58,9 @@ def spawn(words: list[str], streams: socket.socket) -> int:
 
 
 def wait(pid: int) -> None:
-    """Wait for a child to exit. The application might have reaped it, or be ignoring SIGCHLD."""
+    """Wait for a child to exit.
+
+    The wait fails harmlessly if the application has already reaped the child, or ignores SIGCHLD.
+    """
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)

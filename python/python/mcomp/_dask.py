@@ -5,7 +5,7 @@ the task's input is. So with a `distributed.Client`, each chunk depends on an *a
 future, placed on the shard's machine, that contains the pickled array.
 
 Every chunk needs its own anchor, because Dask treats many tasks with one shared input as root
-tasks, and hands those to any worker. An anchor is allowed to run elsewhere, so a computation
+tasks, and hands those to any worker. An anchor's placement is only a preference, so a computation
 survives the loss of a machine's workers.
 """
 
@@ -67,7 +67,7 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.
 
 
 def without_shards(array: Array, chunks: Any) -> dask.array.Array:
-    """Wrap an immutable array that every worker can read equally fast, so it needs no anchors."""
+    """Wrap a snapshot's array, which all workers read equally fast, without placing its tasks."""
     lazy: dask.array.Array = dask.array.from_array(array, _chunk_lengths(array, (), chunks))  # type: ignore[no-untyped-call]
     return lazy
 
@@ -77,8 +77,8 @@ class _Anchor:
     """The input of one chunk's task, which ties that task to a machine.
 
     It claims to be as large as the chunk, because running the task elsewhere would move that many
-    bytes. The scheduler weighs this size before it lets an idle worker steal the task. A worker
-    that is short of memory spills anchors first, which is cheap.
+    bytes. The scheduler weighs this size before it lets an idle worker steal the task. The inflated
+    size can also make a worker spill anchors to disk, but that is cheap.
     """
 
     pickled: bytes
@@ -103,7 +103,7 @@ class _Chunk:
 
 @functools.lru_cache(16)
 def _load(pickled: bytes) -> Array:
-    """Unpickle an array once per process rather than per chunk, because it queries the cluster."""
+    """Unpickle an array. We cache the result, because unpickling sends a request to the cluster."""
     return pickle.loads(pickled)
 
 
@@ -132,7 +132,7 @@ def _current_client() -> Any:
 def _anchors(
     client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]
 ) -> list[Any]:
-    """Submit one anchor per chunk, preferably to a worker on the machine that holds the chunk."""
+    """Submit one `_Anchor` per chunk, preferably to a worker on the machine with that chunk."""
     pickled = pickle.dumps(array)
     starts = [shard.rows.start for shard in shards]
     hosts = [shard.host for shard in shards]
@@ -160,8 +160,8 @@ def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
     workers = {host: [host] for host in hosts}
     if client.asynchronous:
         return workers
-    # As a side effect, the workers import this package now. Otherwise the import would delay the
-    # anchors, and idle workers would steal them.
+    # As a side effect, this call makes the workers import this package. Otherwise that import would
+    # delay the anchor tasks, and idle workers on other machines would steal them.
     for worker, own in client.run(_own_addresses, hosts, on_error="ignore").items():
         for host in own:
             workers[host].append(worker)

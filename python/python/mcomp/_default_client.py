@@ -18,14 +18,16 @@ class DefaultClient(Client):
     def __init__(self) -> None:
         super().__init__()
         self._replacements: list[_core.Cluster] = []
-        # What to restore after the last replacement: the client, $MCOMP_CONFIG and $MCOMP_SEEDS.
+        # The client, $MCOMP_CONFIG and $MCOMP_SEEDS from before the first `replaced_by`. We restore
+        # them when the last replacement is removed.
         self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
 
     @contextlib.contextmanager
     def replaced_by(self, core: _core.Cluster) -> Iterator[None]:
-        """Make another cluster the default, for this process and the children it starts.
+        """Make `core` the default client during a `with` block, also for new child processes.
 
-        The blocks of several replacements can exit in any order. The newest remaining one wins.
+        Several of these `with` blocks can be active at once, and they can exit in any order. The
+        default is always the client of the most recently entered block that is still active.
         """
         if not self._replacements:
             self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
@@ -42,7 +44,7 @@ class DefaultClient(Client):
                 self._use(*self._original)
 
     def _own(self) -> _core.Cluster | None:
-        """Return the value last assigned to `opened`, which a subclass might hide."""
+        """Return the value last assigned to `opened`, bypassing any getter in a subclass."""
         return self.opened
 
     def _use(

@@ -68,7 +68,7 @@ def transfer(
 ) -> None:
     """Call ``copy(address, part)`` for each part of a contiguous buffer, showing progress.
 
-    See `progress` for `writes`.
+    Set `writes` if `copy` modifies shared memory, so that a partial write is reported as such.
     """
     memory = memoryview(buffer).cast("B")
     done = 0

@@ -34,7 +34,7 @@ class Error(Exception):
 
 
 class NotFoundError(Error, FileNotFoundError):
-    """The name or snapshot file does not exist, or a handle's allocation has been freed."""
+    """The name or snapshot file does not exist, or the array or allocation has been freed."""
 
 
 class ExistsError(Error, FileExistsError):
@@ -105,7 +105,7 @@ class CacheWarning(RuntimeWarning):
 
 
 class CopyWarning(RuntimeWarning):
-    """An object was copied into this process, because no shared copy could be made."""
+    """`get` made a private copy of an object, because it could not share one between processes."""
 
 
 class OverlapWarning(RuntimeWarning):

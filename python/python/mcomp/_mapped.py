@@ -32,7 +32,7 @@ _COPYING_METHODS = (
     "choose", "compress", "conj", "conjugate", "copy", "cumprod", "cumsum", "dot", "flatten",
     "repeat", "round", "searchsorted", "take", "trace",
 )  # fmt: skip
-"""The ndarray methods that return a copy or the array itself, without going through a ufunc."""
+"""The ndarray methods that return a new array (or `self`), which we wrap to return plain copies."""
 
 
 class Source(Protocol):
@@ -54,7 +54,7 @@ class _Place(NamedTuple):
 
 
 _dask_rules: dict[tuple[str, str], Callable[[Any], Any]] = {}
-"""Handlers that we have yet to register with Dask, by the module and name of their dispatcher."""
+"""Handlers not yet registered with Dask, keyed by the module and name of Dask's dispatch table."""
 
 
 class _KnownToDask(type):
@@ -83,7 +83,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
     __array_priority__ = -100.0
 
     _origin: tuple[Source, NDArray[np.uint8]]
-    """The source array and its mapped bytes.
+    """The `mcomp.Array` that was mapped, and the mapping's bytes.
 
     Only arrays made by `new` have this attribute. Views reach it through their chain of bases.
     """
@@ -100,7 +100,8 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         return self.__reduce__()
 
     def __iter__(self) -> Iterator[Any]:
-        # A plain ndarray iterates faster. We can use one if the items are scalars, not views.
+        # A plain ndarray iterates faster. We can only use it in one dimension, where the items are
+        # scalars. Otherwise they are views, which must keep our class.
         return iter(np.asarray(self)) if self.ndim == 1 else super().__iter__()
 
     def __array_wrap__(
@@ -196,7 +197,7 @@ def _plain_if_copy(result: Any) -> Any:
 
 
 def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap an ndarray method to run on a plain view, so its copies are plain and own their data."""
+    """Wrap an ndarray method so that its copies are ordinary ndarrays that own their data."""
 
     @functools.wraps(method)
     def call(self: MappedArray, *arguments: Any, **keywords: Any) -> Any:
@@ -209,8 +210,8 @@ def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
 
 def _dask_token(array: MappedArray) -> Any:
     place = _place(array)
-    # Identify the source by its pickle arguments. Its own Dask token would checksum the whole
-    # array, even for a small view.
+    # Identify the underlying `mcomp.Array` by its pickle arguments. Its own Dask token would
+    # checksum the whole array, even for a small view.
     position = None if place is None else (repr(place.source.__reduce__()[1]), repr(place[1:]))
     return position, sys.modules["dask.base"].normalize_token(np.asarray(array))
 

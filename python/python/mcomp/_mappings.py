@@ -1,6 +1,6 @@
 """The registry of this process's mappings of cluster memory.
 
-A mapping stays valid for as long as its Python object exists, including in the child of a fork.
+Memory stays mapped for as long as its Python object exists, including in the child of a fork.
 
 NumPy detects overlapping arrays by comparing pointers, so all arrays of an allocation should share
 one mapping. But an address has only one protection, so that mapping is read-only until the first
@@ -30,8 +30,9 @@ from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 class _Key(NamedTuple):
     """Identifies a mapping that arrays share.
 
-    `memory` consists of the cluster's name, the allocation's generation and the fencing token.
-    `bytes` is the mapped range within the allocation.
+    `memory` consists of the cluster's name, the allocation's generation (its unique ID), and the
+    fencing token if it was attached under a lock. `is_reader` selects the separate, read-only
+    mapping for arrays attached with mode "r". `bytes` is the mapped range within the allocation.
     """
 
     memory: tuple[str, int, int | None]
@@ -87,9 +88,9 @@ def sync(memory: Any) -> None:
 def pin(memory: Any) -> Iterator[None]:
     """Keep mapped pages resident during a `with` block, so that system calls can use them.
 
-    Without a pin, a system call on mapped memory can fail with EFAULT. Others who need the pinned
-    pages have to wait, so a pin expires after 1.5 seconds, or after two fifths of `mapping.lease`
-    if that is shorter.
+    Without a pin, a system call on mapped memory can fail with EFAULT. Anyone else who needs the
+    pinned pages has to wait, so a pin expires after 1.5 seconds, or after two fifths of the
+    `mapping.lease` setting if that is shorter.
 
     Parameters
     ----------
@@ -101,7 +102,7 @@ def pin(memory: Any) -> Iterator[None]:
     ValueError
         If `memory` is private memory, or is not contiguous.
     mcomp.MapError
-        On leaving the block, if the pin has expired. Repeat the I/O with fewer bytes.
+        On leaving the `with` block, if the pin has expired. Repeat the I/O with fewer bytes.
 
     Examples
     --------
@@ -119,13 +120,17 @@ def pin(memory: Any) -> Iterator[None]:
         yield
         pinned.unpin()
     finally:
-        # If the block raised, unpin without hiding its exception. Otherwise this is a no-op.
+        # If the `with` block raised, unpin without hiding its exception. Otherwise we have already
+        # unpinned, and this is a no-op.
         with suppress(MapError):
             pinned.unpin()
 
 
 def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
-    """Create an unshared mapping of a handle's whole allocation. `name` appears in warnings."""
+    """Map a handle's whole allocation anew, rather than reusing an existing mapping.
+
+    Warns if the allocation, called `name`, is larger than this machine's cache for remote pages.
+    """
     mapping = _register(handle.map(is_read_only))
     cache = mapping.exceeded_cache
     if cache is not None:
@@ -151,7 +156,7 @@ def shared(
     is_read_only: bool,
     prefetch: bool,
 ) -> memoryview:
-    """Return the `used` bytes of an allocation, reusing an existing mapping if possible."""
+    """Map the byte range `used` of an allocation, reusing an existing mapping if possible."""
     name = allocation.name or ""
     own = _Key((handle.name, allocation.generation, handle.fence), is_reader, used)
     whole = own._replace(bytes=range(allocation.size))
@@ -204,13 +209,14 @@ def _new_shared(
     if used == key.bytes:
         mapping = new(handle, name, is_read_only)
     else:
-        # A shard touches only part of the mapping, so the cache warning of `new` would mislead.
+        # The caller only uses one shard of this mapping, so we skip the warning in `new` that the
+        # whole allocation exceeds the cache.
         mapping = _register(handle.map(is_read_only))
     return _shared.setdefault(key, mapping)
 
 
 def _existing(handle: _core.Cluster, key: _Key, used: range) -> _core.Mapping | None:
-    """Return the registered mapping for `key`, or None if there is none or it has been lost."""
+    """Return the registered mapping for `key`, or None if there is no valid one."""
     mappings = _partial if len(key.bytes) < handle.size else _shared
     mapping = mappings.get(key)
     if mapping is None:

@@ -2,8 +2,8 @@
 
 Arrays, snapshots and clusters are pickled by reference, so the receiver must find the same cluster
 or file again. Such pickles can be stored in a cluster or on disk, and they name the function or
-class that loads them. Those must therefore keep their module and name; tests/test_imports.py lists
-them.
+class that loads them. These loaders must therefore keep their module and name;
+tests/test_imports.py lists them.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ _SEEDS = "seeds:"
 _open_snapshots: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = (
     weakref.WeakValueDictionary()
 )
-"""The snapshots that this process has accepted, by path and fingerprint.
+"""The open snapshots that this process trusts, by path and fingerprint.
 
-A pickle can still be loaded from here after its files have been pruned from the disk.
+This lets us unpickle a snapshot even after its files have been deleted from the disk.
 """
 
 
 def identity_of(core: _core.Cluster) -> Identity:
-    """Return the identity of a cluster. Refuses a lock holder, which must stay in its process."""
+    """Return the name and configuration by which a pickle refers to a cluster.
+
+    Raises if the client carries a lock's fencing token, which must not leave this process.
+    """
     if core.fence is not None:
         raise TypeError(
             "cannot pickle an object that carries a lock's fencing token: "
@@ -110,7 +113,7 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
     """Open the snapshot that a pickle refers to.
 
     We check no signature here. The fingerprint proves that these are the files that the sender
-    accepted, so the receiver needs neither a cluster nor its secret.
+    authenticated, so the receiver needs neither a cluster nor its secret.
     """
     dataset = _open_snapshots.get((path, fingerprint))
     if dataset is not None:

@@ -24,7 +24,10 @@ _POLL = 0.05
 _handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _core.Cluster]] = (
     weakref.WeakKeyDictionary()
 )
-"""Recently used handles, by client. We cache them because a handle's first use costs a request."""
+"""Each client's recently used allocation handles.
+
+We cache them because the first use of a new handle costs an extra request.
+"""
 
 
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
@@ -67,7 +70,7 @@ def locate(
 
 
 def handle_of(core: _core.Cluster, allocation: Allocation) -> _core.Cluster:
-    """Return a handle for an allocation. It carries the fencing token of `core`, if any."""
+    """Return a client confined to one allocation. It inherits any fencing token from `core`."""
     recent = _handles.get(core)
     if recent is None:
         recent = _handles.setdefault(core, {})

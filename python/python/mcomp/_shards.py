@@ -28,9 +28,10 @@ class Shard:
     Attributes
     ----------
     server : int
-        ID of the server. With replicas, this is the rows' home server.
+        ID of the server. With replicas, this is the home server, whose address range contains the
+        rows.
     rows : slice
-        The position of the rows along axis 0 of the whole array.
+        The position of the rows along axis 0 of the array that this shard was taken from.
     array : Array
         The same memory as an array of its own, whose rows are numbered from 0.
 
@@ -88,7 +89,7 @@ class Placement:
         return [] if self.servers is None else core.split_rows(rows, row_bytes, self.servers)
 
     def parts_of_array(self, core: _core.Cluster, view: View, order: str) -> list[tuple[int, int]]:
-        """Return the `parts` for a new array. Unless it is split, we treat it as one big row."""
+        """Like `parts`, for a new array. An array that is not split counts as one big row."""
         if not self.is_split:
             return self.parts(core, 1, view.padded_bytes)
         if order == "F":

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class _NoSuchKeyError(NotFoundError, KeyError):
-    """Raised by ``saved[name]``, so that callers can catch it as for `attach` or as for a dict."""
+    """Raised by ``saved[name]``. It is a `FileNotFoundError` and, as for a dict, a `KeyError`."""
 
     kind = "not_found"
 
@@ -56,15 +56,16 @@ class _Unopened:
 
 
 class Snapshot:  # numpydoc ignore=PR01
-    """The named values of a cluster as of one instant (the *cut*), stored in a file.
+    """The named values of a cluster at one point in time, stored in a file.
 
     Get one from `mcomp.snapshot` or `mcomp.open_snapshot`. Like a dict, it supports iteration over
     its names and ``name in saved``. ``saved[name]`` returns a read-only `Array` that reads just the
     indexed part of the file, and cannot be mapped.
 
     Each read verifies the parts of the file that it touches, and raises `mcomp.FileError` if they
-    are damaged. It raises `mcomp.MemoryLostError` if the file has no value for the bytes, either
-    because their name was created or replaced during the cut, or because a block was torn or lost.
+    are damaged. It raises `mcomp.MemoryLostError` if the snapshot could not save the requested
+    data. That happens if the name was created or replaced just as the snapshot was taken, or if a
+    failure had left the memory half-written or lost.
 
     The file stays open while this object or any of its arrays exists, so deleting the file in the
     meantime is harmless.
@@ -90,7 +91,7 @@ class Snapshot:  # numpydoc ignore=PR01
 
     @property
     def path(self) -> str:
-        """The absolute path of the file. For a new snapshot, it is on the master's machine."""
+        """The file's absolute path. For a new snapshot, this is on the machine that wrote it."""
         return str(self._files.path)
 
     @property
@@ -127,8 +128,8 @@ class Snapshot:  # numpydoc ignore=PR01
         Returns
         -------
         list of str
-            The names, sorted. This includes names that have no value because they changed during
-            the cut.
+            The names, sorted. This includes names whose value is missing because they were created
+            or replaced just as the snapshot was taken.
 
         Examples
         --------
@@ -156,7 +157,7 @@ class Snapshot:  # numpydoc ignore=PR01
             raise _NoSuchKeyError(*error.args) from None
 
     def get(self, name: str, *, allow_pickle: bool = False) -> Any:
-        """Load the value that `mcomp.get` would have returned at the time of the cut.
+        """Load the value that `mcomp.get` would have returned when the snapshot was taken.
 
         Parameters
         ----------
@@ -262,8 +263,8 @@ def create(client: Client) -> Snapshot:
     try:
         return Snapshot(files.open(), client, False)
     except Error:
-        # A program that only takes snapshots needs no access to the file. Others get the error when
-        # they first use the result.
+        # A program that only takes snapshots needs no access to the file. A program that does read
+        # the snapshot gets this error on first use.
         return Snapshot(files, client, False)
 
 

@@ -77,7 +77,7 @@ def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
 
 
 def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
-    """Return a private copy of a value that is not an object: an array, a list or raw bytes."""
+    """Return a private copy of an array, a stored list of numbers, or raw bytes."""
     _copies.remove_unused()
     if _values.ARRAY not in dict(allocation.labels):
         return _values.Version(core, allocation).read(_values.WHOLE)
@@ -118,8 +118,8 @@ def _is_list_of_numbers(value: Any) -> bool:
         return False
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
-        # Visit each distinct row once. Otherwise a list that contains itself several times would
-        # grow exponentially from level to level.
+        # Visit each distinct row once. Otherwise, if a list contains itself several times, the
+        # number of rows would grow exponentially from level to level.
         distinct_rows = {id(row): row for row in rows}.values()
         items = [item for row in distinct_rows for item in row]
         kinds = set(map(type, items))

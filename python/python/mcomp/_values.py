@@ -22,13 +22,13 @@ ARRAY = "array"
 """The key of the label that describes an array's dtype and shape."""
 
 OBJECT = "object"
-"""The key of the label that marks an object. Its value is random, and unique to each `put`."""
+"""The key of the label that marks an encoded Python object. Its value is random for each `put`."""
 
 IMMUTABLE = ("access", "immutable")
-"""The label on objects and stored lists of numbers. The Rust client refuses to write to them."""
+"""The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
 
 _STAGED = 4 << 20
-"""Pieces smaller than this many bytes are joined, as copying is cheaper than a round trip each."""
+"""We join buffers smaller than this before writing, since a copy is cheaper than a round trip."""
 
 WHOLE = slice(None)
 
@@ -54,7 +54,7 @@ class Version:
 
 
 def check_name(name: object) -> None:
-    """Catch a forgotten name early, before the shifted arguments cause a more confusing error."""
+    """Raise a clear error if the caller omitted the name, which would shift the other arguments."""
     if not isinstance(name, str):
         raise TypeError(
             f"the first argument has type {type(name).__name__}: pass the name first, as a str"
@@ -103,8 +103,9 @@ def store(
 ) -> _core.Allocation:
     """Store `size` bytes under a name, so that other processes see all of them or none.
 
-    `data` is a contiguous buffer, a list of pieces, or None for zeros. `parts` lists the server and
-    size of each part of the allocation. If it is empty, the cluster chooses.
+    `data` is a contiguous buffer, a list of buffers to concatenate, or None for zeros. `parts`
+    lists the server and size of each part of the allocation. If `parts` is empty, the cluster
+    chooses.
     """
     if not replace and core.find(name) is not None:
         text = (
@@ -112,8 +113,8 @@ def store(
             "attach() to it, remove() it, or overwrite it with put(replace=True)"
         )
         raise make("exists", text)
-    # Until it is published, the allocation is ephemeral, so it is freed if this process dies. The
-    # unique label lets us discard it even if `allocate` raised without returning it.
+    # Until `publish` gives it the name, the allocation is ephemeral, so it is freed if this process
+    # dies. The unique label lets us discard it even if `allocate` raised without returning it.
     draft = "draft", os.urandom(16).hex()
     try:
         allocation = core.allocate(max(size, 1), None, [draft], True, parts)

@@ -277,10 +277,11 @@ class ShareableList(Sequence[Any]):
         return _decode(_TYPES[kind], bytes(memory[offset : offset + length]))
 
     def _copy(self) -> bytes:
-        """Fetch the list's bytes with a request, for `repr` and properties that debuggers evaluate.
+        """Read the list's bytes with an explicit read call instead of through the mapping.
 
-        If the memory is gone, a request raises an exception, whereas a load from the mapping could
-        kill the process.
+        We use this for `repr` and for properties, which debuggers evaluate on their own. If the
+        memory is gone, the read raises an exception, whereas a load from the mapping could kill the
+        process.
         """
         return self.shm._handle.read(0, self.shm.size)
 

@@ -43,7 +43,7 @@ class _Index(NamedTuple):
 
 
 _LAST_INDEX: ContextVar[_Index | None] = ContextVar("mcomp.zarr.index", default=None)
-"""The current task's most recent read, if it might have been a shard's index.
+"""The current task's latest read that might have been a shard's index, or None.
 
 zarr reads a shard within one task: first the index, then the byte ranges that the index points to.
 Those ranges are only valid for the same version of the shard, so we remember that version.
@@ -290,7 +290,8 @@ class Store(_Store):
                 self.get_ranges_sync, key, byte_ranges, prototype=prototype
             )
         finally:
-            # The worker thread only cleared the index in its own copy of the context.
+            # The worker thread ran in a copy of our context, so clearing `_LAST_INDEX` there did
+            # not affect this task.
             _LAST_INDEX.set(None)
         if found:
             yield found
@@ -344,8 +345,8 @@ class Store(_Store):
         _LAST_INDEX.set(None)
         if index is not None and index.store is self and index.key == key:
             # If the shard was replaced, the read raises a bare `NotFoundError`. We must not wrap it
-            # in an `ExceptionGroup`, which zarr takes for a missing shard and answers with fill
-            # values.
+            # in an `ExceptionGroup`, because zarr would then treat the shard as missing and return
+            # fill values.
             buffers = []
             for request in byte_ranges:
                 buffers.append(_buffer(prototype, index.version.read(_slice_of(request))))
@@ -683,7 +684,7 @@ with contextlib.suppress(ImportError):
     _token_by_pickle = normalize_token.dispatch(StorePath)  # type: ignore[no-untyped-call]
 
     def _token_of_path(path: StorePath) -> object:
-        """Tokenize our stores by their contents. Dask would just hash the pickled `StorePath`."""
+        """Tokenize our stores by their values' versions, so that Dask notices changed contents."""
         if isinstance(path.store, Store):
             return path.store._token(path.path)
         return _token_by_pickle(path)

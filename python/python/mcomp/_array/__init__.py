@@ -2,8 +2,8 @@
 
 An array combines a *handle*, a native client that is confined to one allocation, with a `View`,
 which says where the elements lie within that allocation. We never look up the name again after
-attaching, because the servers reject a handle's requests once its allocation has been freed. A
-shard's array shares the handle, and has a view of only some rows.
+attaching, because the servers reject a handle's requests once its allocation has been freed. The
+array for a shard (the rows on one server) uses the same handle, with a view of just those rows.
 
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`).
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 _JOBLIB_PROTOCOL = 3
 """The pickle protocol that joblib uses to hash arguments.
 
-joblib offers no hook for cache keys, so we recognize it by this protocol and add a checksum of the
-contents to the pickle.
+joblib offers no hook for cache keys. So when we are pickled with this protocol, we assume that
+joblib is the caller, and add a checksum of the contents to the pickle.
 """
 
 
@@ -46,8 +46,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     NumPy index, and if an assignment repeats an index, the last value wins. ``a[i] += 1`` is a read
     followed by a write, so it can lose concurrent updates; use `add_at` instead.
 
-    These reads and writes are atomic within each block of 4 KiB. Rows whose size is a power of two
-    up to 4 KiB are therefore never torn; see `align_rows` in `mcomp.create` for other sizes.
+    These reads and writes are atomic within each block of 4 KiB. In order "C", a row whose size is
+    a power of two up to 4 KiB is therefore never seen half-written. See `align_rows` in
+    `mcomp.create` for other sizes.
 
     There are no operators: ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
     ``a[...]``, or on the shared memory itself with `map`.
@@ -71,7 +72,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._allocation = allocation
         self._name = allocation.name or ""
         self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
-        # For a shard, the start and end of its rows within the stored array.
+        # If this array covers only some rows of the stored array (a shard), their start and end.
         self._rows: tuple[int, int] | None = None
 
     def _with_rows(self, rows: slice) -> Array:
@@ -132,9 +133,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     def addr(self) -> int:
         """The address of the first element in the cluster's address space.
 
-        Calls that use this address are not tied to the array, so they keep working after it has
-        been removed. An array that is split across servers has no address, and raises
-        `AttributeError`.
+        Raw reads and writes at this address don't check that the array still exists, so they keep
+        succeeding after it has been removed. An array that is split across servers has no address,
+        and raises `AttributeError`.
         """
         if self._allocation.is_split:
             # Python now falls back to `Operators.__getattr__`, which supplies the message.
@@ -199,8 +200,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _facts(self) -> dict[str, object]:
         """Return the fields that `repr` and the notebook table show."""
-        # For a whole array we list every server that holds any of its bytes, even if no row starts
-        # there.
+        # For a whole array, we list every server that holds any of its bytes, even a server that
+        # only holds the tail of a row and so has no shard.
         facts: dict[str, object] = {}
         if self._rows:
             facts["rows"] = "{}:{}".format(*self._rows)
@@ -358,10 +359,9 @@ class Array(Operators):  # numpydoc ignore=PR01
             If either array is read-only, the values cannot be broadcast, or `signal` does not
             select exactly one 64-bit integer.
 
-        Notes
-        -----
-        A signaled write of up to 1 MiB takes one round trip if the elements and the counter are on
-        the same server and the cluster has no replicas. Otherwise it takes two.
+        A signaled write takes one round trip if it covers at most 1 MiB in at most 4,096 contiguous
+        ranges, the elements and the counter are on the same server, and the cluster has no
+        replicas. Otherwise the increment costs an extra round trip.
 
         Examples
         --------
@@ -399,7 +399,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         return np.zeros(view.shape, view.dtype, self._order)  # type: ignore[call-overload]
 
     def _assignment(self, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
-        """Return the view and the new elements for an assignment, both in memory order."""
+        """Return the view that an assignment selects, and the elements to store there.
+
+        Both are transposed so that iterating in C order follows the layout in the cluster.
+        """
         self._check_writable()
         view = self._whole.select(index)
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
@@ -407,7 +410,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
         """Turn an assignment into the offset and bytes of a single write, for `Batch.set`.
 
-        The elements must be contiguous, or be adjacent whole rows, whose padding we then write too.
+        The elements must be contiguous in memory, except for the padding between adjacent whole
+        rows. We overwrite that padding with zeros.
         """
         view, data = self._assignment(index, value)
         if view.nbytes == 0:
@@ -436,8 +440,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     def map(self, mode: str = "r+", *, prefetch: bool = False) -> Iterator[NDArray[Any]]:
         """Map the array for a `with` block, and flush the stores to the servers at its end.
 
-        This is `mapped` followed by `mcomp.sync`. If the block raises, we do not wait for the
-        flush, but stores already made are not undone.
+        This is `mapped` followed by `mcomp.sync`. If the `with` block raises, we do not wait for
+        the flush, but stores already made are not undone.
 
         Parameters
         ----------
@@ -482,9 +486,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         ----------
         mode : {"r+", "r"}, default "r+"
             With "r", the result is read-only, and a store that bypasses NumPy's writeable flag
-            kills the process. If this array was attached with mode "r+", the operating system stops
-            enforcing that once this process also maps it for writing. An array attached with mode
-            "r" is always mapped read-only.
+            kills the process. That page protection is lifted once this process also maps the array
+            for writing, unless this `Array` was attached with mode "r". Such an array is always
+            mapped read-only, whatever mode you pass here.
         prefetch : bool, default False
             Fetch all pages up front, which saves round trips if the accesses are random.
 
@@ -563,17 +567,17 @@ class Array(Operators):  # numpydoc ignore=PR01
         replicas. It needs twice the array's size in local memory.
 
         Changes are found by comparison, so storing the value that an element already had writes
-        nothing back. If the block raises, nothing is written back.
+        nothing back. If the `with` block raises, nothing is written back.
 
         Yields
         ------
         ndarray
-            A copy of the whole array. It becomes read-only when the block exits.
+            A copy of the whole array. It becomes read-only when the `with` block exits.
 
         Raises
         ------
         FileNotFoundError
-            If the array is removed or replaced before the block exits.
+            If the array is removed or replaced before the `with` block exits.
         ValueError
             If the array is read-only.
 
@@ -643,7 +647,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Parameters
         ----------
         index : array_like, slice or tuple
-            Any NumPy index. A repeated index takes the smallest of its values into account.
+            Any NumPy index. If an index is repeated, the smallest of its values counts.
         values : array_like
             Broadcast to the selection and cast with ``casting="same_kind"``.
 
@@ -675,7 +679,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Parameters
         ----------
         index : array_like, slice or tuple
-            Any NumPy index. A repeated index takes the largest of its values into account.
+            Any NumPy index. If an index is repeated, the largest of its values counts.
         values : array_like
             Broadcast to the selection and cast with ``casting="same_kind"``.
 
@@ -818,7 +822,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         return _from_bits(view, bits)
 
     def notify(self, index: Any) -> bool:
-        """Make all callers of `wait` check their element again, after a store through a mapping.
+        """Wake the callers of `wait` on this element. Use this after a store through a mapping.
 
         Parameters
         ----------
@@ -936,7 +940,7 @@ def put(
     align_rows: bool,
     placement: _shards.Placement,
 ) -> Array:
-    """Implement `Cluster.put` for a value that becomes an array, adding `labels` to it."""
+    """Implement `Cluster.put` for an array. `labels` are extra metadata for its allocation."""
     data = np.asarray(array)
     order = "C" if align_rows else _transfer.order_of(data)
     view = View.dense(data.dtype, data.shape, order)
@@ -968,8 +972,9 @@ def _unpickle(
 ) -> Array:
     """Load a pickled `Array`. Stored pickles refer to this function by module and name.
 
-    We find the allocation by address and generation, because its name might have changed or been
-    reused. The checksum is ignored: it only exists to make joblib's hash depend on the contents.
+    We find the allocation by its address and generation (an ID that is never reused), because its
+    name might have changed or been reused. The checksum is ignored: it only exists to make joblib's
+    hash depend on the contents.
     """
     core = _pickles.client_of(*identity).core
     allocation = core.find_at(addr)

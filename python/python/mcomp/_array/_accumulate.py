@@ -22,13 +22,16 @@ _TYPES = {
     np.dtype(name).str: name
     for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8")
 }
-"""The element types that servers can compute in, from `dtype.str` to the Rust client's name."""
+"""The dtypes that servers can do arithmetic on. Maps `dtype.str` to the Rust client's name."""
 
 
 def accumulate(
     handle: _core.Cluster, operation: Operation, view: View, order: str, values: Any, name: str
 ) -> None:
-    """Combine each element of `view` with its value. `name` labels errors and the progress bar."""
+    """Apply `operation` to each element of `view` and the corresponding entry of `values`.
+
+    `name` is the array's name, for error messages and the progress bar.
+    """
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
     if view.size > 0:
@@ -63,8 +66,8 @@ def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[An
     is_integer = array.dtype.kind in "iu" or array.size == 0
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
     cast = array.astype(dtype, casting="unsafe" if is_untyped else "same_kind", copy=False)
-    # Wrapping a value into the dtype does not change a sum, which wraps anyway. It would change a
-    # minimum or maximum, though, so those values must be in range.
+    # The cast wraps integers that are out of range. That is harmless for a sum, which wraps anyway,
+    # but would give the wrong minimum or maximum, so we check the range for those.
     if (
         operation != "add"
         and dtype.kind != "f"

@@ -16,7 +16,7 @@ from mcomp._array._view import View, is_element
 
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
-    """Return the elements that ``array[index] = value`` stores. `view` is the index's selection."""
+    """Return the elements that ``array[index] = value`` stores. `view` is what `index` selects."""
     if is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
         return np.asarray(value)
     is_record = view.dtype.names is not None

@@ -41,10 +41,10 @@ class Lookup:
     positions: NDArray[Any]
     stride: int
     period: int
-    """The axis's length in bytes, used to wrap negative positions. Zero if there are none."""
+    """The axis's length in bytes, for wrapping negative positions, or 0 if none is negative."""
 
     def with_positions(self, positions: NDArray[Any]) -> Lookup:
-        """Return a lookup on the same axis with a subset, copy or transpose of our positions."""
+        """Return this lookup with new positions: a subset, copy or transpose of the old ones."""
         return Lookup(positions, self.stride, self.period)
 
     def offsets(self) -> NDArray[np.int64]:
@@ -58,9 +58,9 @@ class Lookup:
 
 
 Selection = tuple[tuple[int, ...], tuple[int, ...], int, tuple[Lookup, ...], Kind]
-"""Shape, strides, byte offset, lookups and kind.
+"""The result of applying an index: shape, strides, byte offset, lookups and kind of index.
 
-A lookup with a single position is folded into the offset, so each has at least two.
+Every lookup has at least two positions, because we add a single position directly to the offset.
 """
 
 
@@ -127,7 +127,7 @@ class _IndexArray:
     lengths: tuple[int, ...]
     strides: tuple[int, ...]
     at: int
-    """The number of result dimensions produced by the basic indices before this one."""
+    """The number of result dimensions produced by the basic indices that precede this array."""
 
     def positions(self) -> tuple[tuple[int, ...], tuple[NDArray[Any], ...]]:
         """Return the shape of the selected positions, and one position array per indexed axis."""

@@ -43,7 +43,10 @@ _MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 
 
 def encode(view: View, order: str) -> tuple[str, str]:
-    """Return the key and value of a whole array's label. Raises unless it would round-trip."""
+    """Return the key and value of the label that describes an array's layout.
+
+    Raises `TypeError` if parsing the label would not give back exactly this view.
+    """
     _check(view, order)
     description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
     if view != View.dense(view.dtype, view.shape, order):

@@ -1,8 +1,9 @@
-"""Special methods for `Array`, mostly where Python's default would silently do the wrong thing.
+"""The special methods of `Array`, such as iteration, comparison and arithmetic.
 
-The remaining methods only add advice to an error that Python would raise anyway. We leave out
-conversions and unary operators, so those raise Python's usual `TypeError`. NumPy functions read the
-array through `__array__`, and refuse to use it as an output.
+Most of them exist because Python's default would silently do the wrong thing. A few only replace
+Python's error with a more helpful one. We don't define numeric conversions or unary operators, so
+those raise Python's usual `TypeError`. NumPy functions read the array through `__array__`, and
+refuse to use it as an output.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from mcomp._core import Unbuffered
 
 
 class Operators(Unbuffered):
-    """A base class whose methods either behave as for an ndarray, or raise."""
+    """The base class of `Array`. Each method here either behaves as on an ndarray, or raises."""
 
     __slots__ = ()
 
@@ -105,6 +106,10 @@ class Operators(Unbuffered):
 
 
 def read_only(copy: NDArray[Any]) -> NDArray[Any]:
-    """Make a copy read-only where an ndarray would return a view, since stores would be lost."""
+    """Mark a private copy as read-only, and return it.
+
+    We use this where an ndarray would return a view. Callers would expect a store to that view to
+    reach the shared array, so it must raise rather than be silently lost.
+    """
     copy.flags.writeable = False
     return copy

@@ -18,7 +18,8 @@ from mcomp._array._index import Kind
 from mcomp._array._view import View
 from mcomp._errors import Error, make
 
-# A write counts as short if it stays within both limits.
+# A write is sent together with its increment only if it stays within these limits on its size and
+# on its number of contiguous ranges (runs).
 _MAX_BYTES = 1 << 24
 _MAX_RUNS = 1 << 16
 

@@ -3,12 +3,13 @@
 A view consists of *runs*, equally long stretches of elements that are contiguous in memory. We send
 the native client a list of their offsets. To bound the size of that list, a large view is cut into
 *pieces*, which we transfer one after another, so that the last of several writes to an element
-wins. Reads and writes never cut a run in two, which keeps each run atomic within a block.
+wins. For reads and writes, a piece never ends in the middle of a run, so each run stays atomic
+within a block.
 
 The local array and the index arrays might themselves be mappings of the same allocation. As in
 NumPy, the result must then be as if the data had gone through a temporary copy.
 
-All functions are fastest if the caller has applied `View.in_memory_order`.
+All functions are fastest if the caller has sorted the axes with `View.in_memory_order`.
 """
 
 from __future__ import annotations
@@ -25,24 +26,26 @@ from mcomp import _core, _display
 from mcomp._array._index import Kind
 from mcomp._array._view import View
 
-# Bounds for the maximum number of runs in one piece.
+# A large view is transferred in pieces, each with a limited number of contiguous ranges (runs).
+# That limit grows with the view's size, and is clamped to these bounds.
 _MIN_RUNS = 1 << 13
 _MAX_RUNS = 1 << 16
 
 _BYTES_PER_RUN = 128
-"""Estimated bookkeeping memory per run, here and in the native client.
+"""Estimated bytes of bookkeeping for each contiguous run, in Python and in the native client.
 
-Within the bounds above, we size pieces so that this overhead stays below the size of the data.
+As far as `_MIN_RUNS` allows, we limit the runs per piece so that this overhead stays below the size
+of the data.
 """
 
 _RANGE_BYTES = 16
-"""The bytes that a request needs to specify one run."""
+"""The bytes that a request spends on the offset and length of one contiguous range."""
 
 _CLOSE = 4
 """If elements fill at least 1/_CLOSE of the range they span, we read the gaps along with them."""
 
 Send = Callable[[NDArray[np.uint64], int, NDArray[Any]], None]
-"""A native call that modifies runs, given their offsets, their common length and their data."""
+"""A native call that modifies equally long byte ranges, given their offsets, length and data."""
 
 
 def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
@@ -54,7 +57,8 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
     if not view.is_contiguous() or not out.flags.c_contiguous:
         _read_runs(handle, view, out, name)
     elif nbytes <= _display.PART or _is_mapped(out):
-        # A mapped target might overlap the source, which is only safe within a single call.
+        # If `out` is mapped cluster memory, it might overlap the bytes that we read. The native
+        # client only handles such an overlap correctly within a single call.
         handle.read_into(view.offset, out)
     else:
         _display.transfer(handle.read_into, view.offset, bytes_of(out), name)
@@ -80,10 +84,10 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
 
 
 def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> None:
-    """Pass the view's runs and their `data` to `call`, one piece at a time.
+    """Pass the view's contiguous ranges and their `data` to `call`, in pieces of bounded size.
 
-    The size limit for a piece is raised to `uncut` bytes if necessary, so that a stretch of that
-    length is never cut.
+    `uncut` is the length in bytes of the unit (an element or a whole range) that must not be split
+    between two pieces. We raise the size limit for a piece to that length if necessary.
     """
     max_size = _piece_size(view, view.run()[0], uncut)
     if view.size <= max_size:
@@ -108,12 +112,15 @@ def is_plain(value: Any) -> bool:
 
 
 def order_of(array: NDArray[Any]) -> str:
-    """Return "F" if the array is only Fortran-contiguous, and "C" otherwise."""
+    """Return "F" if the array is Fortran-contiguous but not C-contiguous, and "C" otherwise."""
     return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
 
 
 def copy_of(array: NDArray[Any]) -> NDArray[Any]:
-    """Return a C-ordered copy. Unlike NumPy's, it leaks no heap contents in record padding."""
+    """Return a C-ordered copy in which the padding bytes of records are zero.
+
+    NumPy's own copy leaves them uninitialized, which would leak heap contents to the cluster.
+    """
     copy = np.zeros(array.shape, array.dtype)
     copy[...] = array
     return copy
@@ -125,7 +132,10 @@ def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:
 
 
 def padded(view: View, data: NDArray[Any]) -> NDArray[np.uint8]:
-    """Return whole rows as laid out in the cluster, with any padding. `data` is in memory order."""
+    """Return the bytes to store for a view of whole rows: `data`, with zeros as any row padding.
+
+    The caller must have transposed `view` and `data` with `View.in_memory_order`.
+    """
     if view.padded_bytes == view.nbytes:
         return bytes_of(data if data.flags.c_contiguous else copy_of(data))
     memory = np.zeros(view.padded_bytes, "u1")
@@ -157,8 +167,8 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
     if view.size <= max_size:
         _read_piece(handle, view, axis, out)
         return
-    # If `out` might be the source or an index array, filling in one piece could corrupt the later
-    # ones, so we read into a temporary array.
+    # If `out` might share memory with the source or with an index array, storing one piece could
+    # change what the later pieces read. In that case we read into a temporary array.
     is_input = _is_mapped(out) or any(
         np.may_share_memory(out, lookup.positions) for lookup in view.lookups
     )
@@ -172,7 +182,11 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
 
 
 def _read_piece(handle: _core.Cluster, view: View, axis: int, out: NDArray[Any]) -> None:
-    """Read one piece, fetching the axes from `axis` on as a single range, including any gaps."""
+    """Read a view into `out` with a single native call.
+
+    For each position in the axes before `axis`, we fetch one byte range that covers all the later
+    axes, including any gaps between their elements.
+    """
     offsets = view.offsets(axis)
     run_axis, _ = view.run()
     if run_axis <= axis and out.flags.c_contiguous:
@@ -191,8 +205,8 @@ def _gather(
 ) -> None:
     """Read `length` bytes from each offset into `out`.
 
-    For short, densely packed runs we read their whole span and pick them out locally, if that moves
-    fewer bytes than sending their offsets would.
+    If the ranges are short and close together, we read the whole span that contains them and pick
+    them out locally, because that moves fewer bytes than sending all their offsets.
     """
     if len(offsets) == 1:
         handle.read_into(int(offsets[0]), out)
@@ -210,9 +224,9 @@ def _gather(
 
 
 def _first_close_axis(view: View) -> int:
-    """Return the first axis from which the elements are dense enough to read with their gaps.
+    """Return the first of the trailing axes that are dense enough to read along with their gaps.
 
-    An axis along which a lookup varies never qualifies.
+    An axis that comes from an index array never qualifies, since its elements can lie anywhere.
     """
     axis, _ = view.run()
     while axis > 0 and (view.strides[axis - 1] != 0 or view.shape[axis - 1] == 1):
@@ -225,7 +239,11 @@ def _first_close_axis(view: View) -> int:
 
 
 def _piece_size(view: View, axis: int, uncut: int) -> int:
-    """Return the maximum elements per piece, if each run spans the axes from `axis` on."""
+    """Return the maximum number of elements to transfer in one native call.
+
+    The axes from `axis` on are transferred as a single byte range. The result always covers at
+    least `uncut` bytes.
+    """
     runs = min(max(view.nbytes // _BYTES_PER_RUN, _MIN_RUNS), _MAX_RUNS)
     max_bytes = max(_display.PART // _CLOSE, uncut)
     return min(runs * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
@@ -239,7 +257,10 @@ def _with_private_lookups(view: View) -> View:
 
 
 def _private(array: NDArray[Any]) -> NDArray[Any]:
-    """Copy a mapped array, since an earlier piece could modify it. Return others as they are."""
+    """Copy an array if it is mapped cluster memory, and otherwise return it unchanged.
+
+    A transfer in several pieces could otherwise overwrite its own input before it has used it all.
+    """
     return copy_of(array) if _is_mapped(array) else array
 
 

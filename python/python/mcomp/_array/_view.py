@@ -27,8 +27,8 @@ class View:
     """The layout of a set of elements, like an ndarray without its data.
 
     An element's byte offset is the sum of `offset`, the dot product of its position with `strides`,
-    and its entry in each of the `lookups`, which represent index arrays. An axis along which a
-    lookup varies has stride 0.
+    and its entry in each of the `lookups`, which represent index arrays. An axis that comes from an
+    index array has stride 0.
     """
 
     dtype: np.dtype[Any]
@@ -54,7 +54,7 @@ class View:
         return cls(dtype, shape, tuple(strides))
 
     def with_aligned_rows(self, order: str) -> View:
-        """Pad this dense layout's rows to a power of two, so that none crosses a block boundary."""
+        """Pad each row to a power of two in bytes, so that no row crosses a block boundary."""
         if order != "C" or not self.shape:
             raise make(
                 "usage",
@@ -89,7 +89,7 @@ class View:
         return max(self.nbytes, self.shape[0] * self.strides[0])
 
     def select(self, index: Any) -> View:
-        """Return the view that an index selects. This view must not have lookups itself.
+        """Return the view that an index selects. `self` must not use index arrays itself.
 
         The index is bounds-checked, so the result never reaches outside this view.
         """
@@ -106,7 +106,7 @@ class View:
         return View(self.dtype, shape, strides, self.offset + offset, lookups, kind)
 
     def field(self, name: str) -> View:
-        """Return the view of one field of a structured dtype. This view must not have lookups."""
+        """Return the view of one field of a structured dtype. `self` must not use index arrays."""
         if self.dtype.fields is None:
             raise IndexError(
                 f"cannot index with {name!r}, because dtype {self.dtype} has no fields"
@@ -123,10 +123,11 @@ class View:
         )
 
     def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
-        """Transpose this view and an array of the same shape, so that C order follows the memory.
+        """Sort the axes by decreasing stride, in both this view and an array of the same shape.
 
-        The lookups' axes keep their relative order, so the last of several duplicate indices is
-        still written last.
+        Iterating in C order then follows the layout in the cluster's memory. Axes that come from
+        index arrays keep their relative order, so the last of several duplicate indices is still
+        written last.
         """
         if order == "C" and not self.lookups:
             return self, array
@@ -145,11 +146,11 @@ class View:
         return View(self.dtype, shape, strides, self.offset, lookups, self.kind)
 
     def inner(self, axis: int) -> View:
-        """Return the layout of the axes from `axis` on, at offset 0 and without lookups."""
+        """Return the layout of the axes from `axis` on, at offset 0 and without index arrays."""
         return View(self.dtype, self.shape[axis:], self.strides[axis:])
 
     def bounds(self) -> tuple[int, int]:
-        """Return the start and end of the byte range that the elements span, ignoring lookups."""
+        """Return the start and end of the byte range that the view spans, ignoring index arrays."""
         first = self.offset
         last = self.offset
         for length, stride in zip(self.shape, self.strides, strict=True):
@@ -160,10 +161,10 @@ class View:
         return first, last + self.dtype.itemsize
 
     def run(self) -> tuple[int, int]:
-        """Return the first axis of a run, and a run's length in bytes.
+        """Find the trailing axes that are C-contiguous in memory, which together form a *run*.
 
-        A run consists of the trailing axes that are C-contiguous in memory. The axis is 0 if the
-        whole view is one run, and `ndim` if each element is a run of its own.
+        Returns the first of those axes, and a run's length in bytes. The axis is 0 if the whole
+        view is one run, and `ndim` if each element is a run of its own.
         """
         axis = len(self.shape)
         length = self.dtype.itemsize
@@ -173,7 +174,10 @@ class View:
         return axis, length
 
     def is_contiguous(self) -> bool:
-        """Return whether the elements form one run, all of whose bytes an assignment overwrites."""
+        """Return whether the view is one byte range that an assignment can overwrite completely.
+
+        A selection of record fields never qualifies, because the other fields must be preserved.
+        """
         return self.run()[0] == 0 and self.kind is not Kind.FIELDS
 
     def is_rows_of(self, whole: View) -> bool:
@@ -187,8 +191,8 @@ class View:
     def offsets(self, axis: int) -> NDArray[np.int64]:
         """Return one byte offset per position in the axes before `axis`, flattened in C order.
 
-        Each offset is that of the first element at this position. No lookup may vary along `axis`
-        or a later axis.
+        Each offset is that of the first element at this position. The axes from `axis` on must not
+        come from index arrays.
         """
         offsets = np.full(
             self.shape[:axis] + (1,) * (len(self.shape) - axis), self.offset, np.int64

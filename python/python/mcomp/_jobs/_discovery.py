@@ -28,7 +28,11 @@ def is_private(config: str) -> bool:
 
 
 def import_ray() -> Any:
-    """Import Ray on demand. A worker's child inherits its environment, but might never use Ray."""
+    """Import Ray on demand.
+
+    A Ray worker's child process inherits the worker's environment and so looks like a worker, but
+    it might never use Ray.
+    """
     return importlib.import_module("ray")
 
 

@@ -50,10 +50,11 @@ class LaunchSpec:
 
 
 class Launcher:
-    """A way to reach the machines. `flags` are extra arguments for `mcomp scratch`.
+    """Decides how a scratch cluster's node daemons are started on their machines.
 
-    Used directly, this class leaves all the work to the controller. Subclasses pass one `--machine`
-    flag per machine, and start the node daemons themselves.
+    `flags` are extra arguments for the controller, the `mcomp scratch` process. With this base
+    class, the controller starts the daemons. Subclasses instead pass it one `--machine` flag per
+    machine, and start the daemons themselves.
     """
 
     def __init__(self, *flags: str) -> None:

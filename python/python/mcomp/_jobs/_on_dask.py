@@ -66,7 +66,7 @@ async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
-    """Makes a scratch cluster the default in each worker on its machines, including later ones.
+    """Makes a scratch cluster the default in all current and future workers on its machines.
 
     If the process that owns the cluster is killed, nobody unregisters the plugin. So the plugin
     also deactivates itself when the cluster's folder disappears.

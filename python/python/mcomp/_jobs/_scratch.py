@@ -137,7 +137,7 @@ class _Controller:
         )
 
     def _lines(self) -> Iterator[str]:
-        """Yield the controller's output lines until it exits, which can reset the connection."""
+        """Yield the controller's output lines. We treat a connection reset as the end of output."""
         with (
             self._socket.makefile(encoding="utf-8", errors="replace") as lines,
             contextlib.suppress(ConnectionResetError),

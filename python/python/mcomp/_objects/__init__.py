@@ -1,1 +1,1 @@
-"""Immutable objects: their byte format, and the copy that the processes of a machine share."""
+"""Immutable objects stored by `put`: their byte format, and a per-machine cache of them."""

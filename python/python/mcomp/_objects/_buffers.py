@@ -1,4 +1,7 @@
-"""The buffers of an object, which hold the raw bytes of its leaves. See `_codec` for the format."""
+"""The buffers of a stored object, which hold the raw bytes of its arrays, tensors and tables.
+
+See `_codec` for the format.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ def aligned(offset: int) -> int:
 
 
 class Buffers:
-    """The numbered buffers of one object.
+    """The numbered buffers that hold the raw bytes of one stored object's arrays and tables.
 
     An encoder collects them with `add`, without copying. A decoder finds them with `of`, and then
     claims each one through `take` or `share`.
@@ -75,7 +78,7 @@ class Buffers:
         return self._pop(index).toreadonly()
 
     def share(self, index: Any, convert: Callable[[memoryview], Any]) -> Any:
-        """Claim a buffer that several leaves can use, and return ``convert(buffer)``.
+        """Claim a buffer that several tensors can share, and return ``convert(buffer)``.
 
         `convert` runs only once per buffer, and receives a view that might be writable.
         """

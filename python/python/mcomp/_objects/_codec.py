@@ -53,7 +53,7 @@ _MAX_DEPTH = 100
 """The maximum nesting of containers, low enough that no reader runs out of stack."""
 
 _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError, struct.error)
-"""The exceptions that Python, NumPy and PyTorch raise for an invalid description."""
+"""The exceptions that Python, NumPy and PyTorch raise when we decode a malformed object."""
 
 
 def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
@@ -101,7 +101,7 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
 
 
 class _Encoder:
-    """Collects the leaves and buffers of one object while we walk its value."""
+    """Walks a value, collecting its leaves (arrays, tensors, tables, bytes) and their buffers."""
 
     def __init__(self) -> None:
         self._buffers = Buffers()
@@ -112,7 +112,10 @@ class _Encoder:
         self._seen: dict[int, tuple[int, Any]] = {}
 
     def node(self, value: Any, depth: int) -> Any:
-        """Encode a value as a node. Types must match exactly: a subclass would load as its base."""
+        """Encode a value as a node of the JSON tree.
+
+        We compare types exactly, because a subclass would be loaded as its base class.
+        """
         kind = type(value)
         if value is None or kind in (bool, str):
             return value
@@ -172,7 +175,10 @@ class _Encoder:
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
-        """Return a pickle node. We pickle the whole value, to preserve shared parts and cycles."""
+        """Pickle a value, and return the root node of the JSON tree that refers to the pickle.
+
+        We pickle the whole value, not just its unsupported parts, to preserve sharing and cycles.
+        """
         file = io.BytesIO()
         outside: list[pickle.PickleBuffer] = []
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
@@ -217,7 +223,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _TensorPickler(_Pickler):
-    """A pickler that also stores tensors as leaves, since PyTorch would copy them in-band."""
+    """A pickler that also keeps tensor data out of the pickle, where PyTorch would copy it."""
 
     def persistent_id(self, value: Any) -> int | None:
         if _tensors.is_plain(value) and not vars(value):

@@ -34,23 +34,26 @@ from mcomp._errors import CopyWarning, Error
 FOLDER = "/dev/shm"
 
 STALL_SECONDS = 5.0
-"""If a locked file does not change for this long, we assume that its filler has been stopped."""
+"""If a download makes no progress for this long, we assume that its process has been stopped."""
 
 _NEW = "-new"
 _POLL = 0.002
 
 _PART = 8 << 20
-"""The bytes that a filler downloads in one step."""
+"""The number of bytes that we download in one step."""
 
 _holds: dict[object, tuple[int, object]] = {}
-"""The inode and the hold of each copy that this process has mapped, under a unique key."""
+"""For each copy that this process has mapped, its inode and our hold on it, under a unique key.
+
+A hold is a one-page mapping that keeps our shared flock alive, so that nobody deletes the file.
+"""
 
 _exit_pid = 0
-"""The PID that last registered `release` with multiprocessing. A fork must register again."""
+"""The PID that last registered `release` with multiprocessing. A forked child must do so again."""
 
 
 class _UnusableError(OSError):
-    """We cannot trust the shared file or its filler, and must fall back to a private copy."""
+    """We cannot use the shared file, or its download has stalled, so we need a private copy."""
 
 
 def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
@@ -75,7 +78,7 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
 
 
 def remove_unused(but: str | None = None) -> None:
-    """Delete this user's copies that no process holds, for all clusters, except the path `but`."""
+    """Delete this user's cached copies that no process is using, except the one at path `but`."""
     held = {inode for inode, _ in _holds.copy().values()}
     infix = f"copy-{os.geteuid()}-"
     with contextlib.suppress(OSError), os.scandir(FOLDER) as entries:
@@ -88,16 +91,20 @@ def remove_unused(but: str | None = None) -> None:
 
 
 def release() -> None:
-    """Drop this process's holds when it exits, and delete unused copies. Mappings stay valid."""
+    """Unlock this process's cached copies at exit, and delete those that nobody else is using.
+
+    Existing mappings of the copies stay valid.
+    """
     _holds.clear()
     remove_unused()
 
 
 def _path_of(cluster: str, allocation: _core.Allocation) -> str:
-    """Return the path of an allocation's copy.
+    """Return the path of the file in /dev/shm that caches an allocation.
 
-    Two clusters can have the same name and reach the same generation, so we add a digest of the
-    labels, which include a random value for each `put`.
+    The allocation's generation (its ID) is only unique within one cluster, and two clusters can
+    have the same name. So we add a digest of the labels, which include a random value for each
+    `put`.
     """
     import hashlib
 
@@ -106,20 +113,20 @@ def _path_of(cluster: str, allocation: _core.Allocation) -> str:
 
 
 def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
-    """Map the shared copy, after either filling it ourselves or waiting for another filler."""
+    """Map the shared copy, after downloading it ourselves or waiting for another process to."""
     seen = None
     since = time.monotonic()
     while True:
-        # Read the clock before trying. If this process is the one that was paused, it then gets
-        # another attempt before it blames the filler.
+        # Read the clock before the attempt, not after it. If this process was itself paused, it
+        # then tries once more before concluding that the downloading process has stalled.
         waited = time.monotonic() - since
         memory = _map(path, allocation.size)
         if memory is not None:
             return memory
         with _opened(path + _NEW, os.O_RDWR | os.O_CREAT) as file:
             if _try_lock(file, fcntl.LOCK_EX) and _has_path(file, path + _NEW):
-                # We keep the filler's lock until we have a hold, so that nobody deletes the file in
-                # between.
+                # Keep this descriptor's lock until `_map` has acquired its own, so that nobody
+                # deletes the file in between.
                 with _unlocking(file):
                     _publish(file, path, handle, allocation)
                     memory = _map(path, allocation.size)
@@ -135,14 +142,17 @@ def _shared(path: str, handle: _core.Cluster, allocation: _core.Allocation) -> m
 
 
 def _map(path: str, size: int) -> memoryview | None:
-    """Map and hold a complete copy. Returns None if it is missing or about to be deleted."""
+    """Map a complete copy, and take a shared lock that protects it from deletion.
+
+    Returns None if the file is missing or about to be deleted.
+    """
     from mcomp._objects._pages import map_privately
 
     with contextlib.suppress(FileNotFoundError), _opened(path) as locked:
         if not _try_lock(locked, fcntl.LOCK_SH):
             return None
-        # At exit we drop the hold while the data is still mapped. So the data needs a separate open
-        # file description, or its mapping would keep the lock alive.
+        # At exit we release the lock while the data is still mapped. So we map the data through a
+        # separate open file description, or that mapping would keep the lock alive.
         with _opened(path) as file:
             status = os.fstat(file)
             if not os.path.sameopenfile(file, locked):
@@ -171,12 +181,13 @@ def _release_at_the_end_of_a_worker() -> None:
 
 
 def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allocation) -> None:
-    """Fill the locked `-new` file and rename it to `path`, unless another filler was faster."""
+    """Download into the locked `-new` file and rename it to `path`, unless `path` exists by now."""
     try:
         if os.path.lexists(path):
             return
         _fill(file, handle, allocation)
-        # Downgrade our lock, so that readers can take their holds as soon as the file is renamed.
+        # Downgrade our lock, so that readers can take their shared locks as soon as the file is
+        # renamed.
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         if not _has_path(file, path + _NEW):
             raise _UnusableError(f"{path + _NEW} was removed while it was being written")
@@ -194,7 +205,7 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
     """
     from mcomp._objects._overlap import Overlap
 
-    # Discard whatever a killed filler left behind.
+    # Discard any partial download that a killed process left behind.
     os.ftruncate(file, 0)
     folder = os.fstatvfs(file)
     free = folder.f_bavail * folder.f_frsize
@@ -210,8 +221,8 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
             part = parts[offset // _PART % 2][: size - offset]
             handle.read_into(offset, part)
             writer.wait()
-            # After Ctrl-C, a background write can outlive this call and our caller's descriptor, so
-            # it gets a duplicate.
+            # After Ctrl-C, a background write can still be running when our caller closes `file`.
+            # So each write gets its own duplicate of the descriptor.
             if offset + _PART < size:
                 writer.start(_write_and_close, os.dup(file), part, offset)
             else:
@@ -266,7 +277,7 @@ def _opened(path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _unlocking(file: int) -> Iterator[None]:
-    """Unlock the file explicitly after the block.
+    """Unlock the file explicitly when the `with` block exits.
 
     Closing it would not be enough if another thread has forked meanwhile, because the child's
     descriptor would keep the lock alive.

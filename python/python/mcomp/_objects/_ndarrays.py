@@ -1,6 +1,7 @@
-"""NumPy arrays and scalars as leaves of an object.
+"""Encoding and decoding the NumPy arrays and scalars within a stored object.
 
-A leaf describes its dtype, shape and order in the same format as the label of an `Array`.
+Each one becomes a *leaf*, a JSON description that refers to a buffer. The leaf gives the dtype,
+shape and order in the same format as the label of an `Array`.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
 def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
-    """Return an array's elements as bytes in `_transfer.order_of` order, copying only if needed."""
+    """Return an array's bytes, in F order if it is only F-contiguous and otherwise in C order.
+
+    The result is a copy only if the array is not contiguous.
+    """
     ordered = array if _transfer.order_of(array) == "C" else array.T
     return _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
 
 
 def describe(value: Any, buffers: Buffers) -> Leaf:
-    """Return the leaf for an array or scalar, and add its bytes to `buffers`."""
+    """Return the JSON description of an array or scalar, and add its bytes to `buffers`."""
     array = np.asarray(value)
     is_scalar = isinstance(value, np.generic)
     if is_scalar and not _is_same_scalar(value, array[()]):
@@ -49,7 +53,7 @@ def _is_same_scalar(value: Any, kept: Any) -> bool:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """Return a leaf's value, as a scalar or as a read-only view of its buffer."""
+    """Decode the scalar or array that `leaf` describes. Arrays are read-only views of a buffer."""
     view, _ = _label.parse(leaf["layout"])
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)

@@ -1,4 +1,4 @@
-"""A one-step pipeline, which lets a background call overlap with the caller's next step."""
+"""Running one call in the background while the caller prepares the next one."""
 
 from __future__ import annotations
 

@@ -28,7 +28,10 @@ _libc.munmap.argtypes = ctypes.c_void_p, ctypes.c_size_t
 
 
 class _Pages:
-    """Unmaps pages when it is destroyed. Unlike `weakref.finalize`, this works in exit handlers."""
+    """Unmaps its pages when it is destroyed.
+
+    We use `__del__` because, unlike `weakref.finalize`, it still works during exit handlers.
+    """
 
     def __init__(self, address: int, size: int) -> None:
         self._unmap = functools.partial(_libc.munmap, address, size)

@@ -1,9 +1,9 @@
-"""Arrow tables and pandas DataFrames as leaves of an object, stored as an Arrow IPC stream.
+"""Encoding the Arrow tables and pandas DataFrames within a stored object as Arrow IPC streams.
 
 Converting a DataFrame to Arrow silently changes some values. So `describe_frame` converts the
-result back, and rejects the frame if it differs. The leaf records three things that Arrow would
-lose: which columns hold Python objects ("objects"), their missing values other than None ("gaps"),
-and the index's frequency ("frequency").
+result back, and rejects the frame if it differs. The frame's JSON description (its *leaf*) records
+three things that Arrow would lose: which columns hold Python objects ("objects"), their missing
+values other than None ("gaps"), and the index's frequency ("frequency").
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _Sink(list[Any]):
 
 
 def describe_table(table: Any, buffers: Buffers) -> Leaf:
-    """Return the leaf for an Arrow table, and add its bytes to `buffers`."""
+    """Return the JSON description of an Arrow table, and add its bytes to `buffers`."""
     arrow = _arrow()
     sink = _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
@@ -48,7 +48,7 @@ def describe_table(table: Any, buffers: Buffers) -> Leaf:
 
 
 def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
-    """Return the leaf for a DataFrame, and add its bytes to `buffers`."""
+    """Return the JSON description of a DataFrame, and add its bytes to `buffers`."""
     if type(frame) is not sys.modules["pandas"].DataFrame:
         raise UnsupportedError(
             f"a {type(frame).__name__} might hold more than its columns: "
@@ -102,7 +102,7 @@ def _has_python_objects(column: Any) -> bool:
 
 
 def _gaps(column: Any) -> dict[str, list[int]]:
-    """Return the row numbers of each missing value other than None, keyed by its `str()`."""
+    """Map each marker for missing data except None ("nan", "<NA>", "NaT") to its row numbers."""
     gaps: dict[str, list[int]] = {}
     cells = column.to_numpy()
     for row in column.isna().to_numpy().nonzero()[0].tolist():
@@ -128,8 +128,8 @@ def _first_change(frame: Any, kept: Any) -> str | None:
         ):
             return what
     for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
-        # Arrow converts integers and booleans in a column with floats to floats. Those still
-        # compare equal, so we compare the inferred types too.
+        # If a column mixes floats with integers or booleans, Arrow converts them all to floats. The
+        # values still compare equal, so we compare the inferred types too.
         has_other_type = column.dtype != kept_column.dtype or infer_dtype(column) != infer_dtype(
             kept_column
         )
@@ -139,7 +139,7 @@ def _first_change(frame: Any, kept: Any) -> str | None:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """Return a leaf's table or DataFrame. Columns are views of the buffer if their type allows."""
+    """Decode the table or DataFrame that `leaf` describes, without copying columns if possible."""
     arrow = _arrow()
     memory = buffers.take(leaf["buffer"])
     if leaf["kind"] == "frame":

@@ -1,4 +1,4 @@
-"""PyTorch tensors as leaves of an object.
+"""Encoding and decoding the PyTorch tensors within a stored object.
 
 Tensors that overlap in memory share one buffer and keep their strides, so tied weights are stored
 once and are still tied after loading. We store only the part of a storage that the tensors use, so
@@ -25,7 +25,7 @@ def is_plain(value: Any) -> bool:
 
 
 def describe(tensor: Any) -> Leaf:
-    """Return the leaf for a tensor. `place` later adds its buffer, offset and strides."""
+    """Return a tensor's JSON description. `place` later adds its buffer, offset and strides."""
     if not is_plain(tensor):
         found = (
             f"{type(tensor).__name__} of {tensor.dtype} with layout {tensor.layout} on "
@@ -74,7 +74,7 @@ class _Span:
 
 
 def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
-    """Add the memory of all of an object's tensors to `buffers`, and complete their leaves."""
+    """Add the tensors' memory to `buffers`, and record each location in the tensor's JSON leaf."""
     # PyTorch records conjugation and negation as flags. Apply them, since we only store the bytes.
     spans = [
         _Span.of(leaf, tensor.detach().resolve_conj().resolve_neg()) for leaf, tensor in tensors
@@ -84,7 +84,7 @@ def place(tensors: list[tuple[Leaf, Any]], buffers: Buffers) -> None:
 
 
 def _overlapping(spans: list[_Span]) -> Iterator[list[_Span]]:
-    """Group the spans that overlap, directly or through other spans, each sorted by start."""
+    """Group the spans that overlap, directly or through other spans. Groups are sorted by start."""
     group: list[_Span] = []
     end = 0
     for span in sorted(spans, key=lambda span: (span.storage, span.start, -span.end)):
@@ -101,7 +101,8 @@ def _overlapping(spans: list[_Span]) -> Iterator[list[_Span]]:
 def _without_gaps(group: list[_Span]) -> list[_Span]:
     """Replace a strided view, such as a column, by a compact copy.
 
-    We can only do that if all tensors in the group are the same view, since it would untie others.
+    We only do this if all tensors in the group are the same view. Otherwise the copy would no
+    longer share memory with the other tensors.
     """
     first = group[0]
     has_gaps = first.end - first.start > first.tensor.numel() * first.tensor.element_size()
@@ -135,7 +136,7 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """Return a leaf's tensor, after validating its untrusted dtype and layout."""
+    """Decode the tensor that `leaf` describes, after validating its untrusted dtype and layout."""
     import torch
 
     # Avoid `getattr`, which would let an untrusted name trigger the import of a torch submodule.

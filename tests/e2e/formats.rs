@@ -113,7 +113,7 @@ fn write_first_contents(cluster: &Cluster, session: &Session) {
         session,
         AllocationSpec {
             parts: vec![(0, BLOCK)],
-            ..spec("poisoned", BLOCK)
+            ..spec("marked", BLOCK)
         },
     );
 }
@@ -125,15 +125,15 @@ fn check_first_contents(client: &Client) {
         pattern("plain", 5000)
     );
     assert_eq!(
-        read(client, "poisoned").expect("a read"),
-        pattern("poisoned", BLOCK)
+        read(client, "marked").expect("a read"),
+        pattern("marked", BLOCK)
     );
     assert_eq!(client.allocation_named("later").expect("a query"), None);
 }
 
 /// Restarts server 0, with a torn block.
 fn write_later_contents(cluster: &mut Cluster, session: &Session) {
-    let block = allocation(session.cluster(), "poisoned").addr / BLOCK;
+    let block = allocation(session.cluster(), "marked").addr / BLOCK;
     cluster.stop_server(0);
     let segment = fs::File::options()
         .write(true)
@@ -163,7 +163,7 @@ fn check_later_contents(client: &Client) {
         read(client, "later").expect("a read"),
         pattern("later", 300)
     );
-    assert!(matches!(read(client, "poisoned"), Err(Error::Torn(_))));
+    assert!(matches!(read(client, "marked"), Err(Error::Torn(_))));
 }
 
 fn check_unchanged_contents(client: &Client) {

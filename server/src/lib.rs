@@ -47,7 +47,7 @@
 //! - Each allocation has a unique *generation*, which requests through a handle carry. Before we
 //!   zero freed memory for its next owner, we start rejecting the old generation and wait for the
 //!   requests in progress (`metadata::apply`). This is safe however long a client was paused.
-//!   Requests that use plain addresses are not checked.
+//!   Requests that use raw addresses are not checked.
 //! - Likewise, we reject a stale fencing token before we let the next holder of the lease or lock
 //!   write (`metadata::fences`).
 //!

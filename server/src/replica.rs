@@ -23,7 +23,7 @@
 //! | lock | guards | acquired before |
 //! |---|---|---|
 //! | `Replicas::membership` | the current set of replicas | all others |
-//! | `Shard` | a shard's blocks and their operations | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
+//! | `Shard` | a shard's blocks and their operations | `Timer`, `ReplicaSender`, `LocalPeers::segments`, `FreeList`, `FullPages`, `Waiters`, a block's semaphore in the segment |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; outgoing frames; results | nothing |
 //! | `Replicas::progress`, the locks in `QuiesceGate`, `LocalPeers::segments` | rebuild progress; snapshot cut state; mapped segments | nothing |
 //! | `Replicas::allocated` | which blocks are allocated | nothing |
@@ -372,8 +372,8 @@ impl Replicas {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Adopts a new server list from the metadata log. If the membership epoch has changed, all
-    /// votes from the previous epoch are discarded.
+    /// Adopts a new server list from the metadata log. If the membership epoch has changed, our
+    /// coordinators discard the votes that they have collected and retry their rounds.
     pub(crate) fn set_members(&self, members: &MembersReport) {
         if self.membership.read().members == *members {
             return;

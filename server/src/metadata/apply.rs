@@ -294,9 +294,10 @@ impl Applier {
             // finished.
             self.connections.wait_for_requests(0);
         }
-        // While a restarted server replays its log, the table can be older than the memory: it can
-        // list allocations whose memory already belongs to someone else. So we accept nothing until
-        // the replay has reached the last entry that freed memory here.
+        // While a restarted server replays its log, the fence table can be older than the memory:
+        // it can list allocations whose memory already belongs to someone else. So we don't accept
+        // requests that carry an allocation generation or a fencing token until the replay has
+        // reached the last entry that freed memory on this server.
         if batch.index >= self.segment.ended_index(batch.log_id) {
             self.fences.accept_up_to(batch.serial);
         }
@@ -467,8 +468,8 @@ impl Applier {
     /// Prepares pending ranges for their new owners, and then publishes the applied index. Stops
     /// early if [`STEP_TIME`] has passed and another batch is waiting.
     ///
-    /// We report the index to the leader if a range has become ready, or if `is_awaited` says that
-    /// a reply is waiting for it anyway.
+    /// We also report the index to the leader if a range has become ready, or if `is_awaited` says
+    /// that the leader might be holding back a reply until we have applied that index.
     fn prepare_pending(&mut self, mut is_awaited: bool) {
         if let Some(freed) = &mut self.freed {
             freed.zero_poisoned();
@@ -538,10 +539,11 @@ impl Applier {
     /// Zeroes a byte range of the segment, after recalling its blocks from pagers on other
     /// machines.
     ///
-    /// If an expired pager holds a block that we overwrite completely, we simply take the block
-    /// away from it. A partly covered block has to wait for the pager, because the rest of the
-    /// block belongs to other owners. The allocator avoids this case, unless a program maps the
-    /// block by plain address.
+    /// A pager whose lease has expired might never return its blocks. If we overwrite such a block
+    /// completely, we simply take it away from the pager. If we overwrite only part of it, we have
+    /// to wait for the pager, because the rest of the block belongs to other owners. The allocator
+    /// avoids this case, but can't do so if a program has mapped the block by raw address rather
+    /// than through an allocation.
     fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let _pin = self
             .pager

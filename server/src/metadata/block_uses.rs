@@ -1,8 +1,8 @@
 //! Maintains the per-block *allocated* and *freed* flags in a segment without replicas.
 //!
 //! A server can be removed only if it holds no data. Freeing an allocation leaves its bytes in
-//! place, so we need these flags to tell such leftovers from data that a program wrote by plain
-//! address (see `crates/shm/src/written.rs`).
+//! place, so we need these flags to tell such leftovers from data that a program wrote by raw
+//! address, outside of any allocation (see `crates/shm/src/written.rs`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,8 +66,9 @@ impl BlockUses {
     fn free(&self, blocks: Range<u64>) {
         let mut mapped = None;
         for block in blocks.filter(|block| self.segment.block_use(*block) == BlockUse::Allocated) {
-            // A program that maps the block by plain address can store to it without updating the
-            // flags, so we can't treat the contents as leftovers.
+            // A program that has mapped the block by raw address, rather than through an
+            // allocation, can keep storing to it without updating the flags. Such a block might
+            // hold live data, so we must not flag it as freed.
             let mapped = mapped.get_or_insert_with(|| self.pager.mapped_by_address());
             let is_mapped = mapped.iter().any(|blocks| blocks.contains(&block));
             let block_use = if is_mapped {

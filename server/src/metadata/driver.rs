@@ -92,8 +92,9 @@ pub(crate) struct DriverStatus {
     summary: Mutex<MetadataSummary>,
     /// Leaf lock, held only to clone, compare or update the value.
     roster: Mutex<Arc<Roster>>,
-    /// The deadline until which clients wait for our startup poll of the other servers. `None` once
-    /// that poll has finished. Leaf lock.
+    /// Until this deadline, client handshakes wait for our startup poll of the other servers.
+    /// `None` once that poll has finished, or if we started without a log and so don't poll. Leaf
+    /// lock.
     seeds_awaited: Mutex<Option<Instant>>,
     seeds_asked: Condvar,
     /// See [`DriverStatus::stop`].
@@ -858,11 +859,11 @@ impl Driver {
         self.node.leader() == Some(self.node.peer())
     }
 
-    /// Replies to a command, after the affected servers have applied its entry to their memory.
-    /// That concerns the servers of a new allocation and of any allocations that the command freed.
+    /// Replies to a command once the affected servers have applied its entry to their memory. Those
+    /// are the servers that store a new allocation, or an allocation that the command freed.
     ///
-    /// We can only wait for servers whose progress we hear about: always our own, and all of them
-    /// if we are the leader. The client has to wait for the others itself.
+    /// We can only wait for servers whose progress we hear about: always this server, and all
+    /// others if we are the leader. The client has to wait for the remaining ones itself.
     fn reply(
         &self,
         target: ReplyTarget,

@@ -8,8 +8,8 @@
 //! lease expires. So we watch each block that a pager holds exclusively at the time of the free,
 //! until it is either returned or poisoned.
 //!
-//! We leave all other blocks alone. Programs can use unallocated memory by plain address, and data
-//! that they lose there must keep causing errors. The watch list is not persistent, so a block that
+//! We leave all other blocks alone. Programs can use unallocated memory by raw address, and if they
+//! lose data there, reading it must keep failing. The watch list is not persistent, so a block that
 //! is still on it at shutdown stays poisoned until it gets a new owner.
 
 use std::collections::BTreeSet;
@@ -46,7 +46,9 @@ impl FreedBlocks {
         }
     }
 
-    /// Starts watching the at-risk blocks of a range that has been freed and is no longer mapped.
+    /// Handles a range that has been freed and is no longer mapped. We start watching each of its
+    /// blocks that is poisoned (unreadable), or that would be if the pager caching it failed, so
+    /// that we can clear the poison later.
     pub(super) fn free(&mut self, bytes: Range<u64>) {
         if self.segment.torn_blocks() == 0 && !self.pager.has_pagers() {
             return;
@@ -115,8 +117,8 @@ impl FreedBlocks {
         }
     }
 
-    /// Stops watching the blocks that their pager has returned, and those that a program maps by
-    /// plain address.
+    /// Stops watching the blocks that their pager has returned, and those that a program has mapped
+    /// by raw address rather than through an allocation.
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
         self.watched.retain(|block| {
@@ -125,8 +127,8 @@ impl FreedBlocks {
     }
 
     /// Revokes the mappings of freed allocations that cover any of `blocks`, which must be sorted.
-    /// A program behind an expired pager could otherwise resume later and read our zeros as if they
-    /// were its data.
+    /// Otherwise, a program whose pager's lease has expired could resume later and read our zeros
+    /// as if they were its data.
     ///
     /// Returns `false` if `blocks` is empty, or if a pager has yet to tell this server what it
     /// maps.

@@ -43,8 +43,8 @@ pub(crate) struct PeerStates {
 
 #[derive(Debug, Default)]
 struct PeerTable {
-    /// What we have heard directly, indexed by server ID. Our own entry holds the state that we
-    /// report.
+    /// What we have heard directly, indexed by server ID. The entry of a newly linked server starts
+    /// out from the leader's health list, and our own entry holds the state that we report.
     heard: Vec<LastHeard>,
     /// The last health list from a leader: that leader's ID, and the state of each server according
     /// to it.
@@ -105,7 +105,8 @@ impl PeerStates {
             .collect()
     }
 
-    /// Returns whether we have ever received a health report directly from `server`.
+    /// Returns whether we have ever known `server` to be alive: either it has sent us a health
+    /// report, or the leader listed it as alive when Raft linked us to it.
     pub(crate) fn was_heard(&self, server: u32) -> bool {
         self.known
             .lock()

@@ -194,7 +194,8 @@ impl PendingRequests {
         }
     }
 
-    /// Drops all pending requests. Their clients get a timeout reply and retry at another process.
+    /// Drops all pending requests. Their clients get a timeout or "unavailable" reply, and retry at
+    /// another process.
     pub(super) fn time_out_all(&mut self) {
         *self = PendingRequests {
             last_read: self.last_read,

@@ -175,8 +175,8 @@ impl RemovalChecker {
         }
     }
 
-    /// Returns the first block that a program maps by plain address. It counts as written, because
-    /// the program can store to it at any time.
+    /// Returns the first block that a program has mapped by raw address rather than through an
+    /// allocation. That block counts as written, because the program can store to it at any time.
     fn first_mapped(&self) -> Option<u64> {
         let mapped = self.pager.as_ref()?.mapped_by_address();
         let first = mapped.iter().map(|blocks| blocks.start).min()?;

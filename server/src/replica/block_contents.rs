@@ -26,9 +26,10 @@ pub(super) struct BlockContents {
     /// Whether the block was part of an allocation when it was last written. If so, its bytes are
     /// just leftovers once the allocation is freed, and don't prevent removing the server.
     pub(super) was_allocated: bool,
-    /// The fencing tokens most recently used on this block, newest first. We reject an operation
-    /// with a lower token for the same lock or lease, even if an out-of-date server has admitted
-    /// it.
+    /// The highest fencing token that this block has seen for each of a few locks or leases. The
+    /// lock or lease that was added last comes first, and evicts the one that was added earliest.
+    /// We reject an operation with a lower token for the same lock or lease, even if an out-of-date
+    /// server has admitted it.
     pub(super) fences: [BlockFence; MAX_FENCES],
 }
 
@@ -165,7 +166,8 @@ impl BlockOpReply {
 }
 
 /// Every new Raft log numbers its entries and fencing tokens from 1 again. To keep them apart,
-/// blocks store these numbers with the log's ID in the upper 16 bits.
+/// blocks store these numbers with a tag in the upper 16 bits, namely the low 16 bits of the log's
+/// ID.
 const LOG_SHIFT: u32 = 48;
 
 /// Tags a log index or fencing token number with the ID of its log, which is the form that blocks

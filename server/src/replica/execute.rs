@@ -778,8 +778,8 @@ fn contents_of(
 }
 
 /// Combines the per-block results of a write. If every block was written, returns the last block's
-/// reply. If none was, the error says that the write had no effect. In all other cases, the error
-/// says that the outcome is unknown.
+/// reply. If we are certain that none was, the error says that this attempt had no effect. In all
+/// other cases, the error says that the outcome is unknown.
 fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, RequestError> {
     let mut last = None;
     let mut is_written = false;

@@ -20,7 +20,8 @@ use super::receive::with_request;
 use super::{Membership, Replicas};
 use crate::memory::RequestError;
 
-/// Number of blocks that we request at a time, which amounts to a megabyte or two of replies.
+/// Number of blocks that we request at a time, which amounts to about a megabyte of replies from
+/// each other replica.
 const WINDOW: usize = 256;
 /// We request blocks again if they haven't arrived after this long.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
@@ -297,8 +298,8 @@ impl Replicas {
                     }
                 }
             }
-            // Sleep for as long as we worked, so that the rebuild leaves half of the time to client
-            // requests.
+            // Sleep for as long as we worked, up to a limit, so that the rebuild leaves about half
+            // of the time to client requests.
             if began.elapsed() > Duration::from_millis(1) {
                 self.sleep(began.elapsed().min(RESEND_AFTER));
             }

@@ -24,7 +24,7 @@ use crate::memory::RequestError;
 const STEP: u64 = limits::MAX_BATCH as u64;
 /// Retry ID numbers per second.
 const SECOND: u64 = STEP * 1_000_000;
-/// The maximum clock skew that we tolerate, one day, expressed in retry ID numbers.
+/// How far a retry ID can be ahead of our wall clock: one day, expressed in retry ID numbers.
 const MAX_AHEAD: u64 = SECOND * 86_400;
 
 /// Converts the current wall-clock time to a retry ID number.
@@ -54,7 +54,7 @@ pub(crate) struct Requester {
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
-    /// Whether the request is tied to a specific allocation, as opposed to using plain addresses.
+    /// Whether the request is tied to a specific allocation, as opposed to using raw addresses.
     pub(crate) is_owned: bool,
 }
 

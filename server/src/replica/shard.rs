@@ -22,8 +22,9 @@ pub(super) struct Shard {
     pub(super) history: History,
     /// Operations in progress, by ID.
     pub(super) ops: IdMap<PendingOp>,
-    /// Messages that we will resend unless they get a reply, as (deadline, block, attempt), sorted
-    /// by deadline.
+    /// Messages that we will resend unless they get a reply, as (deadline, block, attempt). They
+    /// are only roughly sorted by deadline, because each thread reads the clock before it locks the
+    /// shard.
     pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
     /// The blocks that we are currently rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,

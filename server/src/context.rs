@@ -97,11 +97,12 @@ pub(crate) struct ServerContext {
     pub(crate) started: Instant,
     /// When the server started, as time since the Unix epoch.
     pub(crate) started_unix: Duration,
-    /// Set once the server is stopping. Relaxed, because it only tells threads to leave their loops
-    /// after their sockets have been closed.
+    /// Set once the server is stopping. Relaxed, because threads only poll it to leave their loops,
+    /// and it guards no other data.
     pub(crate) stopping: AtomicBool,
     /// The mutex for the `resume` condition variable, which wakes sleeping threads at shutdown and
-    /// when the memory's state changes. It guards no data.
+    /// when the memory's state changes. It guards no data, but is held while mappings are revoked
+    /// because the memory is new or lost.
     pub(crate) pause: Mutex<()>,
     pub(crate) resume: Condvar,
 }

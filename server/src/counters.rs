@@ -1,9 +1,9 @@
 //! A server's request counters and latency histograms.
 //!
-//! Each connection counts locally, and adds its counts to the shared totals once per burst of
-//! requests. A small request therefore touches each shared cache line at most once. We read the
-//! clock only if something needs the latencies: the metrics endpoint, the slow request log or a
-//! monitor. The names and descriptions of the metrics are in `monitoring::metrics`.
+//! Each connection counts locally, and adds its counts to the shared totals only once per burst of
+//! requests, to limit contention on their cache lines. We read the clock only if something needs
+//! the latencies: the metrics endpoint, the slow request log or a monitor. The names and
+//! descriptions of the metrics are in `monitoring::metrics`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

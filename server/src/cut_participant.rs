@@ -63,12 +63,12 @@ pub(crate) struct CutParticipant {
     log_index: Arc<AtomicU64>,
     hold_max: Duration,
     time_limit: Duration,
-    /// The cut in progress. Acquire this before `hold` and the locks in `Replicas`. It stays locked
-    /// during slow steps (freeing shadow pages, quiescing replicas, recalling blocks from pagers),
-    /// so data requests must never acquire it.
+    /// The cut in progress. Acquire this before `hold`, `MoveState::known`, the pager's locks and
+    /// the locks in `Replicas`. It stays locked during slow steps (freeing shadow pages, quiescing
+    /// replicas, recalling blocks from pagers), so data requests must never acquire it.
     control: Mutex<Control>,
-    /// Whether replies are being withheld, and the cut's deadlines. Acquire this before the locks
-    /// in `Replicas`, and never do anything slow while it is locked.
+    /// Whether replies are being withheld, and the cut's deadlines. Acquire this before the pager's
+    /// locks and the locks in `Replicas`. Never wait for anything slow while it is locked.
     hold: Mutex<Hold>,
     /// The ID of the connection over which the snapshot master started the last cut. Relaxed,
     /// because it only matters that this connection's thread sees its own ID here.

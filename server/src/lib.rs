@@ -30,7 +30,7 @@
 //! **Requests.**
 //! - An operation within one 4 KiB block is atomic. A longer request is a sequence of atomic parts.
 //! - We validate a request's ranges before changing anything, so a request that reaches outside
-//!   this server's memory is rejected as a whole.
+//!   this server's memory is rejected as a whole. The items of a batch are validated individually.
 //! - A request that modifies memory is executed at most once, however often the client resends it
 //!   within a session (`session::reply_cache`). For accumulations such as `add_at`, this holds even
 //!   if the server is killed: each finished part is counted atomically in the session's *progress
@@ -39,7 +39,7 @@
 //!   hint; the value in the reply always comes from an ordinary read.
 //! - No client can make the server exceed its buffer budget, wait beyond a deadline, or keep
 //!   holding a lock.
-//! - A server that is shutting down replies to every request it has received, and then tells its
+//! - A server that is shutting down replies to every request it has executed, and then tells its
 //!   clients that no other request was executed. With replicas, it finishes its own requests before
 //!   it stops voting.
 //!
@@ -95,10 +95,11 @@
 //! | lock | guards | acquired before | held during |
 //! |---|---|---|---|
 //! | `ServerContext::outgoing` | the copy that is being sent to a move's target | all others | reading one part of the copy; closing the memory |
-//! | `MoveState::turn` | the gate that closes the memory for a move | all below | applying a batch of log entries; wiping the memory |
+//! | `MoveState::turn` | the gate that closes the memory for a move | all below | applying a batch of log entries; waiting for running requests; wiping the memory |
+//! | `ServerContext::pause` | nothing; threads sleep on its condition variable | the pager's locks | revoking mappings of new or lost memory |
 //! | `MoveState::known` | what the log says about a move, and the move's progress | nothing | nothing |
-//! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `Replicas::membership` | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
-//! | `CutParticipant::hold` | the time since which replies are withheld | `Replicas::membership`, `Directory::state` | nothing |
+//! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `MoveState::known`, `Replicas::membership`, the pager's locks, a block's semaphore | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
+//! | `CutParticipant::hold` | the time since which replies are withheld | `Replicas::membership`, `Directory::state` | handling the replication messages that the cut deferred |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
 //! | `ReplyCaches::table` | sessions, and the cached replies of disconnected sessions | nothing | nothing |
 //! | `ProgressRecords::table` | which session owns each progress record | nothing | nothing |

@@ -39,8 +39,8 @@ const _: () = assert!(
         <= Progress::MAX_PARTS
 );
 
-/// An error reply to a request. The request had no effect, unless the status is
-/// [`Status::Unknown`].
+/// An error reply to a request. This normally means that the request had no effect; [`Status`]
+/// lists the exceptions.
 #[derive(Debug)]
 pub(crate) struct RequestError {
     pub(crate) status: Status,

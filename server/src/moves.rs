@@ -146,8 +146,9 @@ impl ServerContext {
             return None;
         }
         match self.segment.move_gate().stage {
-            // We were replaced by a log entry that we never received. Close the memory for good,
-            // attributing that to an entry beyond the end of our log.
+            // We never received the log entry that replaced us. Close the memory for good. We don't
+            // know the move's attempt number, which is a log index, so we use the first index
+            // beyond the end of our log.
             Stage::Open | Stage::Closed => {
                 self.moves.set_gate(
                     &turn,

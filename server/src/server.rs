@@ -317,11 +317,12 @@ impl Server {
         kept
     }
 
-    /// Stops the server gracefully. It stops accepting connections, answers the requests that it
-    /// has already received, and tells each client that no unanswered request was executed. The
-    /// segment is kept, and marked as cleanly shut down.
+    /// Stops the server gracefully. It stops accepting connections, answers every request that it
+    /// has executed, and tells each client that no unanswered request was executed. The segment is
+    /// kept, and marked as cleanly shut down.
     ///
     /// Returns false, without marking the segment, if a connection's thread didn't exit in time.
+    /// Later calls do nothing and return true.
     pub fn stop(&mut self) -> bool {
         self.drain();
         if self.context.stopping.swap(true, Ordering::Relaxed) {

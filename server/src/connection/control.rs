@@ -378,9 +378,9 @@ impl ServedConnection {
 
     /// Queues a successful reply to a control request.
     pub(super) fn reply_to_control(&mut self, request: Header, body: &[u8]) {
-        // We append the reply even if the buffer budget is exhausted. Ordinary control replies are
-        // small enough not to need any budget. The only large ones carry the blocks of a server
-        // that is being moved, and those go to a single connection.
+        // We append the reply even if the buffer budget is exhausted. That overdraws it only
+        // slightly, because ordinary control replies are small. The only large ones carry the
+        // memory of a server that is being moved, and those go to a single connection.
         self.out.make_room(body.len());
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);

@@ -278,9 +278,9 @@ pub(super) fn execute(
                 }
             };
             // Two errors count as not executed, so that they aren't cached and the client can
-            // resend the request. `Malformed` means that a write through the staging buffer failed,
-            // and can be resent with its bytes inline. `Busy` means that the request, for example
-            // an accumulation, found a block unavailable before it changed anything.
+            // resend the request. `Malformed` usually means that a write through the staging buffer
+            // failed, and can be resent with its bytes inline. `Busy` means that the request, for
+            // example an accumulation, found a block unavailable before it changed anything.
             executed.map_err(|error| match error.status {
                 Status::Malformed | Status::Busy => DataError::NotExecuted(error),
                 _ => DataError::Executed(error),

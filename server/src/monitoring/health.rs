@@ -318,8 +318,8 @@ impl ServerContext {
         ))
     }
 
-    /// Reports it if the most recent snapshot failed. A server only knows about the attempts since
-    /// it started, so checking the age of the snapshots is left to the snapshot processes.
+    /// Reports a problem if the most recent snapshot failed. A server only knows about the attempts
+    /// since it started, so checking the age of the snapshots is left to the snapshot processes.
     fn snapshot_problem(&self) -> Option<Problem> {
         let last = self.counters.last_snapshot();
         let text = format!("the last snapshot failed: {}", last.error);

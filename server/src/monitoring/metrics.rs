@@ -1,8 +1,9 @@
 //! The server's Prometheus metrics.
 //!
-//! Each scrape reads the server's own atomic counters, so no value is stored twice. The only lock
-//! that a scrape shares with data requests is the pager's. All series exist from startup, with the
-//! value 0. They are documented in docs/metrics.md, and a test checks that page against the
+//! Each scrape reads the server's own atomic counters, so no value is stored twice. It also briefly
+//! acquires a few locks that data requests use, mainly the pager's lock and the read lock on the
+//! replicas' membership. Every series exists from startup, even if nothing has been counted yet.
+//! The series are documented in docs/metrics.md, and a test checks that page against the
 //! descriptions here.
 
 use mcomp_net::http::MetricsPage;

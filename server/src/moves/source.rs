@@ -141,8 +141,8 @@ impl ServerContext {
         true
     }
 
-    /// Closes the memory to clients for the final copy pass. On error, the move leaves the memory
-    /// open.
+    /// Closes the memory to clients for the final copy pass. On error, the memory stays open,
+    /// unless something else such as a restore has closed it.
     fn close(&self, copy: &mut OutgoingCopy) -> Result<(), Blocker> {
         self.check_in_place()?;
         if self.forget_plain_blocks(copy) {

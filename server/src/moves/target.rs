@@ -50,8 +50,9 @@ impl ServerContext {
         received
     }
 
-    /// Wipes an incomplete or stale copy, when the log has made us the server nonetheless. We then
-    /// report the empty segment to the log as new, which reveals that the server's memory was lost.
+    /// Wipes our memory if the log has made this process the server although our copy is incomplete
+    /// or stale. We then report the empty segment to the log as new, which reveals that the
+    /// server's memory was lost.
     pub(super) fn discard_memory(&self) -> Result<(), Blocker> {
         let turn = self.moves.turn();
         let attempt = self.segment.move_gate().attempt;

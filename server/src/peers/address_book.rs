@@ -2,12 +2,16 @@
 //!
 //! The server list in the metadata log is authoritative. Its *records* contain each process's
 //! address and the ID of its disk. The addresses in mcomp.cfg are only *seeds*, which a server uses
-//! until it has obtained a list. After that, it prefers a seed to the recorded address only if the
-//! process at the seed has the recorded disk ID. That happens if a server has changed its address
-//! but kept its disk, or if this machine reaches it by a different route than the others do.
+//! until it has obtained a list.
 //!
-//! By the time a server loses its log, all addresses in its mcomp.cfg might be obsolete. So it also
-//! saves the addresses from its latest list in its segment. We call these the *kept seeds*.
+//! A seed can still be better than the recorded address: a server may have changed its address but
+//! kept its disk, or this machine may reach it by a different route than the others do. So we
+//! prefer the seed if it leads to the same disk ID as the recorded address does. If the recorded
+//! address doesn't answer, we compare with the disk ID in the list instead.
+//!
+//! A server that loses its log needs the seeds again, but all addresses in its mcomp.cfg might be
+//! obsolete by then. Each server therefore also saves the addresses from its latest list in its
+//! segment. We call these the *kept seeds*.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -47,8 +51,7 @@ struct KnownAddresses {
     kept: Vec<(u32, String)>,
 }
 
-/// A server's address from mcomp.cfg, in the case where it differs from the address recorded in the
-/// metadata log.
+/// The address that mcomp.cfg lists for a server, when the metadata log records a different one.
 #[derive(Debug)]
 pub(crate) struct OtherSeed {
     pub(crate) address: String,

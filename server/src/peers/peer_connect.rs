@@ -33,7 +33,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// resolve our name before it can answer IDENTIFY, and that would then time out.
 const SLOW_LOOKUP: Duration = IDENTIFY_TIMEOUT;
 
-/// Why we couldn't open an identified connection to another server.
+/// Why we couldn't connect to another server, or couldn't prove our identity to it with IDENTIFY.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
     #[error(transparent)]

@@ -45,9 +45,10 @@ const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + MAC_LEN;
 const PAGE: usize = 4 << 10;
 
 /// A connection's queued replies. Call [`SendBuffer::make_room`] before appending a frame, so that
-/// the vector never grows without being charged to the server's buffer budget.
+/// the vector's growth is charged to the server's buffer budget.
 ///
-/// Invariant: `share` has reserved all capacity beyond [`SMALL`].
+/// `share` reserves all capacity beyond [`SMALL`]. The exception is that we append control replies
+/// and error replies even if the budget is exhausted.
 #[derive(Debug)]
 pub(crate) struct SendBuffer {
     pub(crate) bytes: Vec<u8>,

@@ -28,7 +28,9 @@ pub enum CallError {
     /// have executed the request.
     #[error("unexpected reply: {0}")]
     BadReply(String),
-    /// The server rejected the request, so it had no effect.
+    /// The server replied with an error status. Most statuses mean that the request had no effect,
+    /// but some, such as [`Status::Unknown`] and [`Status::ResultLost`], mean that it might have
+    /// been or was executed. Check the status before retrying.
     #[error("{message}")]
     Rejected {
         /// The status code of the server's reply.

@@ -562,7 +562,7 @@ impl Connection {
     }
 
     /// Receives the second frame of the reply to a large read, and applies it to `target`. That
-    /// frame contains the blocks that changed while the server was sending the first one. If a
+    /// frame contains the blocks that changed while the server was sending the first frame. If a
     /// different frame arrives instead, it is returned.
     fn correct(
         &mut self,

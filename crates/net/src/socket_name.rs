@@ -42,7 +42,7 @@ const BACKLOG: i32 = 1024;
 /// How long to wait before retrying when a listener's accept queue is full.
 const FULL_QUEUE_DELAY: Duration = Duration::from_millis(2);
 
-/// Listens on `name`, or on a randomized substitute name if another user has taken it.
+/// Listens on `name`, or on a randomized substitute name if another user has taken `name`.
 ///
 /// # Errors
 /// `AddrInUse` if this user is already listening on the name or on a substitute for it.

@@ -288,8 +288,9 @@ impl Stream {
         }
     }
 
-    /// Whether a small write would succeed without blocking. The kernel reports this only when at
-    /// least a quarter of the send buffer is free.
+    /// Whether a small write would succeed without blocking. The kernel reports a socket as
+    /// writable only when much of its send buffer is free: about a third for TCP, and three
+    /// quarters for a Unix socket.
     pub fn has_room(&self) -> bool {
         let mut events = [on!(self, socket => PollFd::new(socket, PollFlags::OUT))];
         poll(&mut events, Some(&Timespec::default())).is_ok()
@@ -301,7 +302,7 @@ impl Stream {
     pub fn has_ended(&self) -> bool {
         let flags = PollFlags::RDHUP;
         let mut events = [on!(self, socket => PollFd::new(socket, flags))];
-        // With a zero timeout, `poll` is never interrupted. Any other error tells us nothing about
+        // A failed `poll`, for example one that a signal has interrupted, tells us nothing about
         // the peer, so we assume that it is still connected.
         poll(&mut events, Some(&Timespec::default())).is_ok()
             && events[0]

@@ -73,8 +73,8 @@ pub enum ListenError {
 }
 
 impl ListenScope {
-    /// Returns the scope for a process. Without a secret, it can't authenticate peers on other
-    /// machines, so it is restricted to loopback.
+    /// Returns the scope for a process. A process without a secret can't authenticate peers on
+    /// other machines, so it is restricted to loopback.
     pub fn new(has_secret: bool) -> ListenScope {
         if has_secret {
             ListenScope::Any

@@ -108,8 +108,9 @@ impl RejectionCause {
         RejectionCause::BadTls,
     ];
 
-    /// Returns the stable name of this cause in metrics and status reports. If a configuration
-    /// setting controls the exceeded limit, this is the name of that setting.
+    /// Returns the stable name of this cause in metrics and status reports. If a setting in the
+    /// configuration's `[limits]` section controls the exceeded limit, this is the name of that
+    /// setting.
     pub fn word(self) -> &'static str {
         match self {
             RejectionCause::MaxConnections => "max_connections",

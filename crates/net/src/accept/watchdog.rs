@@ -22,7 +22,8 @@ use crate::{PeerOrigin, Stream};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Phase {
-    /// Waiting for the next request, with no timeout.
+    /// No timeout applies: the thread is handling a request, or is allowed to wait indefinitely for
+    /// the next one.
     Idle = 0,
     /// Waiting for the peer to complete the handshake.
     Handshake = 1,
@@ -30,7 +31,7 @@ pub enum Phase {
     Frame = 2,
     /// Waiting for the peer to read our replies.
     Write = 3,
-    /// Waiting for the next request, with a timeout.
+    /// Waiting for the next request, on a connection that is closed if it stays idle for too long.
     Request = 4,
 }
 
@@ -53,7 +54,7 @@ impl Phase {
 const PHASE_BITS: u32 = 3;
 const PHASE_MASK: u64 = (1 << PHASE_BITS) - 1;
 
-/// The timeouts that the watchdog enforces, one per [`Phase`].
+/// The timeouts that the watchdog enforces, one for each [`Phase`] except `Idle`.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchdogLimits {
     /// Maximum time from accepting a connection to completing its handshake.

@@ -134,8 +134,9 @@ impl Keyring {
     /// gets mode 0600.
     ///
     /// An existing file is an error unless `replace` is set. The replacement keeps the old file's
-    /// owner, group and mode. If `path` is a symlink, its target is replaced. A bundle is never
-    /// replaced.
+    /// owner, group and mode. If `path` is a symlink, its target is replaced. We refuse to replace
+    /// a bundle, but recognize one only if it passes the owner and permission checks of
+    /// [`Keyring::load`].
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
         let unwritable = |source: io::Error| SecretError::Io {
             path: path.into(),

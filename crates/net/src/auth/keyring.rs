@@ -25,8 +25,7 @@ const KEY_BYTES: usize = 32;
 /// Maximum number of keys per role. A role has both an old and a new key during a key rotation.
 pub const MAX_KEYS: usize = 2;
 
-/// A secret 256-bit key. It is never printed or logged, only written to files that store the
-/// secret; `Debug` shows just a fingerprint.
+/// A secret 256-bit key. `Debug` prints just a fingerprint, so that the key stays out of logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; KEY_BYTES]);
 

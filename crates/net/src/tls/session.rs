@@ -292,8 +292,9 @@ impl TlsStream {
         Ok(())
     }
 
-    /// Calls `read` with short socket timeouts, retrying until it completes, `deadline` passes, or
-    /// the application cancels the call.
+    /// Calls `read` repeatedly until it completes, `deadline` passes, or the application cancels
+    /// the call. If the call can be cancelled, each attempt blocks for at most one cancellation
+    /// polling interval. `timeout` is used only in the error.
     fn in_steps<T>(
         &mut self,
         deadline: Instant,
@@ -315,6 +316,7 @@ impl TlsStream {
     }
 
     /// Sets the socket's read timeout to the time left until `deadline`, or fails if none is left.
+    /// `timeout` is used only in the error.
     fn wait_at_most(&self, deadline: Instant, timeout: Duration) -> Result<(), CallError> {
         match deadline.checked_duration_since(Instant::now()) {
             Some(left) if !left.is_zero() => Ok(self.socket.set_read_timeout(Some(left))?),

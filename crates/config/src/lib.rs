@@ -9,7 +9,7 @@
 //!   to fix it.
 //! - Each value remembers its [`Origin`], which `mcomp config show` prints.
 //! - Access to the system is confined to a few functions. Only [`Config::load`] reads files, only
-//!   [`HostPort::resolve`] queries DNS, and the environment is captured up front by
+//!   [`HostPort::resolve`] queries DNS, and the `MCOMP_*` variables are captured up front by
 //!   [`Search::of_process`] or [`Overrides::of_process`].
 //!
 //! This crate never handles secrets, only their paths. Secrets are stored in separate files, or

@@ -1,5 +1,5 @@
-//! Decides whether to trust a configuration file that we found by searching: no other user must be
-//! able to control it.
+//! Decides whether to trust a configuration file that we found by searching. We trust it only if no
+//! other user can control it.
 //!
 //! mcomp.cfg determines which servers receive the data, and which folders get written to and
 //! purged. Any user can plant such a file in a shared working directory like /tmp. So the file, and

@@ -110,11 +110,12 @@ impl<T: AsFd> Descriptor<T> {
         self.has_same_file().then_some(&*self.file)
     }
 
-    /// Verifies that the descriptor still refers to our file, and skips further verification until
-    /// [`Descriptor::end_call`]. Returns `false` if the descriptor is unusable.
+    /// Returns whether the descriptor is usable, and lets all uses until [`Descriptor::end_call`]
+    /// skip verification. A forked child verifies here that the descriptor still refers to our
+    /// file. Other processes do that only if an earlier verification has failed.
     ///
-    /// The program must be blocked in a library call for that whole time, so background threads
-    /// must not use this.
+    /// The program must be blocked in a library call until `end_call`, so background threads must
+    /// not use this.
     #[inline]
     pub fn begin_call(&self) -> bool {
         self.is_trusted() || self.trust_if_own()

@@ -1,8 +1,8 @@
 //! Fork-safe state, threads and file descriptors for a library that runs inside somebody else's
 //! program.
 //!
-//! The host program can fork, close descriptors and handle signals without telling us. All mcomp
-//! code that runs in a user's program therefore follows three rules:
+//! The host program can fork, close descriptors and handle signals without telling us. The
+//! client library and the crates that it uses therefore follow three rules:
 //!
 //! 1. **Locks live in a [`PerProcess`], never in a static.** A forked child inherits all of its
 //!    parent's locks but only one thread, so a lock that another thread held stays locked forever.
@@ -12,6 +12,9 @@
 //!    place.
 //! 3. **A file that outlives a call is kept in a [`Descriptor`].** The program might close it and
 //!    reuse the number, typically after a fork, and we must not use or close the wrong file.
+//!
+//! The library that `mcomp run` preloads is an exception to the first rule: it keeps its state lock
+//! in a static, and registers fork handlers that hold the lock across the fork.
 //!
 //! This crate doesn't deal with the C library's own locks. The C library releases the `malloc`
 //! locks in a forked child by itself.

@@ -2,8 +2,8 @@
 //!
 //! The kernel delivers a signal to any thread that doesn't block it. If a program blocks SIGTERM in
 //! order to wait for it with sigwait(3), the signal could reach one of our threads instead and kill
-//! the process. Our threads therefore block all signals except for synchronous faults. The library
-//! never installs a signal handler.
+//! the process. Our threads therefore block all signals except for synchronous faults. The client
+//! library never installs a signal handler.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;

@@ -26,8 +26,9 @@ pub struct Blocker {
 struct Elf(OwnedFd);
 
 impl Blocker {
-    /// Checks whether anything keeps the preloaded library from working in this program. Returns
-    /// `None` if nothing does, and also for scripts and unreadable files.
+    /// Checks whether anything keeps the preloaded library from working in this program, and
+    /// returns `None` if nothing does. For a script or an unreadable file, we can check only the
+    /// setuid and setgid bits and the file capabilities.
     pub fn of(path: &CStr) -> Option<Blocker> {
         let found = |kind, remedy| Some(Blocker { kind, remedy });
         let mode = Mode::from_raw_mode(mode_of_file(path)?);

@@ -184,8 +184,9 @@ impl Objects {
         }
     }
 
-    /// Closes our metadata session. The placeholder allocations of empty objects then pass to the
-    /// cluster, instead of becoming orphans.
+    /// Closes our metadata session. The placeholder allocations of empty objects then belong to the
+    /// cluster. If we let the session expire instead, they would count as orphans, which `mcomp gc`
+    /// frees.
     pub(crate) fn close(&self) {
         // If closing fails, the session eventually expires.
         let _ = self.session.close();

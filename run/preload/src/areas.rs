@@ -113,8 +113,8 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
 }
 
 /// Implements munmap(2) for cluster memory, and returns `None` if the kernel should run the call.
-/// That includes shared objects: we only tear down their mappings, and the kernel then releases the
-/// address range.
+/// We also return `None` after tearing down a shared object's mapping, because the kernel still has
+/// to release the address range.
 pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
     if !is_valid(pages) {
         return None;

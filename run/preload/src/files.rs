@@ -3,7 +3,8 @@
 //! Such a descriptor is an `O_PATH` descriptor for an empty memfd, so the kernel rejects most calls
 //! with `EBADF`, and fstat(2) reports an empty, deleted file. Each replacement makes the real call
 //! first, and examines the descriptor only after one of those results. Calls on ordinary files
-//! therefore need no extra system call.
+//! therefore need no extra system call. The exception is a read into cluster memory, before which
+//! we check for `O_DIRECT`.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::os::fd::BorrowedFd;

@@ -53,8 +53,8 @@ unsafe extern "C" {
 
 type Handler = Option<unsafe extern "C" fn()>;
 
-/// Whether our fork handlers are registered. Relaxed ordering suffices, because only the main
-/// thread sets this.
+/// Whether our fork handlers are registered. Relaxed ordering suffices, because the flag guards no
+/// other data.
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 /// The program's SIGSEGV action from before we installed our own handler in a child without cluster
 /// memory. A signal handler reads this, so we only ever use `try_lock`.

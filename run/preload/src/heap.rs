@@ -1,5 +1,6 @@
-//! This process's allocator for the cluster heap (`--heap`), which all processes under one
-//! `mcomp run` share.
+//! This process's allocator for the cluster heap (`--heap`). All processes under one `mcomp run`
+//! share that heap. The exception is a child that was forked after its parent had mapped the heap,
+//! which gets a separate copy or no heap (see `fork`).
 //!
 //! Each process maps the entire heap, but uses only the pages that it has obtained from the keeper.
 //! It keeps some free pages in reserve, so that most allocations need no message. All bookkeeping

@@ -13,8 +13,8 @@
 //!
 //! 1. A replaced function either works on cluster memory, or fails and prints a one-line
 //!    explanation on stderr. It never silently works on a local copy.
-//! 2. A call that doesn't involve cluster memory goes straight to the C library, and takes none of
-//!    our locks.
+//! 2. A call that doesn't involve cluster memory goes to the C library without taking any of our
+//!    locks. The exception is fork(2), which always takes the global state lock.
 //! 3. We keep no descriptors in the program's descriptor table, except during a call.
 //! 4. A forked child gets an exact copy of the heap, or no heap at all (see `fork`).
 //! 5. A robust mutex's owner in another process counts as dead only once the server that stores the

@@ -107,8 +107,9 @@ impl Shared {
         Ok(start)
     }
 
-    /// Removes all shared mappings within `pages`, and waits until their stores have reached the
-    /// servers. The address range stays reserved. Fails if it covers only part of a mapping.
+    /// Removes all shared mappings within `pages`, and waits for their stores to reach the servers,
+    /// unless the write-back stalls (see [`MappedMemory`]). The address range stays reserved. Fails
+    /// if `pages` covers only part of a mapping.
     pub(crate) fn remove(&mut self, link: &Link, pages: &Range<usize>) -> Result<(), KeeperError> {
         let is_cut = |border: usize| {
             views::at(pages::pointer(border)).is_some_and(|view| view.pages.start < border)

@@ -120,8 +120,8 @@ impl Object<Condition> {
 }
 
 impl Condition {
-    /// Registers a waiter, and returns the round ID that it must watch. The first waiter picks a
-    /// new random ID, which stays until the next signal.
+    /// Registers a waiter, and returns the round ID that it must watch. If nobody is waiting yet,
+    /// we pick a new random ID, which later waiters share until the next signal.
     fn enter(&self, view: &View) -> u64 {
         let random = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits());
         let new_round = (random & !WAITERS) | (WAITERS + 1);

@@ -26,7 +26,8 @@ use crate::threads::AtEnd;
 use crate::views::View;
 use crate::{heap, link};
 
-/// Special values of [`Mutex::owner`], which can't collide with a real owner.
+/// Special values of [`Mutex::owner`]. They can't collide with a real owner, whose high bits hold a
+/// nonzero tag. `DIED` means that a thread exited while it held the robust mutex.
 const FREE: u64 = 0;
 const DIED: u64 = 1;
 const NOT_RECOVERABLE: u64 = 2;

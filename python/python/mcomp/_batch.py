@@ -41,9 +41,8 @@ class Batch:
     Raises
     ------
     mcomp.UnknownOutcomeError
-        On leaving the `with` block, if an operation failed and the batch might still have had an
-        effect. If all operations failed without any effect, the first one's error is raised
-        instead.
+        On leaving the `with` block, if any operation failed; `results` has the outcome of each. But
+        if all of them failed without any effect, the first one's error is raised instead.
 
     Examples
     --------

@@ -633,9 +633,11 @@ class Cluster:
     ) -> Array | None:
         """Store a copy of a value under a name.
 
-        The name appears atomically, so other processes see either the whole value or none of it. A
-        bare ndarray becomes a mutable `Array`. A list of numbers of one type becomes a read-only
-        `Array`. Any other value becomes an immutable object, which you load with `get`.
+        The name appears atomically, so other processes see either the whole value or none of it.
+
+        If the value itself is an ndarray or an `Array`, its copy is a mutable `Array`. A list of
+        numbers of one type becomes a read-only `Array`. Any other value, including a container of
+        arrays, becomes an immutable object, which you load with `get`.
 
         Parameters
         ----------
@@ -910,7 +912,7 @@ class Cluster:
         A holder can lose the lock without noticing, for example while its machine is suspended. To
         be safe against that, write through the yielded `Held` client. Its requests carry the lock's
         fencing token, so the servers reject its writes to any memory block that a later holder has
-        accessed.
+        accessed through its own `Held` client.
 
         Parameters
         ----------

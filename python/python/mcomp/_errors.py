@@ -101,7 +101,7 @@ class UnknownOutcomeError(Error, OSError):
 
 
 class CacheWarning(RuntimeWarning):
-    """A mapping is larger than this machine's cache, so every pass over it refetches pages."""
+    """A mapping's remote pages do not fit in this machine's cache, so every pass refetches them."""
 
 
 class CopyWarning(RuntimeWarning):

@@ -100,7 +100,7 @@ def pin(memory: Any) -> Iterator[None]:
     Raises
     ------
     ValueError
-        If `memory` is private memory, or is not contiguous.
+        If `memory` is private memory, or is an ndarray that is not contiguous.
     mcomp.MapError
         On leaving the `with` block, if the pin has expired. Repeat the I/O with fewer bytes.
 
@@ -129,7 +129,8 @@ def pin(memory: Any) -> Iterator[None]:
 def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
     """Map a handle's whole allocation anew, rather than reusing an existing mapping.
 
-    Warns if the allocation, called `name`, is larger than this machine's cache for remote pages.
+    Warns if the allocation's remote pages do not fit in this machine's cache. `name` is the
+    allocation's name, for that warning.
     """
     mapping = _register(handle.map(is_read_only))
     cache = mapping.exceeded_cache

@@ -225,7 +225,8 @@ class Snapshot:  # numpydoc ignore=PR01
         MemoryError
             If the cluster has no room for both versions.
         ValueError
-            If the names and their labels exceed 64 KiB, which is about 700 arrays.
+            If there are too many names for one atomic step. The names and their metadata (such as
+            dtype and shape) must fit in 64 KiB, which is enough for about 700 arrays.
 
         Examples
         --------

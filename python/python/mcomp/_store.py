@@ -1,6 +1,6 @@
 """`put` and `get`, which choose among three ways of storing a value.
 
-- An ndarray becomes a mutable `Array`.
+- An ndarray, or an existing `Array`, is copied into a new mutable `Array`.
 - A list of numbers of one type becomes an immutable `Array`, which `get` turns back into a list.
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).

@@ -359,9 +359,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             If either array is read-only, the values cannot be broadcast, or `signal` does not
             select exactly one 64-bit integer.
 
+        Notes
+        -----
         A signaled write takes one round trip if it covers at most 1 MiB in at most 4,096 contiguous
         ranges, the elements and the counter are on the same server, and the cluster has no
-        replicas. Otherwise the increment costs an extra round trip.
+        replicas. Both arrays must also have been attached under the same lock, or under none.
+        Otherwise the increment costs an extra round trip.
 
         Examples
         --------
@@ -508,7 +511,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Warns
         -----
         CacheWarning
-            If the array is larger than this machine's cache for remote pages.
+            If the part of the array that other machines hold does not fit in this machine's cache.
         OverlapWarning
             If the same elements are also mapped at another address, and one mapping is writable.
 
@@ -853,7 +856,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 
         The element counts the arrivals of all rounds, so it must be zero before the first round. A
-        call takes up to two round trips, plus one for each further second of waiting.
+        caller that is killed while it waits still counts, so reset the element before you restart a
+        job. A call takes up to two round trips, plus one for each further second of waiting.
 
         Parameters
         ----------

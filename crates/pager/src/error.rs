@@ -126,7 +126,7 @@ pub(crate) enum Rejection {
     BlocksOutside(Range<u64>),
     #[error("the segment has no mapping {0}")]
     UnknownMapping(u32),
-    #[error("a restore is in progress")]
+    #[error("a restore is running or was interrupted: see `mcomp health`")]
     Restoring,
     #[error("its server is moving to another machine")]
     Moving,

@@ -347,8 +347,8 @@ impl PagerLink {
                 .is_some_and(|waker| Arc::ptr_eq(waker, &self.waker))
         };
         let pager = pagers.get_mut(&self.id).filter(|pager| is_own(pager));
-        let pager = pager
-            .ok_or_else(|| LinkError::busy("this connection was replaced or its lease expired"))?;
+        let pager =
+            pager.ok_or_else(|| LinkError::busy("the server has disconnected this pager"))?;
         let is_late = pager.owing_ticks > LEASE_TICKS;
         if is_late {
             Err(LinkError::busy(

@@ -2,10 +2,11 @@
 //!
 //! - Each step uses real processes and a real file, and checks its own result. The first wrong
 //!   result ends the demo with an error.
-//! - The demo cleans up after itself, even after an error, a signal or a panic. Only SIGKILL leaves
-//!   segments and a folder behind, and the same user's next demo removes those.
+//! - The demo cleans up after itself, even after an error, a panic, SIGINT, SIGTERM or SIGHUP.
+//!   Other fatal signals, such as SIGKILL, leave segments and a folder behind, and the same user's
+//!   next demo removes those.
 //! - Other clusters are unaffected. The demo uses a fresh name, ports and folder, and ignores
-//!   mcomp.cfg and the `MCOMP_*` environment variables.
+//!   mcomp.cfg and the `MCOMP_*` environment variables, except for `MCOMP_LOG`.
 
 mod cluster;
 mod layout;

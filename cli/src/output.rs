@@ -2,7 +2,8 @@
 //! progress bars go to stderr.
 //!
 //! Text, JSON and log events are all escaped with [`mcomp_wire::printable`], so that untrusted
-//! strings can't inject terminal control sequences. Only [`Stdout`] itself writes raw bytes.
+//! strings can't inject terminal control sequences. The underlying writers, [`Stdout`] and
+//! [`LossyStderr`], don't escape anything themselves.
 //!
 //! Unlike `println!`, nothing here panics when a stream is closed. Writing to a closed stdout
 //! returns an error that wraps [`ReaderGone`].

@@ -35,7 +35,8 @@ pub(super) struct Path {
     pub(super) server: u32,
     pub(super) reads: Transport,
     pub(super) writes: Transport,
-    /// The reads and writes of a batch share one socket, because they must execute in order.
+    /// The transport for batches. It is always a socket, even for reads, because a batch's reads
+    /// and writes must execute in order.
     pub(super) batches: Transport,
 }
 

@@ -3,9 +3,10 @@
 //!
 //! A reload first validates mcomp.cfg, the secret and the certificates. If any of them is invalid,
 //! or would cut the process off from its peers (see `cut_off`), nothing changes. Otherwise a new
-//! log level takes effect immediately, and any other change that affects the service restarts it
-//! inside the same process. If that restart fails, the service starts again with its previous
-//! settings.
+//! log level takes effect immediately, and other changes that affect the service restart it inside
+//! the same process. If that restart fails, the service starts again with its previous settings.
+//! Some keys can't be reloaded at all, and keep their old values until the whole process is
+//! restarted.
 //!
 //! Restarting is simpler than changing a live service. The data path can treat settings as
 //! constants, and no connection outlives the key that authenticated it.

@@ -348,6 +348,9 @@ fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited 
 
 /// Returns the callback for when a server has been added to or removed from the cluster. It wakes
 /// the main thread, which restarts our server with the new cluster size.
+///
+/// The callback also fires if the cluster is upgraded to a version that we don't support. The
+/// restart then fails, and the process exits with that error.
 fn on_grown(signals: &StopSignals) -> OnGrown {
     let waker = signals.waker();
     OnGrown::new(move || waker.wake())

@@ -39,8 +39,9 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Computes the layout for a file of the given size. We size the servers so that the file fills
-    /// about 2.4 of the three.
+    /// Computes the layout for a file of the given size. The first cluster has three servers, and
+    /// we make each large enough for 5/12 of the file. The file then spans all three, and leaves
+    /// room for the counters at the end of the last one.
     pub(super) fn of(file_bytes: u64) -> Layout {
         let k_bytes = (file_bytes * 5)
             .div_ceil(12)

@@ -1,4 +1,4 @@
-//! Checks the two clocks that mcomp depends on. Deadlines and leases use the boot-time clock
+//! Checks the boot-time clock and the wall clock. Lease and session expiry use the boot-time clock
 //! (`CLOCK_BOOTTIME`). Snapshot names and the servers' incarnation numbers use the wall clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

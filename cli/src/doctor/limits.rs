@@ -280,8 +280,9 @@ pub(super) fn groups(
     groups
 }
 
-/// Returns the PID and resource limits of a running process. If it isn't running, returns no PID
-/// and our own limits, which it would inherit.
+/// Returns the PID and resource limits of a running process. If it isn't running, or its limits are
+/// unreadable, returns no PID and our own limits, which it would inherit if it were started from
+/// here.
 fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
     let read =
         |name: String| parse_bounds(&fs::read_to_string(format!("/proc/{name}/limits")).ok()?);

@@ -227,7 +227,9 @@ pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
 }
 
 fn removal(subject: &str, root: &Path, user: u32) -> Finding {
-    // `/run/systemd/users` exists only if systemd-logind is running.
+    // systemd-logind keeps its state in `/run/systemd/users`, so it can't be running if that folder
+    // is missing. Otherwise we assume that it is, although systemd creates the folder at boot
+    // either way.
     let what = if !root.join("run/systemd/users").is_dir() {
         "it does not run here".to_owned()
     } else if user <= SYSTEM_USER_MAX {

@@ -320,7 +320,8 @@ pub(crate) enum LaunchError {
         program: PathBuf,
         source: io::Error,
     },
-    /// A child exited before it was ready. Its stderr output explains why.
+    /// A child exited during startup, before it or the rest of the cluster was ready. Its stderr
+    /// output explains why.
     Exited(ChildExit),
     /// A child didn't become ready in time.
     Timeout {

@@ -18,8 +18,8 @@ use super::control::{ControlError, ProcessReport, ProcessState};
 use super::restart::WaitOutcome;
 use super::supervisor::{ChildState, STOP_TIMEOUT, Supervisor, SupervisorEvent};
 
-/// How often we check whether all threads of a child have stopped after SIGSTOP. We have to poll,
-/// because the kernel sends us no event for that.
+/// How often we check whether all threads of a child have stopped after SIGSTOP. We poll, because
+/// the thread that watches the child doesn't report stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Supervisor<'_> {

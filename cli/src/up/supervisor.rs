@@ -2,8 +2,8 @@
 //!
 //! - Servers start before the snapshot processes, which map their memory, and stop after them.
 //! - If any child fails to become ready, all children are stopped.
-//! - A server that is copying its memory to a new file during shutdown gets as much time as it
-//!   needs.
+//! - If a stopping server has to copy its memory to a new file, we wait for as long as the copy
+//!   makes progress.
 //! - Dropping a [`Supervisor`] kills its children, even during a panic.
 //!
 //! We never restart a child automatically. A dead server's memory is preserved, and a person should
@@ -67,13 +67,15 @@ impl Launch {
     }
 }
 
-/// The deadline for children to stop. We extend it for as long as a segment or a file of saved
-/// memory keeps changing size, because a server is then rescuing its memory, which would be lost if
-/// we killed it.
+/// The deadline for children to stop.
+///
+/// If a server's file in /dev/shm was deleted while it ran, the server copies its memory to a new
+/// file when it stops, either in /dev/shm or on disk. Killing it during that copy would lose the
+/// memory, so we extend the deadline for as long as those files keep changing size.
 pub(super) struct StopDeadline {
     pub(super) at: Instant,
-    /// The total sizes of the segments and of the partially saved memory files, when we last
-    /// checked.
+    /// The total size of the cluster's segments in /dev/shm, and of the unfinished copies on disk,
+    /// when we last checked.
     bytes: (u64, u64),
 }
 

@@ -166,9 +166,9 @@ fn read_stdin() -> Result<Vec<u8>, CliError> {
     read_limited(io::stdin()).map_err(failed("read", "stdin".as_ref()))
 }
 
-/// Reads a bundle file, after checking that other users can't have tampered with it. We don't
-/// require the file to belong to the current user, because root often installs a bundle that an
-/// ordinary user has copied to the machine.
+/// Reads a bundle file. Fails if it is world-writable, or if another user could have planted it in
+/// a shared folder such as /tmp. We don't require the file to belong to the current user, because
+/// root often installs a bundle that an ordinary user has copied to the machine.
 fn read_file(globals: &Globals, path: &Path) -> Result<Vec<u8>, CliError> {
     let is_callers = |file: &File| {
         let owner = file.metadata().map(|metadata| metadata.uid().to_string());

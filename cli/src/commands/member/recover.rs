@@ -59,8 +59,8 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         let chosen = process_of(report.server, &newest, &looks);
         report.server < servers && chosen.is_some_and(|chosen| chosen.location == report.location)
     };
-    // Leave out processes that have neither a log nor memory and are just waiting to be added or
-    // moved to. They can keep waiting.
+    // Leave out non-members that have neither a log nor memory. They are just waiting to be added,
+    // or for a server to move to them, and can keep waiting.
     let has_part =
         |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
     processes.retain(|process| is_server(&process.report) || has_part(&process.report));

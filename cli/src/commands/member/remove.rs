@@ -206,8 +206,8 @@ fn await_end(
     Ok(true)
 }
 
-/// Returns the ID and state of a server that the removal is still waiting for, or `None` if it is
-/// complete.
+/// Returns the ID, state and rebuild progress of a server that the removal is still waiting for, or
+/// `None` if the removal is complete.
 fn blocker(
     cluster: &Cluster,
     report: &MembersReport,

@@ -24,11 +24,13 @@
  * dlclose(3), because its threads might still be running. For the same reason, use `-z nodelete`
  * when you link libmcomp.a into a shared library.
  *
- * File descriptors. A forked child is allowed to close all descriptors between calls, for example
- * with closefrom(3), and can keep using the library. This holds until the child calls exec, even if
- * the fork happened before the first call to the library. Any other process must leave the
- * library's descriptors open. The library only notices a closed connection if it has been idle for
- * 0.1 s. Otherwise, it sends the request to whichever file has reused the descriptor number. */
+ * File descriptors. Don't close the library's descriptors. The library only verifies the descriptor
+ * of a connection that has been idle for 0.1 s, so it could send a request to whichever file has
+ * reused the number.
+ *
+ * The exception is a forked child that hasn't called exec, where the library verifies descriptors
+ * on every call. Such a child can close all descriptors between calls, as a daemon does with
+ * closefrom(3), and keep using the library, whether or not its parent used the library too. */
 #ifndef MCOMP_H
 #define MCOMP_H
 

@@ -2,7 +2,7 @@
 //! a call among the servers.
 //!
 //! Other modules add further methods to [`Cluster`], such as atomics, copies, batches and metadata.
-//! Their reads and writes also go through the `call*` methods here.
+//! Most of their memory requests also go through the `call*` methods here.
 //!
 //! A restore replaces the servers' memory, so a program must not carry on with what it computed
 //! before. We enforce this with a *reconnect epoch*, a client-side counter of calls to
@@ -390,8 +390,8 @@ impl Cluster {
         Ok(whole.finalize())
     }
 
-    /// Checks that the range is in bounds and translates it to cluster addresses. Also fails if the
-    /// memory has been restored from a snapshot since this client connected.
+    /// Checks that the range is in bounds and translates it to cluster addresses. Also fails if we
+    /// already know that the memory was restored from a snapshot; see [`Cluster::reconnect_epoch`].
     pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         Ok(self.check_range_and_epoch(addr, len)?.0)
     }
@@ -493,8 +493,8 @@ impl Cluster {
     }
 
     /// Fails if the program has called [`Cluster::reconnect`] since `reconnect_epoch` began. Reads
-    /// check this when they finish, because they might otherwise return bytes from before a
-    /// snapshot was restored.
+    /// that bypass the server or consist of several parts check this when they finish, because they
+    /// might otherwise return bytes from both before and after a snapshot was restored.
     pub(crate) fn check_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
         if self.servers().reconnect_epoch.is_latest(reconnect_epoch) {
             Ok(())

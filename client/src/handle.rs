@@ -58,10 +58,11 @@ struct Part {
     /// Whether the server has zeroed the memory. We use Release and Acquire so that a thread which
     /// reads a local server's shared memory directly sees the zeros.
     is_ready: AtomicBool,
-    /// A server's shared memory segment has a word, `ended`, that changes before any memory gets a
-    /// new owner. This is a value of that word at which the server confirmed that our allocation
-    /// still exists, so we needn't ask again while the word keeps this value. Relaxed is enough,
-    /// because any value that was ever stored here remains valid.
+    /// Caches the server's last confirmation that our allocation still exists. The server's shared
+    /// memory has a word, `ended`, that changes before any memory gets a new owner. We store the
+    /// value that `ended` had when we asked, and needn't ask again until it changes.
+    ///
+    /// Relaxed is enough, because a stale value costs only an extra request.
     confirmed: AtomicU64,
 }
 

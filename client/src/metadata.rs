@@ -55,7 +55,8 @@ enum MetadataCallError {
     RejectedLate(Status, String),
     /// No server was reachable, or all were busy, so the request was not executed.
     Unreachable(Error),
-    /// We reached a server but got no reply in time, so a command might have been executed.
+    /// We reached a server, but it didn't reply in time or reported that it is unavailable. A
+    /// command might have been executed.
     NoReply(Error),
     /// The program cancelled the call. The `Outcome` only matters for commands, because a query
     /// never has an effect.

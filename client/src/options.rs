@@ -79,8 +79,8 @@ pub struct Options {
     /// The `mcomp` executable that we run when a mapping needs a pager process. Default:
     /// `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
     pub pager_program: PathBuf,
-    /// Size limit for the cache of a pager process that this client starts. The cache never uses
-    /// more than half of the free memory in any case. Default: none.
+    /// Size limit for the cache of a pager process that this client starts. With or without a
+    /// limit, the cache takes at most half of the machine's available memory. Default: none.
     pub cache_bytes: Option<u64>,
     /// How long an access to mapped memory can wait for its page before it raises SIGBUS. Default:
     /// no limit.

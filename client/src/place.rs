@@ -55,8 +55,10 @@ pub struct OpenPlace {
 
 impl Place {
     /// Parses `NAME`, `NAME+64`, `NAME[0:64]` or an address. Addresses and offsets can be decimal,
-    /// hexadecimal with `0x`, or sizes such as `64MiB`. A name that contains characters other than
-    /// letters, digits and `_ - . /` must be quoted: `"NAME"`.
+    /// hexadecimal with `0x`, or sizes such as `64MiB`.
+    ///
+    /// A plain name starts with a letter or `_`, and contains only letters, digits and `_ - . /`.
+    /// Any other name must be quoted, as in `"2024.csv"`, and then can't have an offset or a range.
     pub fn parse(text: &str) -> Result<Place, Error> {
         if let Some(name) = text
             .strip_prefix('"')

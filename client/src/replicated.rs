@@ -200,8 +200,8 @@ impl Cluster {
                         has_expired = true;
                         // The replica rejected the request's retry ID as too old, but no replica
                         // has executed the request, so it is safe to start over with a new ID. We
-                        // stay with the same replica, because a second one would compete with it
-                        // for the block's Paxos round.
+                        // start again from the first replica, usually this one, because moving on
+                        // would make two replicas compete for the block's Paxos round.
                         break;
                     }
                 }

@@ -20,8 +20,10 @@ use pyo3::{ffi, intern};
 /// The class `numpy.ndarray`, and its original implementation of indexing.
 static BASE: PyOnceLock<(Py<PyType>, ffi::binaryfunc)> = PyOnceLock::new();
 
-/// Creates the subclass of `ndarray` whose indexing returns copies as plain arrays. The caller
-/// passes in `numpy.ndarray`, so that this extension doesn't have to import NumPy.
+/// Creates the subclass of `ndarray` for mapped memory. If indexing it produces a copy rather than
+/// a view, as fancy indexing does, the result is a plain `ndarray`.
+///
+/// The caller passes in `numpy.ndarray`, so that this extension doesn't have to import NumPy.
 #[pyfunction]
 pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<'py, PyAny>> {
     let py = ndarray.py();

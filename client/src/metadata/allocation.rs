@@ -292,8 +292,9 @@ impl Session {
         size: u64,
         generation: Option<u64>,
     ) -> Result<Allocation, Error> {
-        // The servers only replace an allocation that is older than its replacement. So if another
-        // program frees and reallocates `addr` after this point, we can't clobber its allocation.
+        // Allocate before we look up the old allocation. The servers only replace an allocation
+        // that is older than its replacement, so if another program frees and reallocates `addr`
+        // during our copy, we can't clobber its allocation.
         let new = self.allocate(AllocationSpec {
             size,
             ..AllocationSpec::default()

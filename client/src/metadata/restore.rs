@@ -124,8 +124,8 @@ impl AllocationRestore {
 /// Returns a number that is greater than any fencing token that a cluster can have issued so far:
 /// 16 times the milliseconds since 1970.
 ///
-/// Tokens are issued consecutively, and no disk can sustain 16,000 log commits per second, so the
-/// tokens never catch up with this clock.
+/// Tokens are issued consecutively, through the metadata log. We assume that a cluster averages
+/// fewer than 16,000 of them per second, so that they never catch up with this clock.
 fn fence_above_all() -> u64 {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)

@@ -8,8 +8,8 @@
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
 
-/// The number of hexadecimal digits in a job ID. With this many, our longest socket name uses 99 of
-/// the 107 bytes that are allowed.
+/// The number of hexadecimal digits in a job ID. The ID is part of a pager's socket name, which
+/// then uses at most 98 of the 107 bytes that are allowed.
 const ID_DIGITS: usize = 24;
 
 /// Returns an ID for this process's job, by hashing its namespaces and control groups. The ID

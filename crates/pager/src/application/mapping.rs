@@ -386,7 +386,8 @@ impl Drop for MappedMemory {
             // cancel it.
             let _ = part.wait_while(&Cancellation::default(), |state| !state.is_released);
         }
-        if self.options.start.is_some() {
+        // The program chose these addresses or inherited them, so it may map them again right away.
+        if self.options.start.is_some() || self.pages.is_renewed() {
             self.parts.clear();
             await_release(&self.pages);
         }

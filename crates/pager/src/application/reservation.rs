@@ -117,6 +117,12 @@ impl Reservation {
         self.process == process_number()
     }
 
+    /// Whether the addresses were inherited through a fork, and reserved again by
+    /// [`Reservation::renew`].
+    pub(crate) fn is_renewed(&self) -> bool {
+        self.origin == Origin::Renewed
+    }
+
     /// Records the cluster address of the first page, and whether the allocation consists of
     /// several extents.
     pub(crate) fn set_address(&self, addr: u64, is_split: bool) {
@@ -153,7 +159,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.is_own() && self.origin == Origin::Renewed {
+        if self.is_own() && self.is_renewed() {
             let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
             // SAFETY: this process has reserved the pages. Replacing them restores the state after
             // the fork, in which an access through the inherited mapping object raises SIGSEGV.

@@ -135,8 +135,7 @@ impl Keyring {
     ///
     /// An existing file is an error unless `replace` is set. The replacement keeps the old file's
     /// owner, group and mode. If `path` is a symlink, its target is replaced. We refuse to replace
-    /// a bundle, but recognize one only if it passes the owner and permission checks of
-    /// [`Keyring::load`].
+    /// a bundle, because it also holds the configuration and the certificates.
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
         let unwritable = |source: io::Error| SecretError::Io {
             path: path.into(),
@@ -146,7 +145,7 @@ impl Keyring {
         if !replace && path.symlink_metadata().is_ok() {
             return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
         }
-        if private::read(path, MAX_BYTES).is_ok_and(|old| bundle::is_bundle(&old)) {
+        if begins_as_bundle(path) {
             let reason = "it is a bundle: change the secret from which it was made, and make new \
                           bundles there";
             return Err(unwritable(io::Error::other(reason)));
@@ -256,6 +255,22 @@ mod tests {
             1,
             "no temporary file is left"
         );
+    }
+
+    /// Root can rotate the keys in a file that fails the checks of [`Keyring::load`].
+    #[test]
+    fn a_bundle_is_not_replaced_even_if_we_would_not_load_it() {
+        let folder = folder();
+        let path = folder.path().join("client.bundle");
+        let bundle = "# mcomp bundle 1: client\n";
+        std::fs::write(&path, bundle).unwrap();
+        rustix::fs::chmod(&path, Mode::from_raw_mode(0o644)).unwrap();
+        let error = Keyring::random()
+            .unwrap()
+            .store(&path, "", true)
+            .unwrap_err();
+        assert!(error.to_string().contains("it is a bundle"), "{error}");
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), bundle);
     }
 
     /// A path without a folder means the working folder, which is synced as well.

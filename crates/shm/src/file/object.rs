@@ -86,6 +86,18 @@ impl SegmentFile {
     /// Opens a segment's file and checks its owner and permissions. We don't follow symbolic links,
     /// because any user can create them in `/dev/shm`.
     pub(crate) fn open(cluster: &str, id: u32, how: OpenMode) -> Result<SegmentFile, ShmError> {
+        let file = SegmentFile::open_any_mode(cluster, id, how)?;
+        file.check_mode()?;
+        Ok(file)
+    }
+
+    /// Like [`SegmentFile::open`], but also accepts a file that other users have access to. Its
+    /// contents can't be trusted, but we can still find out whether it is in use.
+    pub(crate) fn open_any_mode(
+        cluster: &str,
+        id: u32,
+        how: OpenMode,
+    ) -> Result<SegmentFile, ShmError> {
         let path = path(cluster, id);
         let flags = match how {
             OpenMode::ReadOnly => OFlags::RDONLY,
@@ -125,6 +137,7 @@ impl SegmentFile {
             Err(errno) => return Err(ShmError::io("open", path, errno)),
         };
         file.check_owner()?;
+        file.check_mode()?;
         Ok(Some(file))
     }
 
@@ -141,9 +154,14 @@ impl SegmentFile {
                 ours: identity::user_id(),
             });
         }
+        Ok(())
+    }
+
+    fn check_mode(&self) -> Result<(), ShmError> {
+        let stat = self.stat()?;
         if stat.mode() & 0o077 != 0 {
             return Err(ShmError::Exposed {
-                path: path(),
+                path: self.path.clone(),
                 mode: stat.mode() & 0o7777,
             });
         }

@@ -74,7 +74,7 @@ pub fn list(cluster: &str) -> Result<Vec<SegmentInfo>, ShmError> {
 /// Returns the process ID of the server that is running on a segment, if any. This briefly takes a
 /// shared lock on the file, which a starting server waits for.
 fn server_of(cluster: &str, id: u32) -> Option<u32> {
-    holder_of(&SegmentFile::open(cluster, id, OpenMode::ReadOnly).ok()?)
+    holder_of(&SegmentFile::open_any_mode(cluster, id, OpenMode::ReadOnly).ok()?)
 }
 
 /// Returns the process ID of the server that has locked the file, or `None` if no server has.
@@ -158,18 +158,7 @@ fn purge_one(cluster: &str, listed: &SegmentInfo) -> PurgeOutcome {
 }
 
 fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
-    let file = match SegmentFile::open(cluster, id, OpenMode::ReadWrite) {
-        // We refuse to open a file that other users had access to. It is still our own file,
-        // though, so we can remove it.
-        Err(ShmError::Exposed { path, .. }) => {
-            return std::fs::remove_file(&path).map_err(|source| ShmError::Io {
-                action: "remove",
-                path,
-                source,
-            });
-        }
-        opened => opened?,
-    };
+    let file = SegmentFile::open_any_mode(cluster, id, OpenMode::ReadWrite)?;
     if !file.lock()? {
         return Err(ShmError::Busy {
             pid: pid_of(&file),

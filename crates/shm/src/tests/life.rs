@@ -621,6 +621,17 @@ fn damaged_headers_are_rejected() {
 }
 
 #[test]
+fn purge_spares_a_served_segment_with_a_wrong_mode() {
+    let scratch = Scratch::new();
+    let _served = scratch.segment(1);
+    let path = crate::file::object::path(&scratch.cluster, 0);
+    fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
+    let purged = purge(&scratch.cluster).unwrap();
+    assert!(matches!(purged[0].outcome, PurgeOutcome::Busy { .. }));
+    assert!(path.exists());
+}
+
+#[test]
 fn segment_with_a_wrong_mode_can_only_be_purged() {
     let scratch = Scratch::new();
     drop(scratch.segment(1));

@@ -31,7 +31,9 @@ const CLUSTER_PREFIX: &str = "scratch-";
 const DIGITS: usize = 12;
 
 const CONFIG: &str = "mcomp.cfg";
-const NODE_DAEMONS: &str = "node_daemons";
+/// The file that the cluster's node daemons keep locked. Don't rename it: a build that looks for
+/// another name would take a running cluster for dead and delete it.
+const NODE_DAEMONS: &str = "guards";
 /// The file on which each of the cluster's pagers (the processes that serve mapped memory) holds an
 /// fcntl(2) lock. Querying the lock reveals the holder's PID, which is how the cleanup finds pagers
 /// to kill.

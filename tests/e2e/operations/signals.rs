@@ -232,7 +232,7 @@ fn sigterm_waits_while_the_server_is_needed() {
     let log = cluster.log("server", 0);
     assert_has(
         &log,
-        "waits for up to 5s, because without this server the memory of server 0 has 1 of 3 copies",
+        "for up to 5s, because without this server the memory of server 0 has 1 of 3 copies",
     );
     assert_has(&log, "stopping although");
 

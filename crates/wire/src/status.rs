@@ -104,8 +104,9 @@ statuses! {
     /// The request's fencing token is stale, or it tried to write leased memory without the lease's
     /// token. For a metadata command, the allocation is leased or isn't the expected one.
     Fenced = 28 "fenced",
-    /// The outcome of a request to replicated memory is unknown: it may have been executed, or may
-    /// still be. To find out, the client resends it with the same retry ID.
+    /// The outcome of a request is unknown: it may have been executed, perhaps in part, or may
+    /// still be. With replicated memory, the client finds out by resending it with the same retry
+    /// ID.
     Unknown = 29 "unknown",
     /// The retry ID of a request to replicated memory is too old for the server to tell whether it
     /// is a duplicate. The request was not executed this time, but an earlier attempt may have

@@ -6,7 +6,7 @@
 //! the memory segments can see the folder too.
 //!
 //! Several node daemons of one cluster may share a machine. Each holds a shared lock on the file
-//! `node_daemons`. The kernel releases that lock even after SIGKILL, so a folder in which nobody
+//! `guards`. The kernel releases that lock even after SIGKILL, so a folder in which nobody
 //! holds it is dead and can be removed. A second, exclusive lock on the folder itself stops a node
 //! daemon from joining while the folder is being removed.
 

@@ -26,6 +26,7 @@ use crate::transport::connection::RequestPrefix;
 use crate::transport::metadata_pool::MetadataPool;
 use crate::transport::pipeline::{Pipeline, pause};
 use crate::transport::pool::{Pool, PooledConnection};
+use crate::transport::reconnect_epoch::InvalidatedBy;
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::scattered::ScatteredCalls;
 use crate::transport::server_list::{NoList, PRESENT, SeedOrder, ServerList};
@@ -447,7 +448,7 @@ impl Cluster {
             .servers()
             .reconnect_epoch
             .current()
-            .map_err(|server| self.pool(server).label().stale_epoch())?;
+            .map_err(|InvalidatedBy(server)| self.pool(server).label().stale_epoch())?;
         if self.pinned_epoch.is_some_and(|pinned| pinned != current) {
             Err(Error::Reconnected)
         } else {

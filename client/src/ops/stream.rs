@@ -74,12 +74,9 @@ impl Cluster {
     ) -> Result<u64, Error> {
         let pinned = self.pin_epoch()?;
         pinned.check_range(addr, len)?;
-        let what = "reading the bytes to write";
-        let mut read = 0;
         let mut written = 0;
-        let mut read_result = Ok(());
         let mut write_result = Ok(());
-        thread::scope(|scope| {
+        let read_result = thread::scope(|scope| {
             let (full_sender, full) = sync_channel::<(u64, Vec<u8>)>(BUFFERS);
             let (empty_sender, empty) = sync_channel::<Vec<u8>>(BUFFERS);
             send_empty_buffers(&empty_sender, len)?;
@@ -93,40 +90,22 @@ impl Cluster {
             };
             scope.spawn(c"mcomp-copy", writer).map_err(no_thread)?;
             // The writer thread hands each buffer back once it has written it. If a write fails,
-            // the thread exits and closes the channel, which ends this loop.
-            while let Some(mut buffer) = helpers.receive(&empty) {
+            // the thread exits and closes the channel.
+            let mut next_empty = || {
+                let buffer = helpers.receive(&empty)?;
                 written += buffer.len() as u64;
                 progress(written);
-                buffer.resize(buffer.capacity().min((len - read) as usize), 0);
-                match read_full(&mut reader, &mut buffer) {
-                    Ok(0) => break,
-                    Ok(count) => buffer.truncate(count),
-                    Err(source) => {
-                        read_result = Err(Error::Io {
-                            what,
-                            source: Arc::new(source),
-                        });
-                        break;
-                    }
-                }
-                let at = addr + read;
-                read += buffer.len() as u64;
-                if full_sender.send((at, buffer)).is_err() {
-                    break;
-                }
-            }
-            drop(full_sender);
-            while let Some(buffer) = helpers.receive(&empty) {
-                written += buffer.len() as u64;
-                progress(written);
-            }
-            Ok::<(), Error>(())
+                Some(buffer)
+            };
+            let read_result = read_buffers(&mut reader, addr, len, &mut next_empty, full_sender);
+            // Wait for the remaining writes.
+            while next_empty().is_some() {}
+            Ok::<_, Error>(read_result)
         })?;
         write_result?;
         match read_result {
-            Ok(()) => Ok(read),
             Err(error) if written > 0 => Err(self.partly_done_at(addr, error)),
-            Err(error) => Err(error),
+            result => result,
         }
     }
 
@@ -195,6 +174,35 @@ impl Cluster {
     pub(crate) fn partly_done_at(&self, addr: u64, error: Error) -> Error {
         self.pool(self.home_server(addr)).label().partly_done(error)
     }
+}
+
+/// Reads up to `len` bytes into the buffers from `next_empty`, and sends each to `full` with its
+/// target address, starting at `addr`. Returns the number of bytes read, and closes `full`.
+fn read_buffers(
+    reader: &mut impl Read,
+    addr: u64,
+    len: u64,
+    mut next_empty: impl FnMut() -> Option<Vec<u8>>,
+    full: SyncSender<(u64, Vec<u8>)>,
+) -> Result<u64, Error> {
+    let mut read = 0;
+    while let Some(mut buffer) = next_empty() {
+        buffer.resize(buffer.capacity().min((len - read) as usize), 0);
+        let count = read_full(reader, &mut buffer).map_err(|source| Error::Io {
+            what: "reading the bytes to write",
+            source: Arc::new(source),
+        })?;
+        if count == 0 {
+            break;
+        }
+        buffer.truncate(count);
+        let at = addr + read;
+        read += count as u64;
+        if full.send((at, buffer)).is_err() {
+            break;
+        }
+    }
+    Ok(read)
 }
 
 fn no_thread(source: io::Error) -> Error {

@@ -589,7 +589,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 // The server still has the session's cached replies. For an accumulation whose
                 // progress record was lost, that isn't enough, because the replies don't cover
                 // parts that were applied before a server restart.
-                Ok(true) if !needs_record => return Ok(()),
+                Ok(has_cached_replies) if has_cached_replies && !needs_record => return Ok(()),
                 Ok(_) => {
                     return Err(pool.label().unknown(
                         "the server was restarted before it replied, or this client has a new \

@@ -20,6 +20,10 @@ const VALID: u32 = u32::MAX;
 #[derive(Debug)]
 pub(crate) struct ReconnectEpoch(AtomicU64);
 
+/// The ID of the server that invalidated the current epoch by reporting a snapshot restore.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct InvalidatedBy(pub(crate) u32);
+
 impl ReconnectEpoch {
     pub(crate) fn new() -> ReconnectEpoch {
         ReconnectEpoch(AtomicU64::new(pack(0, VALID)))
@@ -30,15 +34,14 @@ impl ReconnectEpoch {
         ReconnectEpoch(AtomicU64::new(self.0.load(Ordering::Relaxed)))
     }
 
-    /// Returns the current epoch. If a server has invalidated it by reporting a snapshot restore,
-    /// returns that server's ID as the error.
+    /// Returns the current epoch, unless it has been invalidated.
     #[inline]
-    pub(crate) fn current(&self) -> Result<u32, u32> {
+    pub(crate) fn current(&self) -> Result<u32, InvalidatedBy> {
         let (epoch, server) = unpack(self.0.load(Ordering::Relaxed));
         if server == VALID {
             Ok(epoch)
         } else {
-            Err(server)
+            Err(InvalidatedBy(server))
         }
     }
 
@@ -89,7 +92,7 @@ mod tests {
         let epoch = ReconnectEpoch::new();
         assert_eq!(epoch.current(), Ok(0));
         epoch.end(0, 7);
-        assert_eq!(epoch.current(), Err(7));
+        assert_eq!(epoch.current(), Err(InvalidatedBy(7)));
         assert!(epoch.is_latest(0));
         assert_eq!(epoch.begin_next(), 1);
         epoch.end(0, 7);

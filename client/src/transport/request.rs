@@ -69,23 +69,18 @@ pub(crate) struct BodyParts<'a> {
 impl BodyParts<'_> {
     /// Iterates over the copied and borrowed slices in the order in which they are sent.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let ends = self
-            .borrowed
+        let mut start = 0;
+        // An empty borrowed slice at the very end makes us yield the last copied bytes too.
+        let last = (self.copied.len(), &[][..]);
+        self.borrowed
             .iter()
-            .map(|(end, _)| *end)
-            .chain([self.copied.len()]);
-        let starts = [0]
-            .into_iter()
-            .chain(self.borrowed.iter().map(|(end, _)| *end));
-        let borrowed = self
-            .borrowed
-            .iter()
-            .map(|(_, bytes)| *bytes)
-            .chain([&[][..]]);
-        starts
-            .zip(ends)
-            .zip(borrowed)
-            .flat_map(|((start, end), borrowed)| [&self.copied[start..end], borrowed])
+            .copied()
+            .chain([last])
+            .flat_map(move |(end, borrowed)| {
+                let copied = &self.copied[start..end];
+                start = end;
+                [copied, borrowed]
+            })
     }
 }
 

@@ -9,6 +9,24 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{FileType, Mode, OFlags, getxattr, open, stat};
 use rustix::io::pread;
 
+/// The fields that we read from the ELF header. `E_CLASS_AND_DATA` is the word size and byte order.
+const E_MAGIC: Field = Field { offset: 0, len: 4 };
+const E_CLASS_AND_DATA: Field = Field { offset: 4, len: 2 };
+const E_MACHINE: Field = Field { offset: 18, len: 2 };
+const E_PHOFF: Field = Field { offset: 32, len: 8 };
+const E_SHOFF: Field = Field { offset: 40, len: 8 };
+const E_PHENTSIZE: Field = Field { offset: 54, len: 2 };
+const E_PHNUM: Field = Field { offset: 56, len: 2 };
+const E_SHENTSIZE: Field = Field { offset: 58, len: 2 };
+const E_SHSTRNDX: Field = Field { offset: 62, len: 2 };
+/// The fields that we read from a program header.
+const P_TYPE: Field = Field { offset: 0, len: 4 };
+const P_OFFSET: Field = Field { offset: 8, len: 8 };
+const P_FILESZ: Field = Field { offset: 32, len: 8 };
+/// The fields that we read from a section header.
+const SH_OFFSET: Field = Field { offset: 24, len: 8 };
+const SH_SIZE: Field = Field { offset: 32, len: 8 };
+
 const PT_INTERP: u64 = 3;
 /// How many bytes we search in the dynamic linker's path and in the table of section names.
 const TEXT_BYTES: usize = 1024;
@@ -24,6 +42,12 @@ pub struct Blocker {
 
 /// An open ELF file, not necessarily built for this machine's architecture.
 struct Elf(OwnedFd);
+
+/// The position of an integer within a header of a 64-bit ELF file, in bytes.
+struct Field {
+    offset: u64,
+    len: usize,
+}
 
 impl Blocker {
     /// Checks whether anything keeps the preloaded library from working in this program, and
@@ -85,53 +109,57 @@ fn mode_of_file(path: &CStr) -> Option<u32> {
 impl Elf {
     fn open(path: &CStr) -> Option<Elf> {
         mode_of_file(path)?;
-        let elf = Elf(open(
-            path,
-            OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK,
-            Mode::empty(),
-        )
-        .ok()?);
-        elf.number(0, 4)?
-            .to_le_bytes()
-            .starts_with(b"\x7fELF")
-            .then_some(elf)
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+        let elf = Elf(open(path, flags, Mode::empty()).ok()?);
+        let magic = elf.read(E_MAGIC)?.to_le_bytes();
+        magic.starts_with(b"\x7fELF").then_some(elf)
     }
 
     /// Whether the file's word size, byte order and architecture match our own executable's.
     fn is_native(&self) -> bool {
-        let kind = |elf: &Elf| (elf.number(4, 2), elf.number(18, 2));
+        let kind = |elf: &Elf| (elf.read(E_CLASS_AND_DATA), elf.read(E_MACHINE));
         Elf::open(c"/proc/self/exe").is_none_or(|own| kind(&own) == kind(self))
     }
 
     /// Returns the file offset and length of the dynamic linker's path, if the file names one.
     fn loader(&self) -> Option<(u64, u64)> {
-        let mut segments = (0..self.number(56, 2)?).map_while(|index| self.entry(32, 54, index));
-        let segment = segments.find(|segment| self.number(*segment, 4) == Some(PT_INTERP))?;
-        self.number(segment + 8, 8)
-            .zip(self.number(segment + 32, 8))
+        for index in 0..self.read(E_PHNUM)? {
+            let header = self.header_offset(E_PHOFF, E_PHENTSIZE, index)?;
+            if self.read_at(header, P_TYPE) == Some(PT_INTERP) {
+                return self
+                    .read_at(header, P_OFFSET)
+                    .zip(self.read_at(header, P_FILESZ));
+            }
+        }
+        None
     }
 
     /// Returns the file offset and length of the string table that holds the section names.
     fn section_names(&self) -> Option<(u64, u64)> {
-        let section = self.entry(40, 58, self.number(62, 2)?)?;
-        self.number(section + 24, 8)
-            .zip(self.number(section + 32, 8))
+        let header = self.header_offset(E_SHOFF, E_SHENTSIZE, self.read(E_SHSTRNDX)?)?;
+        self.read_at(header, SH_OFFSET)
+            .zip(self.read_at(header, SH_SIZE))
     }
 
     /// Returns the file offset of entry `index` in the program header or section header table.
-    /// `table_at` and `size_at` are the positions of the two ELF header fields that hold the
-    /// table's offset and its entry size.
-    fn entry(&self, table_at: u64, size_at: u64, index: u64) -> Option<u64> {
+    /// `table` and `entry_size` are the ELF header fields that describe that table.
+    fn header_offset(&self, table: Field, entry_size: Field, index: u64) -> Option<u64> {
         let table = self
-            .number(table_at, 8)
+            .read(table)
             .filter(|table| i64::try_from(*table).is_ok())?;
-        Some(table + index * self.number(size_at, 2)?)
+        Some(table + index * self.read(entry_size)?)
     }
 
-    /// Reads a little-endian integer of `len` bytes at `offset`.
-    fn number(&self, offset: u64, len: usize) -> Option<u64> {
+    /// Reads a field of the ELF header, which is at the start of the file.
+    fn read(&self, field: Field) -> Option<u64> {
+        self.read_at(0, field)
+    }
+
+    /// Reads a little-endian field of the header that starts at the file offset `header`.
+    fn read_at(&self, header: u64, Field { offset, len }: Field) -> Option<u64> {
         let mut bytes = [0; 8];
-        (pread(&self.0, &mut bytes[..len], offset) == Ok(len)).then(|| u64::from_le_bytes(bytes))
+        let read = pread(&self.0, &mut bytes[..len], header + offset).ok()?;
+        (read == len).then(|| u64::from_le_bytes(bytes))
     }
 
     fn contains(&self, (offset, len): (u64, u64), part: &[u8]) -> bool {

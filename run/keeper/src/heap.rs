@@ -184,16 +184,7 @@ impl Heap {
     /// Drops the pages from the pager's cache without writing them back. Fails with `EINVAL` unless
     /// `user` owns all of them.
     fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
-        let is_own = |(own, found): (&Range<u64>, &u64)| {
-            *found == user && !bytes.is_empty() && bytes.end <= own.end
-        };
-        if !self
-            .pages
-            .lock()
-            .users
-            .get_key_value(&bytes.start)
-            .is_some_and(is_own)
-        {
+        if !self.pages.lock().is_owned_by(user, bytes) {
             return Err(Errno::INVAL.into());
         }
         Ok(self
@@ -222,6 +213,13 @@ impl Heap {
 }
 
 impl Pages {
+    /// Whether the range is non-empty and belongs entirely to `user`.
+    fn is_owned_by(&self, user: u64, bytes: &Range<u64>) -> bool {
+        let Some((range, found)) = self.users.get_key_value(&bytes.start) else {
+            return false;
+        };
+        *found == user && !bytes.is_empty() && bytes.end <= range.end
+    }
     /// Assigns the range to `user`, and returns the parts that were used before and need zeroing.
     fn take(&mut self, bytes: Range<u64>, user: u64) -> Vec<Range<u64>> {
         let inside = |stale: &Range<u64>| stale.start.max(bytes.start)..stale.end.min(bytes.end);

@@ -366,13 +366,8 @@ fn label(key: &str, number: u64) -> (String, String) {
 }
 
 fn number_in(allocation: &Allocation, key: &str) -> Option<u64> {
-    allocation
-        .labels
-        .iter()
-        .find(|label| label.0 == key)?
-        .1
-        .parse()
-        .ok()
+    let (_, value) = allocation.labels.iter().find(|(name, _)| name == key)?;
+    value.parse().ok()
 }
 
 fn size_of(allocation: &Allocation) -> u64 {

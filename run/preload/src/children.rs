@@ -248,21 +248,27 @@ impl List {
     /// An empty settings variable is how a user opts a child out of `mcomp run`, so we leave such
     /// an environment alone.
     fn complete(self, start: impl FnOnce(List) -> c_int) -> Option<c_int> {
-        let (settings, library) = OWN.get()?;
-        let found = self.value(&settings.to_bytes()[..=Settings::VARIABLE.len()]);
-        let others = self.value(PRELOAD).unwrap_or_default();
-        let has_library = others
+        let (settings_entry, library) = OWN.get()?;
+        let name_and_equals = &settings_entry.to_bytes()[..=Settings::VARIABLE.len()];
+        let settings = self.value(name_and_equals);
+        let preloaded = self.value(PRELOAD).unwrap_or_default();
+        let has_library = preloaded
             .split(|byte| b": ".contains(byte))
             .any(|path| path == library);
-        if found.is_some_and(|settings| settings.is_empty() || has_library) {
-            return None;
-        }
-        let parts = if has_library {
-            [PRELOAD, others, b"", b""]
-        } else {
-            [PRELOAD, library, &b":"[..others.len().min(1)], others]
+        let missing_entry = match settings {
+            Some(b"") => return None,
+            Some(_) if has_library => return None,
+            Some(_) => None,
+            None => Some(settings_entry.as_c_str()),
         };
-        Some(self.start_with(parts, found.is_none().then_some(settings), start))
+        let preload_parts: [&[u8]; 4] = if has_library {
+            [PRELOAD, preloaded, b"", b""]
+        } else if preloaded.is_empty() {
+            [PRELOAD, library, b"", b""]
+        } else {
+            [PRELOAD, library, b":", preloaded]
+        };
+        Some(self.start_with(preload_parts, missing_entry, start))
     }
 
     /// Builds the completed environment and passes it to `start`. This is never inlined, so that

@@ -19,6 +19,8 @@ use crate::real::{self, Next, Text};
 /// Relaxed ordering suffices, because the dynamic linker's lock protects the data behind the
 /// handle.
 static OWN: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+static REAL_DLOPEN: Next = Next::new("dlopen\0");
+static REAL_DLSYM: Next = Next::new("dlsym\0");
 
 /// The two arguments of a `dlopen` or `dlsym` call, saved on the stack so that the check function
 /// can modify them.
@@ -65,7 +67,6 @@ pub(crate) fn start(library: &CStr) {
 }
 
 extern "C" fn check_loading(Arguments(_path, flags): &mut Arguments<Text, c_int>) -> *mut c_void {
-    static NEXT: Next = Next::new("dlopen\0");
     if *flags & libc::RTLD_DEEPBIND != 0 && !OWN.load(Relaxed).is_null() {
         say_parts([
             "a library with RTLD_DEEPBIND would not see the memory of the cluster: load it \
@@ -74,30 +75,35 @@ extern "C" fn check_loading(Arguments(_path, flags): &mut Arguments<Text, c_int>
         // Zero flags are invalid, so the real `dlopen` fails and sets a message for dlerror(3).
         *flags = 0;
     }
-    NEXT.get()
+    REAL_DLOPEN.get()
 }
 
 extern "C" fn check_lookup(
     Arguments(library, name): &mut Arguments<*mut c_void, Text>,
 ) -> *mut c_void {
-    static NEXT: Next = Next::new("dlsym\0");
-    type Lookup = unsafe extern "C" fn(*mut c_void, Text) -> *mut c_void;
-    let own = OWN.load(Relaxed);
-    // SAFETY: `NEXT` is the address of dlsym(3). We pass it valid handles and the symbol name that
-    // the program supplied.
-    let find =
-        |library| unsafe { std::mem::transmute::<*mut c_void, Lookup>(NEXT.get())(library, *name) };
-    // Redirect the lookup to this library only if it would find the very function that our
-    // replacement forwards to. Otherwise the caller might be another preloaded library that sits
-    // between us and the C library, and our replacement would call back into it.
-    if !own.is_null()
-        && ![libc::RTLD_DEFAULT, libc::RTLD_NEXT].contains(library)
-        && real::is_own(find(own))
-        && let found = find(*library)
-        && !found.is_null()
-        && found == find(libc::RTLD_NEXT)
-    {
-        *library = own;
+    let this_library = OWN.load(Relaxed);
+    let is_specific = ![libc::RTLD_DEFAULT, libc::RTLD_NEXT].contains(library);
+    if !this_library.is_null() && is_specific && bypasses_us(this_library, *library, *name) {
+        *library = this_library;
     }
-    NEXT.get()
+    REAL_DLSYM.get()
+}
+
+/// Whether we replace the function `name`, and looking it up in `library` would find the very
+/// function that our replacement forwards to.
+///
+/// We must not redirect any other lookup. The caller might be another preloaded library that sits
+/// between us and the C library, and our replacement would call back into it.
+fn bypasses_us(this_library: *mut c_void, library: *mut c_void, name: Text) -> bool {
+    type Dlsym = unsafe extern "C" fn(*mut c_void, Text) -> *mut c_void;
+    // SAFETY: `REAL_DLSYM` is the address of dlsym(3). We pass it valid handles and the symbol name
+    // that the program supplied.
+    let find = |handle| unsafe {
+        std::mem::transmute::<*mut c_void, Dlsym>(REAL_DLSYM.get())(handle, name)
+    };
+    if !real::is_own(find(this_library)) {
+        return false;
+    }
+    let found = find(library);
+    !found.is_null() && found == find(libc::RTLD_NEXT)
 }

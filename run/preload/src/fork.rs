@@ -70,15 +70,20 @@ thread_local! {
 /// The locks and data that we hold from just before a fork until just after it.
 struct Fork {
     state: MutexGuard<'static, State>,
-    /// The keeper connection that holds the child's memory across the fork. If there is memory to
-    /// inherit, it comes with the ID under which the child can claim it from the keeper.
-    child_connection: Result<(Channel, Option<u64>), KeeperError>,
-    has_copy: bool,
+    child_connection: Result<ChildConnection, KeeperError>,
     /// The ranges of cluster memory whose protection isn't read-write, so that the child can
     /// restore it.
     protections: Vec<(Range<usize>, c_int)>,
     _signals: Option<BlockedSignals>,
     _call: OwnCall,
+}
+
+/// The keeper connection that holds the child's memory across the fork.
+struct ChildConnection {
+    _channel: Channel,
+    /// The ID under which the child can claim its memory from the keeper, if it inherits any.
+    record_id: Option<u64>,
+    has_heap_copy: bool,
 }
 
 /// Blocks all signals except SIGSEGV, and restores the previous signal mask when dropped.
@@ -185,7 +190,7 @@ extern "C" fn prepare() {
     if !state::is_own() {
         return;
     }
-    let call = OwnCall::begin();
+    let guard = OwnCall::begin();
     // glibc's `fork` takes the stdio list lock after this handler, but we must take it before our
     // state lock. Its current holder might be waiting for a stream whose thread is in a large
     // `malloc`, which needs our state lock.
@@ -195,36 +200,23 @@ extern "C" fn prepare() {
     // In the child, glibc touches every thread's stack before any fork handler runs. It crashes if
     // one of them is in the cluster heap, which isn't mapped at that point.
     let loses_stack =
-        heap::contains(&raw const call) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
+        heap::contains(&raw const guard) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
     if loses_stack {
         say_parts([NO_STACK]);
     }
-    let copies = settings.copies_heap
+    let copies_heap = settings.copies_heap
         && state.mapped_heap().is_some()
         && !loses_stack
         && threads::count() == Some(1);
+    let inherits_memory = copies_heap || !state.shared.is_empty();
     // Block signals. A signal handler could otherwise modify the heap between the copy and the
     // fork, or access cluster memory in the child before we have mapped it again.
-    let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
-    let mut has_copy = false;
+    let signals = inherits_memory.then(BlockedSignals::new);
     let parent = match &state.link {
-        Some(link) if signals.is_some() => Some(link.user),
+        Some(link) if inherits_memory => Some(link.user),
         _ => None,
     };
-    let child_connection = link::connect().and_then(|channel| {
-        let Some(parent) = parent else {
-            return Ok((channel, None));
-        };
-        channel.call::<()>(&Request::InheritObjects(parent))?;
-        if copies {
-            match channel.call::<()>(&Request::InheritHeap(parent)) {
-                Ok(()) => has_copy = true,
-                Err(error) => explain_copy(error),
-            }
-        }
-        let user = channel.call(&Request::User(None))?;
-        Ok((channel, Some(user)))
-    });
+    let child_connection = ChildConnection::open(parent, copies_heap);
     let protections = if parent.is_some() {
         protections(&state)
     } else {
@@ -233,11 +225,35 @@ extern "C" fn prepare() {
     FORK.set(Some(ManuallyDrop::new(Fork {
         state,
         child_connection,
-        has_copy,
         protections,
         _signals: signals,
-        _call: call,
+        _call: guard,
     })));
+}
+
+impl ChildConnection {
+    /// Connects to the keeper. If `parent` is the ID of the parent's record there, the keeper attaches
+    /// the parent's shared objects to the connection, and a copy of its heap if requested.
+    fn open(parent: Option<u64>, copies_heap: bool) -> Result<ChildConnection, KeeperError> {
+        let channel = link::connect()?;
+        let mut record_id = None;
+        let mut has_heap_copy = false;
+        if let Some(parent) = parent {
+            channel.call::<()>(&Request::InheritObjects(parent))?;
+            if copies_heap {
+                match channel.call::<()>(&Request::InheritHeap(parent)) {
+                    Ok(()) => has_heap_copy = true,
+                    Err(error) => explain_copy(error),
+                }
+            }
+            record_id = Some(channel.call(&Request::User(None))?);
+        }
+        Ok(ChildConnection {
+            _channel: channel,
+            record_id,
+            has_heap_copy,
+        })
+    }
 }
 
 extern "C" fn end_in_parent() {
@@ -292,20 +308,23 @@ extern "C" fn end_in_child() {
         return;
     };
     link::tell(&Request::Hello);
+    let has_heap_copy = fork
+        .child_connection
+        .as_ref()
+        .is_ok_and(|connection| connection.has_heap_copy);
     let State {
         link, shared, heap, ..
     } = &mut *fork.state;
-    if shared.is_empty() && !fork.has_copy {
+    if shared.is_empty() && !has_heap_copy {
         return;
     }
-    let opened = fork
-        .child_connection
-        .as_ref()
-        .map_err(KeeperError::clone)
-        .and_then(|(_, user)| Link::open(*user));
+    let opened = match &fork.child_connection {
+        Ok(connection) => Link::open(connection.record_id),
+        Err(error) => Err(error.clone()),
+    };
     // SAFETY: `begin_in_child` has reserved the pages of all shared mappings.
     unsafe { shared.renew(opened.as_ref()) };
-    if fork.has_copy
+    if has_heap_copy
         && let Some(heap) = heap.as_mut()
         && let Ok(link) = &opened
     {

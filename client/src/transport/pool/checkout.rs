@@ -45,6 +45,13 @@ pub(crate) enum Reopen {
     NewSession,
 }
 
+/// What the pool grants to a call that needs a connection.
+enum Grant {
+    Idle(Box<IdleConnection>),
+    /// Permission to open a new connection, which `PoolState::open` already counts.
+    Permit,
+}
+
 impl Pool {
     /// Checks out a connection for a call that began in `reconnect_epoch`. We reuse an idle
     /// connection or open a new one. If the pool is at its limit, we wait until a connection is
@@ -62,12 +69,12 @@ impl Pool {
         self.advance_to(reconnect_epoch);
         loop {
             match self.idle_or_permit(reconnect_epoch)? {
-                Some(idle) => {
+                Grant::Idle(idle) => {
                     if let Some(connection) = self.use_idle(idle, reconnect_epoch) {
                         return Ok(connection);
                     }
                 }
-                None => return self.open(reconnect_epoch),
+                Grant::Permit => return self.open(reconnect_epoch),
             }
         }
     }
@@ -196,13 +203,14 @@ impl Pool {
         }
     }
 
-    /// Returns an idle connection, waiting for one if the pool is at its limit. `None` means that
-    /// the caller should open a new connection, which we have already counted.
-    fn idle_or_permit(&self, reconnect_epoch: u32) -> Result<Option<Box<IdleConnection>>, Error> {
+    /// Returns an idle connection or a permit to open one, waiting if the pool is at its limit.
+    fn idle_or_permit(&self, reconnect_epoch: u32) -> Result<Grant, Error> {
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
-        if state.idle.len() > state.reserved {
-            return Ok(state.idle.pop());
+        if state.idle.len() > state.reserved
+            && let Some(idle) = state.idle.pop()
+        {
+            return Ok(Grant::Idle(idle));
         }
         // Announce that we are waiting, so that other threads stop returning connections to the
         // thread cache. Then search the cache for any that were put there earlier. See `put_back`
@@ -210,7 +218,7 @@ impl Pool {
         self.waiters.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         let found = match self.thread_cache.take_any() {
-            Some(idle) => Ok(Some(idle)),
+            Some(idle) => Ok(Grant::Idle(idle)),
             None => self.permit_or_wait(&mut state, reconnect_epoch),
         };
         let others = self.waiters.fetch_sub(1, Ordering::Relaxed) - 1;
@@ -224,13 +232,12 @@ impl Pool {
     }
 
     /// Claims an unreserved connection if there is one, and otherwise waits until a connection is
-    /// reserved for us or the timeout expires. `None` means that the caller should open a new
-    /// connection.
+    /// reserved for us or the timeout expires.
     fn permit_or_wait(
         &self,
         state: &mut MutexGuard<'_, PoolState>,
         reconnect_epoch: u32,
-    ) -> Result<Option<Box<IdleConnection>>, Error> {
+    ) -> Result<Grant, Error> {
         let max = self.options().max_connections;
         if state.available(max) > state.reserved {
             return Ok(state.take_available(max));
@@ -272,19 +279,18 @@ impl PoolState {
         self.idle.len() + max - self.open
     }
 
-    /// Pops an idle connection. If there is none, counts a new connection and returns `None`, which
-    /// tells the caller to open it.
-    fn take_available(&mut self, max: usize) -> Option<Box<IdleConnection>> {
+    /// Pops an idle connection. If there is none, counts a new one for the caller to open.
+    fn take_available(&mut self, max: usize) -> Grant {
         assert!(
             self.available(max) > self.reserved,
             "too many reserved connections: {} of {max} open",
             self.open
         );
-        let idle = self.idle.pop();
-        if idle.is_none() {
-            self.open += 1;
+        if let Some(idle) = self.idle.pop() {
+            return Grant::Idle(idle);
         }
-        idle
+        self.open += 1;
+        Grant::Permit
     }
 }
 

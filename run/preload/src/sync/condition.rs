@@ -74,41 +74,50 @@ impl Object<Condition> {
             return libc::EINVAL;
         }
         let round = self.if_shared(Condition::enter);
-        let leave = || {
-            if let Some(round) = round {
-                self.if_still_shared(|condition| condition.leave(round));
-            }
-        };
         // SAFETY: the caller guarantees that `mutex` is valid.
         let unlocked = unsafe { libc::pthread_mutex_unlock(mutex) };
         if unlocked != 0 {
-            leave();
+            self.leave(round);
             return unlocked;
         }
-        let resume = || {
-            leave();
+        let relock = || {
+            self.leave(round);
             // SAFETY: the caller guarantees that `mutex` is valid.
             unsafe { libc::pthread_mutex_lock(mutex) }
         };
-        let is_over = |round| self.if_still_shared(|condition| condition.has(round)) != Some(true);
         let result = loop {
+            // POSIX requires a cancelled thread to hold the mutex when its cleanup handlers run.
             allow_cancellation(&|| {
-                resume();
+                relock();
             });
-            let is_woken = match round {
-                Some(round) => is_over(round),
-                None => wait.elapsed() >= LOCAL_WAIT,
-            };
-            if is_woken {
+            if self.is_woken(round, &wait) {
                 break 0;
             }
             if let Err(code) = wait.sleep() {
                 break code;
             }
         };
-        match resume() {
+        match relock() {
             0 => result,
             lock_error => lock_error,
+        }
+    }
+
+    /// Whether the wait is over, because a signal has ended `round` or the variable was unmapped.
+    /// A process-local variable has no round, and wakes up spuriously after [`LOCAL_WAIT`].
+    fn is_woken(self, round: Option<u64>, wait: &Wait) -> bool {
+        match round {
+            Some(round) => {
+                self.if_still_shared(|condition| condition.is_current(round)) != Some(true)
+            }
+            None => wait.elapsed() >= LOCAL_WAIT,
+        }
+    }
+
+    /// Unregisters this waiter, if it has joined a round and the variable is still mapped.
+    fn leave(self, round: Option<u64>) {
+        if let Some(round) = round {
+            self.if_still_shared(|condition| condition.leave(round));
         }
     }
 
@@ -138,7 +147,7 @@ impl Condition {
         entered(before) & !WAITERS
     }
 
-    fn has(&self, round: u64) -> bool {
+    fn is_current(&self, round: u64) -> bool {
         self.state.load(SeqCst) & !WAITERS == round
     }
 

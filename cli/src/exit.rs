@@ -474,7 +474,7 @@ mod tests {
         assert_eq!(
             classified(ConfigError::NotFound {
                 looked: Vec::new(),
-                passed: Vec::new()
+                skipped: Vec::new()
             }),
             (78, "config", "fail")
         );

@@ -29,7 +29,7 @@ use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::reconnect_epoch::InvalidatedBy;
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::scattered::ScatteredCalls;
-use crate::transport::server_list::{NoList, PRESENT, SeedOrder, ServerList};
+use crate::transport::server_list::{FetchError, MAX_LIST_AGE, SeedOrder, ServerList};
 use crate::transport::servers::Servers;
 use crate::transport::transfer::{OnFailure, combined_result, run_pipelines, run_single};
 use crate::{Cause, Error, Options};
@@ -169,15 +169,15 @@ impl Cluster {
         let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
-            let renewed = self.list().ask(order, |records| server < records.n());
+            let refreshed = self.list().fetch(order, |records| server < records.n());
             if server < self.space().n() {
                 return Ok(());
             }
-            match renewed {
+            match refreshed {
                 Ok(()) => return Err(allocation_on_removed_server(server)),
-                Err(NoList::NoReply(error))
+                Err(FetchError::NoReply(error))
                     if error.is_transient() && pause(deadline, self.cancellation())? => {}
-                Err(no_list) => return Err(no_list.into_error()),
+                Err(error) => return Err(error.into_error()),
             }
         }
     }
@@ -414,7 +414,7 @@ impl Cluster {
     #[inline(always)]
     pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         if self.handle.is_none() && addr.saturating_add(len) > self.list().size() {
-            self.renew_for_range(addr, len)?;
+            self.refresh_for_range(addr, len)?;
         }
         let range = self.layout.locate(addr, len)?;
         if let Some(handle) = self.handle()
@@ -428,12 +428,13 @@ impl Cluster {
     /// Handles a range beyond the known address space. Servers might have been added in the
     /// meantime, so we refresh the server list before we report the range as out of bounds.
     #[cold]
-    fn renew_for_range(&self, addr: u64, len: u64) -> Result<(), Error> {
+    fn refresh_for_range(&self, addr: u64, len: u64) -> Result<(), Error> {
         let k = self.k();
         if let Ok(range) = self.inner.largest.check(addr, len) {
-            self.list().renew(PRESENT, SeedOrder::Any, |records| {
-                range.end() <= u64::from(records.n()) * k
-            })?;
+            self.list()
+                .refresh(MAX_LIST_AGE, SeedOrder::Any, |records| {
+                    range.end() <= u64::from(records.n()) * k
+                })?;
         }
         self.space().check(addr, len)?;
         Ok(())
@@ -524,9 +525,10 @@ impl Cluster {
     /// Returns the connection pool for a server ID that the user supplied. If the ID is unknown, we
     /// refresh the server list, and fail if the server still doesn't exist.
     pub(crate) fn listed_pool(&self, server: u32) -> Result<&Pool, Error> {
-        self.list().renew(PRESENT, SeedOrder::Any, |records| {
-            server < records.servers()
-        })?;
+        self.list()
+            .refresh(MAX_LIST_AGE, SeedOrder::Any, |records| {
+                server < records.servers()
+            })?;
         let last = self.list().records().servers() - 1;
         if server > last {
             return Err(Error::Usage(format!(
@@ -698,7 +700,7 @@ impl Cluster {
         if let Error::StaleEpoch(error) = error {
             self.servers()
                 .reconnect_epoch
-                .end(reconnect_epoch, error.server);
+                .invalidate(reconnect_epoch, error.server);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
-use mcomp_process::process_number;
+use mcomp_process::process_identity;
 use mcomp_wire::control::{self, Welcome};
 use mcomp_wire::{AddressRange, Kind, Request, ServerRange, limits};
 use serde::Serialize;
@@ -64,7 +64,7 @@ impl Cluster {
             label: pool.label().clone(),
             space: self.space(),
             timeout: pool.timeout(),
-            process: process_number(),
+            process: process_identity(),
             connection: Some(pool.dedicated()?),
             in_flight: VecDeque::new(),
             window: SendWindow::default(),
@@ -222,7 +222,7 @@ impl DedicatedConnection {
     }
 
     fn connection(&mut self) -> Result<&mut SessionConnection, Error> {
-        if self.process != process_number() {
+        if self.process != process_identity() {
             let message =
                 "the connection belongs to the parent of this forked process: open a new one";
             return Err(Error::Usage(message.to_owned()));

@@ -162,11 +162,11 @@
 // | `MetadataPool::idle` | idle connections for commands and queries |
 // | `SingleFlight::queue`, one per server | threads that wait for newly allocated memory to be zeroed |
 // | `SessionInner::numbers` | commands that are waiting for a reply |
-// | `SessionInner::ended` | whether the session is being closed |
+// | `SessionInner::is_closing` | whether the session is being closed |
 // | `RenewedSession::current`, one per process | the current session |
 // | `MetadataPool::reference_session` | the session that holds our mappings' references |
 // | `ReferenceSession::references` | the references to reacquire if that session expires |
-// | `Reference::taken`, one per mapping | the reference as registered with the servers |
+// | `Reference::held`, one per mapping | the reference as registered with the servers |
 //
 // We use the locks from `lock.rs` and the threads from `mcomp_process::thread`, and each process
 // has its own `Servers`. Together, this ensures that a forked child never blocks on a lock that one

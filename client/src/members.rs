@@ -13,14 +13,15 @@ use mcomp_wire::meta::MembersReport;
 
 use crate::transport::connector::Connector;
 use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, newest};
-use crate::transport::server_list::{NoList, PRESENT, SeedOrder};
+use crate::transport::server_list::{FetchError, MAX_LIST_AGE, SeedOrder};
 use crate::{Cancellation, Cluster, Error, Options, Space};
 
 impl Cluster {
     /// Like [`Cluster::space`], but first refreshes the server list if it is more than 20 ms old.
     /// If no server replies, this returns the last known address space.
     pub fn present_space(&self) -> Result<Space, Error> {
-        self.list().renew(PRESENT, SeedOrder::Any, |_| false)?;
+        self.list()
+            .refresh(MAX_LIST_AGE, SeedOrder::Any, |_| false)?;
         Ok(self.space())
     }
 
@@ -43,8 +44,8 @@ impl Cluster {
     /// If no server replies, the error from one of them.
     pub fn renew_servers(&self) -> Result<MembersReport, Error> {
         self.list()
-            .ask(SeedOrder::Any, |_| false)
-            .map_err(NoList::into_error)?;
+            .fetch(SeedOrder::Any, |_| false)
+            .map_err(FetchError::into_error)?;
         self.known_members().ok_or_else(|| self.unexpected_reply())
     }
 

@@ -233,7 +233,7 @@ impl Cluster {
     pub fn members(&self) -> Result<MembersReport, Error> {
         match self.query(&Query::Members)? {
             QueryResult::Members(report) if report.shape.is_sound() => {
-                self.list().take(&report);
+                self.list().adopt_report(&report);
                 Ok(report)
             }
             _ => Err(self.unexpected_reply()),
@@ -315,7 +315,7 @@ impl Cluster {
                     return Err(rejected);
                 }
                 Err(cancelled @ MetadataCallError::Cancelled(_)) => {
-                    return Err(after(&failed, cancelled));
+                    return Err(after_failure(&failed, cancelled));
                 }
                 // Don't overwrite an earlier `NoReply`, because that attempt might have been
                 // executed.
@@ -337,7 +337,10 @@ impl Cluster {
                 break;
             }
             if self.cancellation().sleep(pause).is_err() {
-                return Err(after(&failed, MetadataCallError::Cancelled(Outcome::Fail)));
+                return Err(after_failure(
+                    &failed,
+                    MetadataCallError::Cancelled(Outcome::Fail),
+                ));
             }
         }
         Err(failed.expect("a cluster has at least one server"))
@@ -430,7 +433,7 @@ impl Cluster {
             Err(CallError::Cancelled(_)) => Err(MetadataCallError::Cancelled(Outcome::Unknown)),
             Err(CallError::Rejected { status, message }) => {
                 if status == Status::Moved {
-                    let error = match pool.renew_after_moved(connection.address()) {
+                    let error = match pool.refresh_after_moved(connection.address()) {
                         Ok(()) => pool.label().rejected(status, message),
                         Err(error) => error,
                     };
@@ -460,7 +463,10 @@ impl Cluster {
 
 /// Adjusts `error` for an earlier failure of the same call. If that attempt got no reply, the
 /// request might have been executed.
-fn after(failed: &Option<MetadataCallError>, error: MetadataCallError) -> MetadataCallError {
+fn after_failure(
+    failed: &Option<MetadataCallError>,
+    error: MetadataCallError,
+) -> MetadataCallError {
     if matches!(failed, Some(MetadataCallError::NoReply(_))) {
         error.after_attempt()
     } else {

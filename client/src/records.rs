@@ -111,7 +111,7 @@ impl Records {
     ///
     /// `leads_to(old, recorded)` says whether `old` is an address from the options that is known to
     /// reach the process at `recorded`. In that case, we keep dialing `old`.
-    pub(crate) fn renewed(
+    pub(crate) fn with_report(
         &self,
         report: &Arc<MembersReport>,
         leads_to: impl Fn(&str, &str) -> bool,
@@ -294,29 +294,29 @@ mod tests {
         Records::of_options(&["a:1".to_owned(), "b:1".to_owned()], 1)
     }
 
-    fn renewed(records: &Records, log_number: u64, index: u64, addresses: &[&str]) -> Records {
-        records.renewed(&report(log_number, index, addresses), |_, _| false)
+    fn updated(records: &Records, log_number: u64, index: u64, addresses: &[&str]) -> Records {
+        records.with_report(&report(log_number, index, addresses), |_, _| false)
     }
 
     #[test]
     fn only_a_later_position_replaces_the_list() {
-        let records = renewed(&first(), 1, 9, &["a:1", "c:1", "d:1"]);
+        let records = updated(&first(), 1, 9, &["a:1", "c:1", "d:1"]);
         assert_eq!((records.n(), records.last_address(1)), (3, "c:1"));
         assert_eq!(
-            renewed(&records, 1, 8, &["a:1", "b:1"]).last_address(1),
+            updated(&records, 1, 8, &["a:1", "b:1"]).last_address(1),
             "c:1"
         );
         assert_eq!(
-            renewed(&records, 1, 9, &["a:1", "b:1", "d:1"]).last_address(1),
+            updated(&records, 1, 9, &["a:1", "b:1", "d:1"]).last_address(1),
             "c:1"
         );
         assert_eq!(
-            renewed(&records, 2, 1, &["a:1"]).n(),
+            updated(&records, 2, 1, &["a:1"]).n(),
             1,
             "the number of the log comes first"
         );
         assert_eq!(
-            renewed(&records.in_cluster(Some(7)), 1, 1, &["a:1"]).n(),
+            updated(&records.in_cluster(Some(7)), 1, 1, &["a:1"]).n(),
             1,
             "another cluster counts anew"
         );
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn a_server_that_returns_is_another_one() {
         let records = first();
-        let smaller = renewed(&records, 1, 5, &["a:1"]);
+        let smaller = updated(&records, 1, 5, &["a:1"]);
         records.mark_stale(&smaller);
         assert_eq!(
             [0, 1].map(|server| records.listed(server).unwrap().is_stale()),
@@ -335,14 +335,14 @@ mod tests {
             (smaller.listed(1).is_none(), smaller.last_address(1)),
             (true, "b:1")
         );
-        let again = renewed(&smaller, 1, 6, &["a:1", "b:1"]);
+        let again = updated(&smaller, 1, 6, &["a:1", "b:1"]);
         let address = again.listed(1).unwrap();
         assert!(!address.is_stale());
     }
 
     #[test]
     fn another_way_to_a_server_stays_until_it_moves() {
-        let records = first().renewed(&report(1, 1, &["x:1", "y:1"]), |from, to| {
+        let records = first().with_report(&report(1, 1, &["x:1", "y:1"]), |from, to| {
             (from, to) == ("a:1", "x:1")
         });
         assert_eq!(
@@ -350,11 +350,11 @@ mod tests {
             ["a:1", "y:1"]
         );
         assert_eq!(
-            renewed(&records, 1, 2, &["x:1", "z:1"]).last_address(0),
+            updated(&records, 1, 2, &["x:1", "z:1"]).last_address(0),
             "a:1"
         );
         assert_eq!(
-            renewed(&records, 1, 2, &["z:1", "y:1"]).last_address(0),
+            updated(&records, 1, 2, &["z:1", "y:1"]).last_address(0),
             "z:1"
         );
     }

@@ -77,7 +77,7 @@ impl Cluster {
             pool.health().record_failure();
             // The server might have moved, so refresh the server list. We can ignore an error,
             // because a regular call will run into it too and report it.
-            let _ = self.list().renew_while_down();
+            let _ = self.list().refresh_while_down();
         }
     }
 
@@ -130,7 +130,7 @@ impl Cluster {
             let mut last = None;
             let mut has_expired = false;
             let mut expired_at = 0;
-            let end = |error: Error, may_be_done| {
+            let final_error = |error: Error, may_be_done| {
                 if may_be_done {
                     error.into_unknown(self.pool(home).label())
                 } else {
@@ -139,7 +139,7 @@ impl Cluster {
             };
             let replicas = self
                 .replicas_to_try(home)
-                .map_err(|error| end(error, may_be_done))?;
+                .map_err(|error| final_error(error, may_be_done))?;
             for server in replicas {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
@@ -211,8 +211,8 @@ impl Cluster {
             }
             if !has_expired {
                 self.list()
-                    .renew_while_down()
-                    .map_err(|error| end(error, may_be_done))?;
+                    .refresh_while_down()
+                    .map_err(|error| final_error(error, may_be_done))?;
             }
             // If the only problem was an outdated retry ID, the request now gets a new one, so we
             // can try again without a backoff.

@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::Path;
 
-use mcomp_config::{Config, Overrides, PassReason, Search};
+use mcomp_config::{Config, Overrides, Search, SkipReason};
 use mcomp_net::auth::Keyring;
 use mcomp_test_support::stranger;
 
@@ -208,9 +208,9 @@ fn the_search_passes_over_files_that_others_control() {
     copy(0o664);
     assert_eq!(take_reason(), None, "the group is that of this user");
     copy(0o666);
-    assert_eq!(take_reason(), Some(PassReason::Writable(0o666)));
+    assert_eq!(take_reason(), Some(SkipReason::Writable(0o666)));
     fs::hard_link(cluster.config_path(), &path).expect("a link");
-    assert_eq!(take_reason(), Some(PassReason::Linked));
+    assert_eq!(take_reason(), Some(SkipReason::Linked));
     symlink(cluster.config_path(), &path).expect("a link");
     assert_eq!(take_reason(), None);
     if !is_root_or_skip("only root can give a file to another user") {
@@ -218,10 +218,10 @@ fn the_search_passes_over_files_that_others_control() {
     }
     copy(0o664);
     chown(&path, None, Some(STRANGER)).expect("a group");
-    assert_eq!(take_reason(), Some(PassReason::Writable(0o664)));
+    assert_eq!(take_reason(), Some(SkipReason::Writable(0o664)));
     symlink(cluster.config_path(), &path).expect("a link");
     lchown(&path, Some(STRANGER), None).expect("an owner");
-    assert_eq!(take_reason(), Some(PassReason::Foreign(STRANGER)));
+    assert_eq!(take_reason(), Some(SkipReason::Foreign(STRANGER)));
     copy(0o644);
     chown(&path, Some(STRANGER), None).expect("an owner");
     let named = mcomp(&["config", "show", "--config", "mcomp.cfg"])
@@ -239,7 +239,7 @@ fn the_search_passes_over_files_that_others_control() {
             is_used
         );
     }
-    assert_eq!(take_reason(), Some(PassReason::Foreign(STRANGER)));
+    assert_eq!(take_reason(), Some(SkipReason::Foreign(STRANGER)));
 }
 
 #[test]

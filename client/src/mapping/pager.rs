@@ -69,7 +69,7 @@ impl Cluster {
         let cluster = self.clone();
         let connect = move |server, timeout| Ok(cluster.connect_pager(server, timeout)?);
         let cluster = self.clone();
-        let close_session = move |id| cluster.close_session_of_ended(Uuid::from_u128(id));
+        let close_session = move |id| cluster.close_exited_session(Uuid::from_u128(id));
         MachinePager::bind(PagerSettings {
             name,
             machine: options.pager.clone().unwrap_or_else(host_name),

@@ -140,21 +140,21 @@ impl ReleaseMapping {
 
     fn release_step(&mut self, step: Range<usize>) -> Result<usize, Error> {
         let addr = self.addr + step.start as u64;
-        let own = &self.words.as_bytes()[step.clone()];
-        let runs = changed_runs(own, &self.twin[step.clone()]);
-        if runs.is_empty() {
+        let local = &self.words.as_bytes()[step.clone()];
+        let ranges = changed_ranges(local, &self.twin[step.clone()]);
+        if ranges.is_empty() {
             return Ok(0);
         }
-        let writes: Vec<_> = runs
+        let writes: Vec<_> = ranges
             .iter()
-            .map(|run| (addr + run.start as u64, &own[run.clone()]))
+            .map(|range| (addr + range.start as u64, &local[range.clone()]))
             .collect();
         self.cluster.write_vectored(&writes)?;
         let twin = &mut self.twin[step];
-        for run in &runs {
-            twin[run.clone()].copy_from_slice(&own[run.clone()]);
+        for range in &ranges {
+            twin[range.clone()].copy_from_slice(&local[range.clone()]);
         }
-        Ok(runs.iter().map(Range::len).sum())
+        Ok(ranges.iter().map(Range::len).sum())
     }
 
     /// Makes the error's outcome unknown if the failed call has already written some bytes (`sent`
@@ -201,7 +201,7 @@ impl ReleaseMapping {
         let mut guard = ReleaseGuard {
             mapping: self,
             held: Some((lock, unlocked)),
-            process: mcomp_process::process_number(),
+            process: mcomp_process::process_identity(),
         };
         guard.acquire()?;
         Ok(guard)
@@ -257,14 +257,14 @@ impl ReleaseGuard<'_> {
     /// Sends the modified bytes and releases the lock. If sending fails, the unsent stores are
     /// discarded, because the next release would otherwise send them without holding the lock.
     pub fn unlock(mut self) -> Result<(), Error> {
-        self.end()
+        self.release_and_unlock()
     }
 
-    fn end(&mut self) -> Result<(), Error> {
+    fn release_and_unlock(&mut self) -> Result<(), Error> {
         let Some((lock, unlocked)) = self.held.take() else {
             return Ok(());
         };
-        if std::thread::panicking() || self.process != mcomp_process::process_number() {
+        if std::thread::panicking() || self.process != mcomp_process::process_identity() {
             self.mapping.discard();
         }
         let released = self.mapping.release();
@@ -280,7 +280,7 @@ impl ReleaseGuard<'_> {
 
 impl Drop for ReleaseGuard<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if let Err(error) = self.release_and_unlock() {
             tracing::warn!(
                 %error,
                 "stores under a lock may be lost: call `unlock` to handle this error"
@@ -317,31 +317,31 @@ fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>
 /// Returns the ranges in which the program's copy differs from its twin, the copy from the last
 /// synchronization. A range never includes an unchanged byte, because writing that byte back could
 /// overwrite another program's update.
-fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
-    let differs = |range: &Range<usize>| own[range.clone()] != twin[range.clone()];
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    for block in pieces(0..own.len(), BLOCK_BYTES).filter(differs) {
+fn changed_ranges(local: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
+    let differs = |range: &Range<usize>| local[range.clone()] != twin[range.clone()];
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    for block in pieces(0..local.len(), BLOCK_BYTES).filter(differs) {
         let changed_lines = pieces(block, LINE_BYTES).filter(differs);
-        for at in changed_lines.flatten().filter(|at| own[*at] != twin[*at]) {
-            match runs.last_mut() {
-                Some(run) if run.end == at => run.end += 1,
-                _ => runs.push(at..at + 1),
+        for at in changed_lines.flatten().filter(|at| local[*at] != twin[*at]) {
+            match ranges.last_mut() {
+                Some(range) if range.end == at => range.end += 1,
+                _ => ranges.push(at..at + 1),
             }
         }
     }
-    runs
+    ranges
 }
 
 /// Merges freshly fetched bytes into the program's copy, skipping the bytes that the program has
 /// modified (those that differ from `twin`). `twin` is then set to the fetched bytes.
-fn merge(own: &mut [u8], twin: &mut [u8], fetched: &[u8]) {
-    for block in pieces(0..own.len(), BLOCK_BYTES) {
-        let own = &mut own[block.clone()];
+fn merge(local: &mut [u8], twin: &mut [u8], fetched: &[u8]) {
+    for block in pieces(0..local.len(), BLOCK_BYTES) {
+        let local = &mut local[block.clone()];
         let twin = &mut twin[block.clone()];
         let fetched = &fetched[block];
         if twin != fetched {
-            for ((own, old), new) in own.iter_mut().zip(&*twin).zip(fetched) {
-                *own = if *own == *old { *new } else { *own };
+            for ((local, old), new) in local.iter_mut().zip(&*twin).zip(fetched) {
+                *local = if *local == *old { *new } else { *local };
             }
             twin.copy_from_slice(fetched);
         }

@@ -507,7 +507,7 @@ impl Cluster {
     /// An unresponsive server is not an error. At worst, it keeps serving a freed allocation's own
     /// bytes for a while, because the memory's next owner has to wait until the server has caught
     /// up.
-    pub(super) fn await_end(&self, servers: &[u32], index: u64) {
+    pub(super) fn await_freed(&self, servers: &[u32], index: u64) {
         let body = control::encode(&AwaitApplied { index, home: None });
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
             if self.replicas() == 1 || self.is_responsive(server) {

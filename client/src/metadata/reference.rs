@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mcomp_net::HelperThreads;
-use mcomp_process::{process_number, thread};
+use mcomp_process::{process_identity, thread};
 use mcomp_wire::meta::Command;
 use uuid::Uuid;
 
@@ -40,18 +40,18 @@ pub(crate) struct Referent {
 #[derive(Debug)]
 pub(crate) struct Reference {
     referent: Referent,
-    /// The process that acquired the reference. A forked child must not lock `taken`, because the
+    /// The process that acquired the reference. A forked child must not lock `held`, because the
     /// lock might be held by a thread that doesn't exist in the child.
     process: u32,
     /// The reference as registered with the servers, or `None` if its session expired and the
     /// allocation changed before we could reacquire it. This is a leaf lock.
-    taken: Mutex<Option<TakenReference>>,
+    held: Mutex<Option<HeldReference>>,
 }
 
 /// A reference to a mapped allocation, as registered with the servers in a particular session.
 /// Dropping this value releases the reference.
 #[derive(Debug)]
-struct TakenReference {
+struct HeldReference {
     /// `None` only while this value is being dropped.
     session: Option<Arc<ReferenceSession>>,
     number: u64,
@@ -70,11 +70,11 @@ impl Cluster {
     pub(crate) fn retain(&self, referent: Referent) -> Result<Arc<Reference>, Error> {
         let reference = Arc::new(Reference {
             referent,
-            process: process_number(),
-            taken: Mutex::new(None),
+            process: process_identity(),
+            held: Mutex::new(None),
         });
-        match self.take_reference(&reference) {
-            Err(error) if has_ended(&error) => Err(referent.ended()),
+        match self.acquire_reference(&reference) {
+            Err(error) if is_gone(&error) => Err(referent.gone_error()),
             taken => taken.map(|()| reference),
         }
     }
@@ -88,17 +88,17 @@ impl Cluster {
             size,
         } = referent;
         match self.allocation_at(addr)? {
-            Some(present)
-                if (present.addr, present.generation) == (addr, generation)
-                    && present.size >= size =>
+            Some(current)
+                if (current.addr, current.generation) == (addr, generation)
+                    && current.size >= size =>
             {
                 Ok(())
             }
-            _ => Err(referent.ended()),
+            _ => Err(referent.gone_error()),
         }
     }
 
-    fn take_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
+    fn acquire_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
         let known = self
             .metadata_pool()
             .reference_session
@@ -106,7 +106,7 @@ impl Cluster {
             .as_ref()
             .and_then(upgrade);
         if let Some(session) = known {
-            match reference.take_in(session) {
+            match reference.acquire_in(session) {
                 Err(Error::Metadata {
                     status: Status::NoSession,
                     ..
@@ -115,7 +115,7 @@ impl Cluster {
             }
         }
         let opened = Arc::new(self.open_reference_session()?);
-        reference.take_in(self.share(opened))
+        reference.acquire_in(self.share(opened))
     }
 
     fn open_reference_session(&self) -> Result<ReferenceSession, Error> {
@@ -125,13 +125,13 @@ impl Cluster {
         // If the session expires, the servers release its references to mapped allocations, so we
         // reacquire them on a new thread. We can't use the session's heartbeat thread, which calls
         // this closure, because dropping the expired session waits for that thread.
-        let renew = move || {
+        let on_lost = move || {
             drop(thread::spawn(c"mcomp-reference", move || {
-                cluster.take_again(&lost)
+                cluster.reacquire_all(&lost)
             }))
         };
         Ok(ReferenceSession {
-            session: self.open_session(DEFAULT_TTL, renew)?,
+            session: self.open_session(DEFAULT_TTL, on_lost)?,
             references,
         })
     }
@@ -155,7 +155,7 @@ impl Cluster {
 
     /// Reacquires the references to mapped allocations that an expired session held. We retry each
     /// reference until we get it, its allocation turns out to be gone, or its mapping is dropped.
-    fn take_again(&self, references: &Mutex<Vec<Weak<Reference>>>) {
+    fn reacquire_all(&self, references: &Mutex<Vec<Weak<Reference>>>) {
         // This doesn't wait for anything. It gives this thread a cancellation flag of its own, so
         // that we keep retrying even if the program cancels its calls.
         HelperThreads::new(self.cancellation()).join();
@@ -164,9 +164,9 @@ impl Cluster {
             let Some(reference) = weak.upgrade() else {
                 continue;
             };
-            match self.take_reference(&reference) {
+            match self.acquire_reference(&reference) {
                 Ok(()) => {}
-                Err(error) if has_ended(&error) => reference.replace(None),
+                Err(error) if is_gone(&error) => reference.replace(None),
                 Err(_) => {
                     references.push(weak);
                     std::thread::sleep(RETRY_DELAY);
@@ -182,18 +182,18 @@ fn upgrade(session: &Weak<dyn Any + Send + Sync>) -> Option<Arc<ReferenceSession
 
 /// Whether the servers refused to give us a reference to an allocation because it was freed or
 /// resized.
-fn has_ended(error: &Error) -> bool {
-    let ended = [
+fn is_gone(error: &Error) -> bool {
+    let gone = [
         Status::NotFound,
         Status::Invalid,
         Status::Fenced,
         Status::OutOfRange,
     ];
-    matches!(error, Error::Metadata { status, .. } if ended.contains(status))
+    matches!(error, Error::Metadata { status, .. } if gone.contains(status))
 }
 
 impl Referent {
-    fn ended(self) -> Error {
+    fn gone_error(self) -> Error {
         let message = format!(
             "the allocation at {} was freed or resized, or its lease has ended",
             self.addr
@@ -208,27 +208,27 @@ impl Referent {
 impl Reference {
     /// Returns the ID of the session that currently holds this reference to the allocation.
     pub(crate) fn session(&self) -> Option<Uuid> {
-        Some(self.taken.lock().as_ref()?.session.as_ref()?.session.id())
+        Some(self.held.lock().as_ref()?.session.as_ref()?.session.id())
     }
 
     /// Whether the allocation was freed, moved or shrunk after the reference's session had expired,
     /// so that we couldn't reacquire the reference.
     pub(crate) fn is_lost(&self) -> bool {
-        self.process == process_number() && self.taken.lock().is_none()
+        self.process == process_identity() && self.held.lock().is_none()
     }
 
     /// Whether the session that holds this reference might have expired, so that we don't know yet
     /// whether the mapped allocation still exists.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        if self.process != process_number() {
+        if self.process != process_identity() {
             return false;
         }
-        let taken = self.taken.lock();
+        let taken = self.held.lock();
         let shared = taken.as_ref().and_then(|taken| taken.session.as_ref());
         shared.is_some_and(|shared| !shared.session.is_confirmed())
     }
 
-    fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
+    fn acquire_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
         let Referent {
             addr,
             generation,
@@ -242,21 +242,21 @@ impl Reference {
             generation,
             size,
         })?;
-        self.replace(Some(TakenReference {
+        self.replace(Some(HeldReference {
             session: Some(session),
             number,
         }));
         Ok(())
     }
 
-    fn replace(&self, taken: Option<TakenReference>) {
-        let earlier = std::mem::replace(&mut *self.taken.lock(), taken);
+    fn replace(&self, taken: Option<HeldReference>) {
+        let earlier = std::mem::replace(&mut *self.held.lock(), taken);
         // Drop the old reference only after unlocking, because releasing it waits for the servers.
         drop(earlier);
     }
 }
 
-impl Drop for TakenReference {
+impl Drop for HeldReference {
     fn drop(&mut self) {
         // If no other mapping uses the session, dropping it closes the session, which also releases
         // our reference to the allocation. Otherwise we have to release the reference explicitly.

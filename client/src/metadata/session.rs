@@ -21,7 +21,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
-use mcomp_process::process_number;
+use mcomp_process::process_identity;
 use mcomp_process::thread::{self, Thread};
 use mcomp_wire::lineage::SnapshotEvent;
 use mcomp_wire::members::{ServerLocation, VersionRange};
@@ -104,9 +104,9 @@ struct SessionInner {
     alive_until_ms: AtomicU64,
     /// Set when this program closes the session, to stop the heartbeat thread. Never locked
     /// together with `numbers`.
-    ended: Mutex<bool>,
+    is_closing: Mutex<bool>,
     /// Whether the heartbeat thread should close the session on the servers before it exits.
-    /// Relaxed is enough: we set this before `ended`, whose lock provides the ordering.
+    /// Relaxed is enough: we set this before `is_closing`, whose lock provides the ordering.
     closes_in_background: AtomicBool,
     /// Wakes the heartbeat thread.
     wake: Condvar,
@@ -199,13 +199,13 @@ impl Cluster {
         let inner = Arc::new(SessionInner {
             cluster: self.whole(),
             id,
-            process: process_number(),
+            process: process_identity(),
             ttl,
             numbers: Mutex::default(),
             replied: Condvar::new(),
             lost: AtomicBool::new(false),
             alive_until_ms: AtomicU64::new((sent + ttl).as_millis() as u64),
-            ended: Mutex::new(false),
+            is_closing: Mutex::new(false),
             closes_in_background: AtomicBool::new(false),
             wake: Condvar::new(),
         });
@@ -285,7 +285,7 @@ impl Cluster {
 
     /// Closes a session on behalf of a process that has exited. Waits for at most
     /// [`Options::timeout`](crate::Options::timeout).
-    pub(crate) fn close_session_of_ended(&self, session: Uuid) {
+    pub(crate) fn close_exited_session(&self, session: Uuid) {
         let deadline = Instant::now() + self.pool(0).timeout();
         if let Err(error) = send_command(self, &CommandRequest::closing(session), deadline) {
             tracing::debug!(
@@ -551,7 +551,7 @@ impl Session {
             thread,
             mut running,
             ..
-        }) = self.end_heartbeats()
+        }) = self.stop_heartbeats()
         else {
             return;
         };
@@ -632,10 +632,10 @@ impl Session {
     /// Closes the session and releases its locks. Its allocations without a lease then belong to
     /// the cluster, except that [ephemeral](crate::meta::EPHEMERAL) ones are freed.
     pub fn close(mut self) -> Result<(), Error> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<(), Error> {
+    fn shut_down(&mut self) -> Result<(), Error> {
         if let Err(error) = self.inner.check_process() {
             // The heartbeat thread doesn't exist in a forked child, so we must not touch its
             // handle.
@@ -646,7 +646,7 @@ impl Session {
             thread,
             mut running,
             helpers,
-        }) = self.end_heartbeats()
+        }) = self.stop_heartbeats()
         else {
             return Ok(());
         };
@@ -663,8 +663,8 @@ impl Session {
     }
 
     /// Tells the heartbeat thread to stop and returns it. Returns `None` if it was already stopped.
-    fn end_heartbeats(&mut self) -> Option<Heartbeat> {
-        *self.inner.ended.lock() = true;
+    fn stop_heartbeats(&mut self) -> Option<Heartbeat> {
+        *self.inner.is_closing.lock() = true;
         self.inner.wake.notify_all();
         self.heartbeat.take()
     }
@@ -674,7 +674,7 @@ impl Session {
     /// we return. An unresponsive server might lag behind.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
-        self.cluster().await_end(&reply.ended_on, reply.index);
+        self.cluster().await_freed(&reply.ended_on, reply.index);
         Ok(reply)
     }
 
@@ -698,7 +698,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         // If closing fails, the session simply expires, because the heartbeats have stopped.
-        let _ = self.end();
+        let _ = self.shut_down();
     }
 }
 
@@ -706,7 +706,7 @@ impl SessionInner {
     /// Fails in a forked child, because the session, its locks and its command numbers belong to
     /// the parent.
     fn check_process(&self) -> Result<(), Error> {
-        if self.process == process_number() {
+        if self.process == process_identity() {
             return Ok(());
         }
         let message = "the session and its locks belong to the parent of this forked process: \
@@ -914,7 +914,7 @@ impl SessionInner {
             .min(self.cluster.pool(0).timeout())
             .max(Duration::from_millis(100));
         let mut pause = self.ttl / 3;
-        while !self.has_ended_after(pause) && !self.lost.load(Ordering::Relaxed) {
+        while !self.sleep_unless_closed(pause) && !self.lost.load(Ordering::Relaxed) {
             let result = self.send_heartbeat(Instant::now() + timeout);
             let has_more = !self.numbers.lock().cleanups.is_empty();
             pause = match result {
@@ -927,14 +927,14 @@ impl SessionInner {
 
     /// Sleeps for `pause`, waking early if a command is queued for the heartbeat thread or the
     /// session is closed or lost. Returns whether this program has closed the session.
-    fn has_ended_after(&self, pause: Duration) -> bool {
-        let mut ended = self.ended.lock();
+    fn sleep_unless_closed(&self, pause: Duration) -> bool {
+        let mut is_closing = self.is_closing.lock();
         // Check before sleeping, because we might have missed the notification, for example if the
         // session was closed before this thread started.
-        if !*ended && !self.lost.load(Ordering::Relaxed) {
-            self.wake.wait_for(&mut ended, pause);
+        if !*is_closing && !self.lost.load(Ordering::Relaxed) {
+            self.wake.wait_for(&mut is_closing, pause);
         }
-        *ended
+        *is_closing
     }
 
     /// Sends the oldest command that was queued for the heartbeat thread, or otherwise a

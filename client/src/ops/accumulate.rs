@@ -85,7 +85,8 @@ impl Cluster {
         self.check_mutable()?;
         check_elements(element, offsets.iter().map(|offset| (*offset, len)))?;
         let pinned = self.pin_epoch()?;
-        let plan = pinned.retry_while_down(|| pinned.plan_runs(offsets, len, operands.len()))?;
+        let plan =
+            pinned.retry_while_down(|| pinned.plan_equal_ranges(offsets, len, operands.len()))?;
         let copy = mapped_address(operands.as_ptr()).map(|_| operands.to_vec());
         pinned.accumulate_planned(
             Accumulation { op, element },

@@ -406,7 +406,7 @@ fn send(
             frame.server(),
             frame.request(0),
             &mut |_, _, body: &[u8]| {
-                frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+                frame.record_reply(body, progress, cluster.pool(frame.server()).label(), None)
             },
         );
         if let Err(error) = result {
@@ -436,7 +436,7 @@ fn send(
         OnFailure::Continue,
         &mut |pipeline: usize, tag: u64, body: &[u8]| {
             let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
-            frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+            frame.record_reply(body, progress, cluster.pool(frame.server()).label(), None)
         },
     );
     cluster.note_failures(reconnect_epoch, &pipelines);
@@ -504,7 +504,7 @@ fn send_to_replicas(
     let mut retries = Vec::new();
     let may_be_done =
         cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
-            frame.take_reply(body, progress, label, Some(&mut retries))
+            frame.record_reply(body, progress, label, Some(&mut retries))
         })?;
     let mut has_timed_out = false;
     for &RetryPart { index, status } in &retries {

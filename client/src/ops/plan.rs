@@ -59,7 +59,7 @@ impl TransferPlan {
         }
         let parts = &mut self.parts[server as usize];
         match parts.last_mut() {
-            Some(last) if last.can_take(part) => last.len += part.len,
+            Some(last) if last.can_merge(part) => last.len += part.len,
             _ => parts.push(part),
         }
     }
@@ -95,7 +95,7 @@ impl TransferPlan {
             let mut rest = &parts[..];
             let mut frames = Vec::new();
             while !rest.is_empty() {
-                frames.push(Frame::take(&mut rest, limits::MAX_RANGES, None));
+                frames.push(Frame::split_off(&mut rest, limits::MAX_RANGES, None));
             }
             shares.push((server, frames));
         }
@@ -116,7 +116,7 @@ impl Part {
 
     /// Whether `next` can be merged into this part. It must follow directly, both in memory and in
     /// the caller's buffer, and the result must fit into one request.
-    fn can_take(&self, next: Part) -> bool {
+    fn can_merge(&self, next: Part) -> bool {
         let follows_in_memory = self.addr + self.len as u64 == next.addr;
         let follows_in_buffer = self.buffer == next.buffer && self.bytes().end == next.at;
         follows_in_memory && follows_in_buffer && self.len + next.len <= limits::MAX_PAYLOAD
@@ -129,7 +129,7 @@ impl<'p> Frame<'p> {
     ///
     /// `max_blocks` also limits the number of distinct blocks in the frame. That requires the parts
     /// to be sorted by block.
-    pub(crate) fn take(
+    pub(crate) fn split_off(
         parts: &mut &'p [Part],
         max_ranges: usize,
         max_blocks: Option<usize>,

@@ -98,7 +98,9 @@ impl Cluster {
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
         if cluster.shares_frames_with(&counters)
-            && let [(server, frames)] = &cluster.plan_runs(offsets, len, data.len())?.shares()[..]
+            && let [(server, frames)] = &cluster
+                .plan_equal_ranges(offsets, len, data.len())?
+                .shares()[..]
             && let [frame] = &frames[..]
             && *server == counter.server
         {

@@ -44,7 +44,7 @@ impl Cluster {
     ///
     /// Returns [`Error::Usage`] if the length of `into` is not `offsets.len() * len`.
     pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
-        let plan = self.plan_runs(offsets, len, into.len())?;
+        let plan = self.plan_equal_ranges(offsets, len, into.len())?;
         if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
             return self.read_planned(plan, &mut [(0, into)]);
         }
@@ -63,7 +63,7 @@ impl Cluster {
     /// If ranges overlap, the last one wins. Atomicity, errors and the limits per round trip are
     /// the same as for [`Cluster::gather`].
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
-        let plan = self.plan_runs(offsets, len, data.len())?;
+        let plan = self.plan_equal_ranges(offsets, len, data.len())?;
         let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
         self.write_planned(plan, &[(0, copy.as_deref().unwrap_or(data))])
     }
@@ -94,7 +94,7 @@ impl Cluster {
 
     /// Plans a transfer of `len` bytes at each offset, where the ranges lie back to back in a
     /// single buffer. Fails if the buffer's length, `total`, doesn't match.
-    pub(crate) fn plan_runs(
+    pub(crate) fn plan_equal_ranges(
         &self,
         offsets: &[u64],
         len: usize,
@@ -287,7 +287,12 @@ impl Cluster {
             let max_blocks = call.as_ref().map(ScatteredCall::max_blocks);
             let unfinished = (0..).zip(&mut rest).filter(|(_, parts)| !parts.is_empty());
             let round: Vec<Share<'_>> = unfinished
-                .map(|(server, parts)| (server, vec![Frame::take(parts, max_ranges, max_blocks)]))
+                .map(|(server, parts)| {
+                    (
+                        server,
+                        vec![Frame::split_off(parts, max_ranges, max_blocks)],
+                    )
+                })
                 .collect();
             let Some((first, _)) = round.first() else {
                 return Ok(());

@@ -316,12 +316,12 @@ impl SessionConnection {
     fn send_frame(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
         self.in_flight += 1;
         let mut header = self.socket.header(request.kind, id);
-        let own = if request.kind.is_data() {
+        let prefix = if request.kind.is_data() {
             self.prefix
         } else {
             RequestPrefix::default()
         };
-        header.flags |= own.flags;
+        header.flags |= prefix.flags;
         let retry_id = match request.retry_id {
             Some(retry_id) if request.kind.is_data() => Some(RetryId::emit(retry_id)),
             _ => None,
@@ -335,23 +335,23 @@ impl SessionConnection {
         }
         let retry_id = retry_id.as_ref().map_or(&[][..], |retry_id| retry_id);
         let checksum = self.socket.handshake().checksum;
-        if let Some((prefix, bytes)) = request.large_body() {
+        if let Some((address, bytes)) = request.large_body() {
             self.flush()?;
-            let parts = [own.bytes(), retry_id, prefix.bytes(), bytes];
+            let parts = [prefix.bytes(), retry_id, address.bytes(), bytes];
             let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
             return self.track(sent);
         }
         if let Some(body) = request.body_parts() {
             self.flush()?;
-            let parts: Vec<&[u8]> = [own.bytes(), retry_id]
+            let parts: Vec<&[u8]> = [prefix.bytes(), retry_id]
                 .into_iter()
-                .chain(body.iter())
+                .chain(body.slices())
                 .collect();
             let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
             return self.track(sent);
         }
         let at = begin_frame(&mut self.send_buffer);
-        own.emit(&mut self.send_buffer);
+        prefix.emit(&mut self.send_buffer);
         if !retry_id.is_empty() {
             self.send_buffer.extend_from_slice(retry_id);
         }

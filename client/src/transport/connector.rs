@@ -8,7 +8,7 @@ use mcomp_shm::segment_owner;
 use mcomp_wire::Status;
 use mcomp_wire::control::{Hello, features};
 
-use crate::transport::credentials::{ClientCredentials, Loaded};
+use crate::transport::credentials::{ClientCredentials, CredentialSet};
 use crate::{Checksum, Error, Options};
 
 /// Everything that is needed to open a connection: the client's options, and the keys and
@@ -74,7 +74,7 @@ impl Connector {
 
     fn open_with(
         &self,
-        loaded: &Loaded,
+        credentials: &CredentialSet,
         address: &PeerAddress,
         hello: &Hello,
         timeout: Duration,
@@ -93,12 +93,12 @@ impl Connector {
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
         let dialer = Dialer {
             hello: Hello {
-                features: hello.features | transport(options.checksum == Checksum::On),
+                features: hello.features | transfer_features(options.checksum == Checksum::On),
                 ..hello.clone()
             },
             credentials: Credentials {
-                keyring: loaded.keyring.as_ref(),
-                tls: loaded.tls.as_ref(),
+                keyring: credentials.keyring.as_ref(),
+                tls: credentials.tls.as_ref(),
                 server_users: &server_users,
             },
             timeouts: Timeouts {
@@ -111,7 +111,9 @@ impl Connector {
             } else {
                 Sockets::Tcp
             },
-            network_features: Some(hello.features | transport(options.checksum != Checksum::Off)),
+            network_features: Some(
+                hello.features | transfer_features(options.checksum != Checksum::Off),
+            ),
             cancellation: options.cancellation.clone(),
         };
         let mut connection = dialer
@@ -125,7 +127,7 @@ impl Connector {
 
 /// Returns the feature bits that determine how data is transferred. We request either checksums, or
 /// the optimizations for large reads and writes, but never both.
-fn transport(wants_checksum: bool) -> u32 {
+fn transfer_features(wants_checksum: bool) -> u32 {
     if wants_checksum {
         features::CHECKSUM
     } else {

@@ -14,11 +14,11 @@ use crate::{Error, Options};
 /// The keys and certificates that the client currently uses. They come from the files named in the
 /// options, which we reread if a server rejects them.
 #[derive(Debug)]
-pub(crate) struct ClientCredentials(ArcSwap<Loaded>);
+pub(crate) struct ClientCredentials(ArcSwap<CredentialSet>);
 
 /// The keys and certificates as they were read from their files at one point in time.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct CredentialSet {
     pub(crate) keyring: Option<Keyring>,
     pub(crate) tls: Option<Tls>,
 }
@@ -32,13 +32,16 @@ impl ClientCredentials {
         Ok(ClientCredentials(ArcSwap::from_pointee(loaded)))
     }
 
-    pub(crate) fn current(&self) -> Arc<Loaded> {
+    pub(crate) fn current(&self) -> Arc<CredentialSet> {
         self.0.load_full()
     }
 
     /// Rereads the credential files after a server has rejected their previous contents. Returns
     /// `None` if the files are unchanged, unreadable or invalid.
-    pub(crate) fn read_changed(options: &Options, rejected: &Loaded) -> Option<Loaded> {
+    pub(crate) fn read_changed(
+        options: &Options,
+        rejected: &CredentialSet,
+    ) -> Option<CredentialSet> {
         let new = read(options, Keyring::load, Tls::load).ok()?;
         let has_same_certificates = rejected
             .tls
@@ -49,7 +52,7 @@ impl ClientCredentials {
     }
 
     /// Switches to new credentials, after a server has accepted them.
-    pub(crate) fn replace(&self, accepted: Loaded) {
+    pub(crate) fn replace(&self, accepted: CredentialSet) {
         self.0.store(accepted.into());
     }
 }
@@ -58,7 +61,7 @@ fn read(
     options: &Options,
     read_secret: fn(&Path) -> Result<Keyring, SecretError>,
     read_tls: fn(&Path, &Path, &Path) -> Result<Tls, TlsError>,
-) -> Result<Loaded, Error> {
+) -> Result<CredentialSet, Error> {
     let keyring = options.secret_file.as_deref().map(read_secret).transpose();
     let keyring = keyring.map_err(|error| unusable(&error, error.is_io()))?;
     let tls = options
@@ -67,7 +70,7 @@ fn read(
         .map(|files| read_tls(&files.ca, &files.cert, &files.key))
         .transpose();
     let tls = tls.map_err(|error| unusable(&error, error.is_io()))?;
-    Ok(Loaded { keyring, tls })
+    Ok(CredentialSet { keyring, tls })
 }
 
 fn unusable(error: &impl ToString, is_io: bool) -> Error {

@@ -330,7 +330,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         {
             Ok(received) => {
                 self.pool().health().record_reply();
-                let request = self.take_oldest();
+                let request = self.complete_oldest();
                 self.has_changed_memory |= request.modifies;
                 if !self.moved.is_empty() {
                     self.keep_order(&request);
@@ -349,7 +349,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.pool()
                     .retry_ids()
                     .advance_past(self.connection.block_clock());
-                let mut request = self.take_oldest();
+                let mut request = self.complete_oldest();
                 let may_be_done = status == Status::Unknown;
                 if status == Status::RetryExpired {
                     request.retry_id = None;
@@ -374,7 +374,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 if first.request.is_resumable() {
                     return self.resend_or_fail(error);
                 }
-                self.take_oldest();
+                self.complete_oldest();
                 self.fail(error);
             }
             Err(error) => self.reconnect_and_resend(error),
@@ -445,13 +445,13 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Removes the oldest request in flight after its reply has arrived, and resets the reconnect
     /// timeout.
-    fn take_oldest(&mut self) -> OutgoingRequest<'a> {
+    fn complete_oldest(&mut self) -> OutgoingRequest<'a> {
         self.attempts = 0;
         self.broken_since = None;
         self.pop_oldest().request
     }
 
-    /// Like [`Pipeline::take_oldest`], but doesn't reset the reconnect timeout. We use this for
+    /// Like [`Pipeline::complete_oldest`], but doesn't reset the reconnect timeout. We use this for
     /// MOVED replies, so that we don't retry forever during a move that never finishes.
     fn pop_oldest(&mut self) -> InFlight<'a> {
         let entry = self
@@ -498,9 +498,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         if self.pool().is_replicated() && !matches!(error, CallError::Cancelled(_)) {
             return self.abandon(&error);
         }
-        let is_undone = is_leaving(&error);
+        let is_unexecuted = is_leaving(&error);
         while let Some(mut entry) = self.in_flight.pop_back() {
-            if entry.is_sent && !is_undone {
+            if entry.is_sent && !is_unexecuted {
                 entry.may_be_done = true;
             }
             entry.is_sent = false;
@@ -524,10 +524,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn abandon(&mut self, error: &CallError) {
         self.pool().health().record_failure();
         self.is_abandoned = true;
-        let is_undone = is_leaving(error);
+        let is_unexecuted = is_leaving(error);
         let entries = self.in_flight.drain(..).chain(self.to_resend.drain(..));
         self.unfinished
-            .extend(entries.map(|entry| (entry.request, entry.is_sent && !is_undone)));
+            .extend(entries.map(|entry| (entry.request, entry.is_sent && !is_unexecuted)));
     }
 
     /// With replication, returns the requests that must be retried on another replica. Each comes
@@ -629,7 +629,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             _ => pause(deadline, pool.cancellation())?,
         };
         if is_in_time && is_moved {
-            pool.renew_after_moved(self.connection.address())?;
+            pool.refresh_after_moved(self.connection.address())?;
         }
         Ok(is_in_time)
     }

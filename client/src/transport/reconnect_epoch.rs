@@ -64,14 +64,14 @@ impl ReconnectEpoch {
 
     /// Invalidates `epoch`, because `server` has reported a snapshot restore. Does nothing if a
     /// later epoch has already started.
-    pub(crate) fn end(&self, epoch: u32, server: u32) {
+    pub(crate) fn invalidate(&self, epoch: u32, server: u32) {
         let valid = pack(epoch, VALID);
-        let ended = pack(epoch, server);
+        let invalid = pack(epoch, server);
         // If this fails, another thread has already invalidated the epoch or started the next one,
         // so there is nothing left to do.
         let _ = self
             .0
-            .compare_exchange(valid, ended, Ordering::Relaxed, Ordering::Relaxed);
+            .compare_exchange(valid, invalid, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
@@ -91,11 +91,11 @@ mod tests {
     fn an_old_call_does_not_end_a_new_epoch() {
         let epoch = ReconnectEpoch::new();
         assert_eq!(epoch.current(), Ok(0));
-        epoch.end(0, 7);
+        epoch.invalidate(0, 7);
         assert_eq!(epoch.current(), Err(InvalidatedBy(7)));
         assert!(epoch.is_latest(0));
         assert_eq!(epoch.begin_next(), 1);
-        epoch.end(0, 7);
+        epoch.invalidate(0, 7);
         assert_eq!(epoch.current(), Ok(1));
         assert!(!epoch.is_latest(0));
     }

@@ -68,7 +68,7 @@ pub(crate) struct BodyParts<'a> {
 
 impl BodyParts<'_> {
     /// Iterates over the copied and borrowed slices in the order in which they are sent.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let mut start = 0;
         // An empty borrowed slice at the very end makes us yield the last copied bytes too.
         let last = (self.copied.len(), &[][..]);
@@ -160,7 +160,7 @@ impl<'a> OutgoingRequest<'a> {
     pub(crate) fn frame_lens(&self) -> (usize, usize) {
         let body = match &self.body {
             RequestBody::Bytes(bytes) => bytes.len(),
-            RequestBody::Parts(parts) => parts.iter().map(<[u8]>::len).sum(),
+            RequestBody::Parts(parts) => parts.slices().map(<[u8]>::len).sum(),
             RequestBody::Request(request) => request.body_len(),
         };
         (HEADER_LEN + body, HEADER_LEN + self.reply_len)
@@ -224,7 +224,7 @@ impl<'a> OutgoingRequest<'a> {
             RequestBody::Request(request) => request.emit(out),
             RequestBody::Bytes(bytes) => out.extend_from_slice(bytes),
             RequestBody::Parts(parts) => {
-                for part in parts.iter() {
+                for part in parts.slices() {
                     out.extend_from_slice(part);
                 }
             }

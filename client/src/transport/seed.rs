@@ -72,7 +72,7 @@ impl Seed {
         let report = match result {
             QueryResult::Members(report) if report.servers.is_empty() => None,
             QueryResult::Members(report)
-                if is_possible(&report, introduction.k, introduction.replicas) =>
+                if is_valid_list(&report, introduction.k, introduction.replicas) =>
             {
                 Some(Arc::new(report))
             }
@@ -93,7 +93,7 @@ impl Seed {
 
 /// Whether `report` is a valid server list for a cluster with `k` bytes per server and this number
 /// of replicas.
-pub(crate) fn is_possible(report: &MembersReport, k: u64, replicas: u32) -> bool {
+pub(crate) fn is_valid_list(report: &MembersReport, k: u64, replicas: u32) -> bool {
     ReplicaPlacement::new(report.shape, replicas).is_some()
         && Space::new(k, report.shape.servers()).is_some()
         && report.servers.len() >= report.shape.servers() as usize

@@ -113,7 +113,7 @@ impl LocalSegment {
     /// [`LocalRead::Done`], `buffer` might have been overwritten.
     #[inline]
     pub(crate) fn read(&self, addr: u64, buffer: &mut [u8]) -> LocalRead {
-        if self.has_server_ended() {
+        if self.is_server_gone() {
             return LocalRead::Detach;
         }
         let span = addr
@@ -138,7 +138,7 @@ impl LocalSegment {
     /// Whether the server has closed our connection or moved to another address. To keep reads
     /// fast, we only check once per [`CHECK_INTERVAL_MS`], and return `false` in between.
     #[inline]
-    fn has_server_ended(&self) -> bool {
+    fn is_server_gone(&self) -> bool {
         let now = now_ms();
         if now < self.checked_at_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {
             return false;

@@ -1,5 +1,4 @@
-//! Maintains the client's list of server addresses, and refreshes (*renews*) it when it is
-//! outdated.
+//! Maintains the client's list of server addresses, and refreshes it when it is outdated.
 //!
 //! The initial list holds the addresses from the options. Every handshake reply includes a checksum
 //! of the server's own list, so a client whose list is correct never has to fetch it. We refresh
@@ -27,14 +26,14 @@ use crate::error::ServerLabel;
 use crate::health::now_us;
 use crate::records::{Records, ServerAddress};
 use crate::transport::connector::Connector;
-use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, is_possible, newest};
+use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, is_valid_list, newest};
 use crate::{Error, Options};
 
 /// A server list that was fetched at most this long ago counts as current. So a program that keeps
 /// passing an invalid address or server ID triggers at most 50 refreshes per second.
-pub(crate) const PRESENT: Duration = Duration::from_millis(20);
+pub(crate) const MAX_LIST_AGE: Duration = Duration::from_millis(20);
 /// The minimum interval between refreshes of the server list while a server stays down.
-const WHILE_DOWN: Duration = Duration::from_millis(500);
+const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for asking one server for its server list.
 const SEED_TIMEOUT: Duration = Duration::from_millis(500);
 /// A refresh is complete once this many servers have sent their lists. One isn't enough, because a
@@ -58,10 +57,10 @@ pub(crate) struct ServerList {
     is_bound: AtomicBool,
     /// Whether some thread is currently refreshing the list. This acts as a lock: Release and
     /// Acquire ensure that the next thread sees the result.
-    is_asking: AtomicBool,
+    is_refreshing: AtomicBool,
     /// When the last refresh started or, if no server sent a list, when it finished. Relaxed is
-    /// enough, because this is only accessed while holding `is_asking`.
-    asked_at_us: AtomicU64,
+    /// enough, because this is only accessed while holding `is_refreshing`.
+    refreshed_at_us: AtomicU64,
 }
 
 /// Which servers to prefer or avoid when we ask for a new server list.
@@ -76,7 +75,7 @@ pub(crate) enum SeedOrder {
 
 /// Why we couldn't fetch a new server list.
 #[derive(Debug)]
-pub(crate) enum NoList {
+pub(crate) enum FetchError {
     /// No server sent us a list. We can carry on with the old one.
     NoReply(Error),
     /// The call must fail, because the servers belong to different clusters or the program has
@@ -105,8 +104,8 @@ impl ServerList {
             connector,
             records: Arc::new(ArcSwap::from_pointee(records)),
             is_bound: AtomicBool::new(is_bound),
-            is_asking: AtomicBool::new(false),
-            asked_at_us: AtomicU64::new(0),
+            is_refreshing: AtomicBool::new(false),
+            refreshed_at_us: AtomicU64::new(0),
         }
     }
 
@@ -172,7 +171,7 @@ impl ServerList {
         if self.options().replicas == 1 && address.has_restarted(welcome.incarnation) {
             // The server might have been removed or replaced while it was down, without knowing it.
             // So ask the other servers.
-            self.renew_since(now_us(), SeedOrder::Without(server), |_| address.is_stale())?;
+            self.refresh_since(now_us(), SeedOrder::Without(server), |_| address.is_stale())?;
         }
         address.set_incarnation(welcome.incarnation);
         let cluster_id = welcome.cluster_id();
@@ -183,12 +182,12 @@ impl ServerList {
             return Ok(());
         }
         let is_compared = |records: &Records| {
-            self.is_own(records, cluster_id)
+            self.could_be_ours(records, cluster_id)
                 && (records.checksum == checksum || address.is_compared(checksum))
         };
-        self.renew_since(now_us(), SeedOrder::First(server), is_compared)?;
+        self.refresh_since(now_us(), SeedOrder::First(server), is_compared)?;
         address.set_compared(checksum);
-        if address.is_stale() || self.is_own(&self.records(), cluster_id) {
+        if address.is_stale() || self.could_be_ours(&self.records(), cluster_id) {
             return Ok(());
         }
         if self.is_bound.load(Relaxed) {
@@ -199,37 +198,37 @@ impl ServerList {
     }
 
     /// Refreshes the server list after we failed to reach a server at `address`. The first failure
-    /// triggers a refresh immediately, and further ones at most once per [`WHILE_DOWN`].
-    pub(crate) fn renew_after_failure(
+    /// triggers a refresh immediately, and further ones at most once per [`OUTAGE_INTERVAL`].
+    pub(crate) fn refresh_after_failure(
         &self,
         address: &ServerAddress,
         order: SeedOrder,
     ) -> Result<(), Error> {
-        let since_us = address.record_attempt(false).max(ago_us(WHILE_DOWN));
-        self.renew_since(since_us, order, |_| address.is_stale())
+        let since_us = address.record_attempt(false).max(ago_us(OUTAGE_INTERVAL));
+        self.refresh_since(since_us, order, |_| address.is_stale())
     }
 
     /// Refreshes the server list while a server or all replicas of a block are failing, at most
-    /// once per [`WHILE_DOWN`].
-    pub(crate) fn renew_while_down(&self) -> Result<(), Error> {
-        self.renew(WHILE_DOWN, SeedOrder::Any, |_| false)
+    /// once per [`OUTAGE_INTERVAL`].
+    pub(crate) fn refresh_while_down(&self) -> Result<(), Error> {
+        self.refresh(OUTAGE_INTERVAL, SeedOrder::Any, |_| false)
     }
 
     /// Refreshes the server list, unless it is newer than `max_age` or already satisfies
     /// `is_enough`. If no server replies, we keep the old list and still return `Ok`.
-    pub(crate) fn renew(
+    pub(crate) fn refresh(
         &self,
         max_age: Duration,
         order: SeedOrder,
         is_enough: impl Fn(&Records) -> bool,
     ) -> Result<(), Error> {
-        self.renew_since(ago_us(max_age), order, is_enough)
+        self.refresh_since(ago_us(max_age), order, is_enough)
     }
 
     /// Refreshes the server list, unless that has been done since the time `since_us` or the list
     /// satisfies `is_enough`. If another thread is already refreshing, we wait for it for up to
     /// half of the timeout.
-    fn renew_since(
+    fn refresh_since(
         &self,
         since_us: u64,
         order: SeedOrder,
@@ -243,7 +242,7 @@ impl ServerList {
             if is_enough(&self.records()) {
                 return Ok(());
             }
-            if !self.is_asking.swap(true, Acquire) {
+            if !self.is_refreshing.swap(true, Acquire) {
                 break;
             }
             if Instant::now() >= wait_until {
@@ -251,38 +250,38 @@ impl ServerList {
             }
             self.options().cancellation.sleep(POLL_INTERVAL)?;
         }
-        let is_due = self.asked_at_us.load(Relaxed) <= since_us && !is_enough(&self.records());
-        let renewed = if is_due {
-            self.ask_and_note(order, is_enough)
+        let is_due = self.refreshed_at_us.load(Relaxed) <= since_us && !is_enough(&self.records());
+        let refreshed = if is_due {
+            self.fetch_and_record_time(order, is_enough)
         } else {
             Ok(())
         };
-        self.is_asking.store(false, Release);
-        renewed
+        self.is_refreshing.store(false, Release);
+        refreshed
     }
 
-    fn ask_and_note(
+    fn fetch_and_record_time(
         &self,
         order: SeedOrder,
         is_enough: impl Fn(&Records) -> bool,
     ) -> Result<(), Error> {
         let began_us = now_us();
-        let asked_at_us = match self.ask(order, is_enough) {
+        let refreshed_at_us = match self.fetch(order, is_enough) {
             Ok(()) => began_us,
-            Err(NoList::NoReply(_)) => now_us(),
-            Err(NoList::Fatal(error)) => return Err(error),
+            Err(FetchError::NoReply(_)) => now_us(),
+            Err(FetchError::Fatal(error)) => return Err(error),
         };
-        self.asked_at_us.store(asked_at_us, Relaxed);
+        self.refreshed_at_us.store(refreshed_at_us, Relaxed);
         Ok(())
     }
 
     /// Asks servers for their lists and adopts the newest. We stop once [`ENOUGH_LISTS`] servers
     /// have sent one, or as soon as a received list satisfies `is_enough`.
-    pub(crate) fn ask(
+    pub(crate) fn fetch(
         &self,
         order: SeedOrder,
         is_enough: impl Fn(&Records) -> bool,
-    ) -> Result<(), NoList> {
+    ) -> Result<(), FetchError> {
         let mut lists = 0;
         let mut failure = None;
         let mut groups = if self.is_bound.load(Relaxed) {
@@ -304,7 +303,7 @@ impl ServerList {
         if lists > 0 {
             Ok(())
         } else {
-            Err(NoList::NoReply(failure.unwrap_or_else(no_log)))
+            Err(FetchError::NoReply(failure.unwrap_or_else(no_log)))
         }
     }
 
@@ -379,7 +378,7 @@ impl ServerList {
         &self,
         seeds: &[Seed],
         failure: &mut Option<Error>,
-    ) -> Result<Vec<SeedReply>, NoList> {
+    ) -> Result<Vec<SeedReply>, FetchError> {
         let connector = self.connector();
         let timeout = SEED_TIMEOUT.min(self.options().timeout / 4);
         let ask = |seed: &Seed| seed.ask(connector, &seed.hello(connector), timeout);
@@ -393,7 +392,7 @@ impl ServerList {
             }
             match result {
                 Ok(reply) => replies.push(reply),
-                Err(cancelled @ Error::Cancelled(_)) => return Err(NoList::Fatal(cancelled)),
+                Err(cancelled @ Error::Cancelled(_)) => return Err(FetchError::Fatal(cancelled)),
                 Err(error) => {
                     failure.get_or_insert(error);
                 }
@@ -404,12 +403,12 @@ impl ServerList {
 
     /// Adopts the newest server list among `replies`, ignoring those from other clusters. Returns
     /// how many of our cluster's servers sent a list.
-    fn adopt(&self, mut replies: Vec<SeedReply>) -> Result<usize, NoList> {
+    fn adopt(&self, mut replies: Vec<SeedReply>) -> Result<usize, FetchError> {
         if self.is_bound.load(Relaxed) {
             let own = self.records().cluster_id;
             replies.retain(|reply| reply.cluster_id == own);
         }
-        check_one_cluster(&replies).map_err(NoList::Fatal)?;
+        check_one_cluster(&replies).map_err(FetchError::Fatal)?;
         let Some((reply, report)) = newest(&replies) else {
             return Ok(0);
         };
@@ -423,7 +422,7 @@ impl ServerList {
                     .iter()
                     .any(|reply| reply.seed.address == from && reply.introduction.address == to)
         };
-        self.update(|records| records.renewed(report, leads_to));
+        self.update(|records| records.with_report(report, leads_to));
         Ok(replies
             .iter()
             .filter(|reply| reply.report.is_some())
@@ -432,16 +431,16 @@ impl ServerList {
 
     /// Adopts a server list that arrived in the reply to some other request, unless it is invalid
     /// or older than ours.
-    pub(crate) fn take(&self, report: &MembersReport) {
+    pub(crate) fn adopt_report(&self, report: &MembersReport) {
         let Options {
             space,
             replicas,
             has_fixed_servers,
             ..
         } = *self.options();
-        if !has_fixed_servers && is_possible(report, space.k(), replicas) {
+        if !has_fixed_servers && is_valid_list(report, space.k(), replicas) {
             let report = Arc::new(report.clone());
-            self.update(|records| records.renewed(&report, |_, _| false));
+            self.update(|records| records.with_report(&report, |_, _| false));
         }
     }
 
@@ -452,7 +451,7 @@ impl ServerList {
         let seeds = [self.listed_seeds(SeedOrder::Any), self.unlisted_seeds()].concat();
         let replies = self
             .ask_group(&seeds, &mut None)
-            .map_err(NoList::into_error)?;
+            .map_err(FetchError::into_error)?;
         if let Some(other) = replies
             .iter()
             .find(|reply| reply.cluster_id.is_some() && reply.cluster_id != cluster_id)
@@ -468,17 +467,19 @@ impl ServerList {
             return Err(self.label(server).stale_epoch());
         }
         self.bind(cluster_id);
-        self.adopt(replies).map(drop).map_err(NoList::into_error)
+        self.adopt(replies)
+            .map(drop)
+            .map_err(FetchError::into_error)
     }
 
     /// Whether a server that reports `cluster_id` could belong to our cluster. A server without a
     /// metadata log has no cluster ID yet, and gets the benefit of the doubt.
-    fn is_own(&self, records: &Records, cluster_id: Option<u64>) -> bool {
+    fn could_be_ours(&self, records: &Records, cluster_id: Option<u64>) -> bool {
         cluster_id.is_none() || (self.is_bound.load(Relaxed) && records.cluster_id == cluster_id)
     }
 
     fn bind(&self, cluster_id: Option<u64>) {
-        if !self.is_own(&self.records(), cluster_id) {
+        if !self.could_be_ours(&self.records(), cluster_id) {
             self.update(|records| records.in_cluster(cluster_id));
             self.is_bound.store(true, Relaxed);
         }
@@ -500,9 +501,9 @@ impl ServerList {
     }
 }
 
-impl NoList {
+impl FetchError {
     pub(crate) fn into_error(self) -> Error {
-        let (NoList::NoReply(error) | NoList::Fatal(error)) = self;
+        let (FetchError::NoReply(error) | FetchError::Fatal(error)) = self;
         error
     }
 }

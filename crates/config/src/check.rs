@@ -41,17 +41,17 @@ const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from
 /// Validates each value, and then the rules that span several values.
 ///
 /// Relative paths are resolved against `folder`, except that paths to secrets and certificates are
-/// resolved against `own_folder`, which contains the file. That way `--base-dir` relocates only the
-/// data, and a client that doesn't pass the flag still finds the same credentials.
+/// resolved against `file_folder`, which contains the file. That way `--base-dir` relocates only
+/// the data, and a client that doesn't pass the flag still finds the same credentials.
 pub(crate) fn check(
     raw: RawConfig,
     folder: PathBuf,
-    own_folder: PathBuf,
+    file_folder: PathBuf,
 ) -> Result<Config, Vec<ConfigProblem>> {
     let mut checker = Checker {
         raw,
         folder,
-        own_folder,
+        file_folder,
         shown: Vec::new(),
     };
     match checker.config() {
@@ -65,7 +65,7 @@ pub(crate) fn check(
 struct Checker {
     raw: RawConfig,
     folder: PathBuf,
-    own_folder: PathBuf,
+    file_folder: PathBuf,
     /// The valid values so far, in the order that `mcomp config show` prints them.
     shown: Vec<EffectiveValue>,
 }
@@ -110,19 +110,19 @@ impl Checker {
             op_log,
             slow_request: slow_request?,
             shown: std::mem::take(&mut self.shown),
-            passed: Vec::new(),
-            typed: std::mem::take(&mut self.raw.typed),
+            skipped: Vec::new(),
+            file_values: std::mem::take(&mut self.raw.file_values),
             is_bundle: self.raw.is_bundle,
             seeds: Vec::new(),
         })
     }
 
     fn name(&mut self) -> Option<String> {
-        self.read("cluster.name", |typed| {
-            let name = typed.text()?.to_string();
+        self.read("cluster.name", |scalar| {
+            let name = scalar.text()?.to_string();
             if !is_cluster_name(&name) {
                 return Err(ValueError::ClusterName {
-                    value: typed.clone(),
+                    value: scalar.clone(),
                     max_len: NAME_LEN_MAX,
                 });
             }
@@ -131,11 +131,11 @@ impl Checker {
     }
 
     fn k(&mut self) -> Option<u64> {
-        self.read("cluster.k", |typed| {
-            let bytes = typed.size()?;
+        self.read("cluster.k", |scalar| {
+            let bytes = scalar.size()?;
             if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
                 return Err(ValueError::NotWholeBlocks {
-                    value: typed.clone(),
+                    value: scalar.clone(),
                     bytes,
                 });
             }
@@ -144,11 +144,11 @@ impl Checker {
     }
 
     fn replicas(&mut self) -> Option<u32> {
-        self.read("cluster.replicas", |typed| match typed.integer(1..=5) {
+        self.read("cluster.replicas", |scalar| match scalar.integer(1..=5) {
             Ok(1) => Ok((1, Value::Integer(1))),
             Ok(3) => Ok((3, Value::Integer(3))),
             Ok(5) => Ok((5, Value::Integer(5))),
-            _ => Err(typed.unexpected("1, 3 or 5")),
+            _ => Err(scalar.unexpected("1, 3 or 5")),
         })
     }
 
@@ -248,15 +248,15 @@ impl Checker {
         let hold_max = self.duration("snapshot.hold_max", HOLD);
         let time_limit = self.duration("snapshot.time_limit", TIMEOUT);
         let backup = self.backup(dir.as_deref());
-        let s3_endpoint = self.optional("snapshot.s3_endpoint", |typed| {
-            let endpoint: StoreEndpoint = typed.text()?.parse()?;
+        let s3_endpoint = self.optional("snapshot.s3_endpoint", |scalar| {
+            let endpoint: StoreEndpoint = scalar.text()?.parse()?;
             Ok((endpoint.clone(), Value::String(endpoint.to_string())))
         });
-        let s3_region = self.optional("snapshot.s3_region", |typed| match typed.text()? {
+        let s3_region = self.optional("snapshot.s3_region", |scalar| match scalar.text()? {
             name if !name.is_empty() && is_plain(name, "-_") => {
                 Ok((name.to_owned(), Value::String(name.to_owned())))
             }
-            _ => Err(typed.unexpected("a region such as \"eu-west-1\"")),
+            _ => Err(scalar.unexpected("a region such as \"eu-west-1\"")),
         });
         let restore_on_loss = self.boolean("snapshot.restore_on_loss");
         Some(SnapshotConfig {
@@ -277,16 +277,16 @@ impl Checker {
 
     fn backup(&mut self, snapshots: Option<&Path>) -> Option<PathBuf> {
         let folder = self.folder.clone();
-        self.optional("snapshot.backup", |typed| {
-            let place = match typed.text()?.split_once("://") {
-                None => folder.join(typed.path()?),
+        self.optional("snapshot.backup", |scalar| {
+            let place = match scalar.text()?.split_once("://") {
+                None => folder.join(scalar.path()?),
                 Some(("s3", rest)) if rest.split('/').next().is_some_and(is_bucket_name) => {
-                    typed.text()?.into()
+                    scalar.text()?.into()
                 }
                 Some(_) => return Err(ValueError::BackupUrl),
             };
             if Some(place.as_path()) == snapshots {
-                return Err(ValueError::BackupIsSnapshotDir(typed.clone()));
+                return Err(ValueError::BackupIsSnapshotDir(scalar.clone()));
             }
             let shown = Value::String(place.display().to_string());
             Ok((place, shown))
@@ -312,8 +312,8 @@ impl Checker {
         let frame_timeout = self.duration("limits.frame_timeout", TIMEOUT);
         let write_timeout = self.duration("limits.write_timeout", TIMEOUT);
         let retry_window = self.duration("limits.retry_window", TIMEOUT);
-        let buffer_budget_bytes = self.read("limits.buffer_budget", |typed| {
-            let bytes = typed.size_of_at_least(BUFFER_BUDGET_BYTES_MIN)?;
+        let buffer_budget_bytes = self.read("limits.buffer_budget", |scalar| {
+            let bytes = scalar.size_of_at_least(BUFFER_BUDGET_BYTES_MIN)?;
             Ok((bytes, Value::Size(bytes)))
         });
         Some(LimitsConfig {
@@ -347,28 +347,28 @@ impl Checker {
     fn mapping(&mut self) -> Option<MappingConfig> {
         let lease = self.duration("mapping.lease", PAGER_LEASE);
         let give_up = self.duration("mapping.give_up", GIVE_UP);
-        let accepts_loss = self.read("mapping.on_loss", |typed| match typed.text() {
+        let accepts_loss = self.read("mapping.on_loss", |scalar| match scalar.text() {
             Ok(text @ ("error" | "last_write_back")) => {
                 Ok((text != "error", Value::String(text.to_owned())))
             }
-            _ => Err(ValueError::UnknownLossPolicy(typed.clone())),
+            _ => Err(ValueError::UnknownLossPolicy(scalar.clone())),
         });
         let wait_max = self.duration_or_off("mapping.wait_max", WAIT_MAX);
-        let cache_bytes = self.read("mapping.cache", |typed| match typed.text() {
+        let cache_bytes = self.read("mapping.cache", |scalar| match scalar.text() {
             Ok("auto") => Ok((None, Value::String("auto".to_owned()))),
-            _ => typed
+            _ => scalar
                 .size_of_at_least(CACHE_BYTES_MIN)
                 .map(|bytes| (Some(bytes), Value::Size(bytes))),
         });
-        let users = self.read("mapping.users", |typed| {
-            let text = typed.text()?;
+        let users = self.read("mapping.users", |scalar| {
+            let text = scalar.text()?;
             let ids = text
                 .split([',', ' '])
                 .filter(|id| !id.is_empty())
                 .map(str::parse)
                 .collect::<Result<_, _>>();
             let ids = ids.map_err(|_| {
-                typed.unexpected("a list of user ids: write them as in \"1000, 1001\"")
+                scalar.unexpected("a list of user ids: write them as in \"1000, 1001\"")
             })?;
             Ok((ids, Value::String(text.to_owned())))
         });
@@ -403,8 +403,8 @@ impl Checker {
     }
 
     fn boolean(&mut self, dotted: &'static str) -> Option<bool> {
-        self.read(dotted, |typed| {
-            let yes = typed.boolean()?;
+        self.read(dotted, |scalar| {
+            let yes = scalar.boolean()?;
             Ok((yes, Value::Boolean(yes)))
         })
     }
@@ -414,8 +414,8 @@ impl Checker {
         dotted: &'static str,
         range: RangeInclusive<Duration>,
     ) -> Option<Option<Duration>> {
-        self.read(dotted, |typed| {
-            let duration = typed.duration_or_off(range)?;
+        self.read(dotted, |scalar| {
+            let duration = scalar.duration_or_off(range)?;
             let shown = duration.map_or("off".into(), format_duration);
             Ok((duration, Value::String(shown)))
         })
@@ -426,9 +426,9 @@ impl Checker {
         dotted: &'static str,
         range: RangeInclusive<i64>,
     ) -> Option<T> {
-        self.read(dotted, |typed| {
-            let number = typed.integer(range)?;
-            let fits = T::try_from(number).map_err(|_| ValueError::Overflow(typed.clone()))?;
+        self.read(dotted, |scalar| {
+            let number = scalar.integer(range)?;
+            let fits = T::try_from(number).map_err(|_| ValueError::Overflow(scalar.clone()))?;
             Ok((fits, Value::Integer(number)))
         })
     }
@@ -438,11 +438,11 @@ impl Checker {
         dotted: &'static str,
         range: RangeInclusive<i64>,
     ) -> Option<Option<u32>> {
-        self.read(dotted, |typed| {
-            let Some(number) = typed.integer_or_off(range)? else {
+        self.read(dotted, |scalar| {
+            let Some(number) = scalar.integer_or_off(range)? else {
                 return Ok((None, Value::String("off".into())));
             };
-            let fits = u32::try_from(number).map_err(|_| ValueError::Overflow(typed.clone()))?;
+            let fits = u32::try_from(number).map_err(|_| ValueError::Overflow(scalar.clone()))?;
             Ok((Some(fits), Value::Integer(number)))
         })
     }
@@ -452,20 +452,20 @@ impl Checker {
         dotted: &'static str,
         range: RangeInclusive<Duration>,
     ) -> Option<Duration> {
-        self.read(dotted, |typed| {
-            let duration = typed.duration(range)?;
+        self.read(dotted, |scalar| {
+            let duration = scalar.duration(range)?;
             Ok((duration, Value::String(format_duration(duration))))
         })
     }
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {
         let folder = if dotted.starts_with("security.") {
-            self.own_folder.clone()
+            self.file_folder.clone()
         } else {
             self.folder.clone()
         };
-        self.read(dotted, |typed| {
-            let path = folder.join(typed.path()?);
+        self.read(dotted, |scalar| {
+            let path = folder.join(scalar.path()?);
             let shown = Value::String(path.display().to_string());
             Ok((path, shown))
         })
@@ -492,28 +492,28 @@ impl Checker {
     fn optional<T>(
         &mut self,
         dotted: &'static str,
-        reading: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
+        convert: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
     ) -> Option<T> {
         if self.raw.entries.contains_key(dotted) {
-            return self.read(dotted, reading);
+            return self.read(dotted, convert);
         }
         self.show(dotted.into(), Value::Null, Origin::Default);
         None
     }
 
-    /// Converts a key's value with `reading`, and remembers it for `mcomp config show`. If the
+    /// Converts a key's value with `convert`, and remembers it for `mcomp config show`. If the
     /// value is missing or invalid, records a problem and returns `None`.
     fn read<T>(
         &mut self,
         dotted: &'static str,
-        reading: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
+        convert: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
     ) -> Option<T> {
         let Some(entry) = self.raw.entries.get(dotted).cloned() else {
             let text = "is missing, and it has no default: see the sample mcomp.cfg";
             self.raw.reject_in_file(None, dotted, text);
             return None;
         };
-        match reading(&entry.value) {
+        match convert(&entry.value) {
             Ok((value, shown)) => {
                 self.show(dotted.into(), shown, entry.origin);
                 Some(value)
@@ -530,36 +530,36 @@ impl Checker {
     }
 }
 
-fn placement(typed: &Scalar) -> Result<(AllocationPolicy, Value), ValueError> {
-    let (placement, word) = match typed.text() {
+fn placement(scalar: &Scalar) -> Result<(AllocationPolicy, Value), ValueError> {
+    let (placement, name) = match scalar.text() {
         Ok("pack") => (AllocationPolicy::Pack, "pack"),
         Ok("spread") => (AllocationPolicy::Spread, "spread"),
-        _ => return Err(typed.unexpected("\"pack\" or \"spread\"")),
+        _ => return Err(scalar.unexpected("\"pack\" or \"spread\"")),
     };
-    Ok((placement, Value::String(word.into())))
+    Ok((placement, Value::String(name.into())))
 }
 
-fn checksum(typed: &Scalar) -> Result<(Checksum, Value), ValueError> {
-    let (checksum, word) = match typed.text() {
+fn checksum(scalar: &Scalar) -> Result<(Checksum, Value), ValueError> {
+    let (checksum, name) = match scalar.text() {
         Ok("auto") => (Checksum::Auto, "auto"),
         Ok("on") => (Checksum::On, "on"),
         Ok("off") => (Checksum::Off, "off"),
-        _ => return Err(typed.unexpected("\"auto\", \"on\" or \"off\"")),
+        _ => return Err(scalar.unexpected("\"auto\", \"on\" or \"off\"")),
     };
-    Ok((checksum, Value::String(word.into())))
+    Ok((checksum, Value::String(name.into())))
 }
 
-fn log_level(typed: &Scalar) -> Result<(&'static str, Value), ValueError> {
+fn log_level(scalar: &Scalar) -> Result<(&'static str, Value), ValueError> {
     let levels = ["error", "warn", "info", "debug", "trace"];
-    let level = levels.into_iter().find(|level| typed.text() == Ok(level));
-    let level = level.ok_or_else(|| typed.unexpected("one of error, warn, info, debug, trace"))?;
+    let level = levels.into_iter().find(|level| scalar.text() == Ok(level));
+    let level = level.ok_or_else(|| scalar.unexpected("one of error, warn, info, debug, trace"))?;
     Ok((level, Value::String(level.into())))
 }
 
 pub(crate) fn is_cluster_name(name: &str) -> bool {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
-    let begins_well = !name.starts_with(['_', '-']);
-    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(allowed) && begins_well
+    let has_valid_start = !name.starts_with(['_', '-']);
+    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(allowed) && has_valid_start
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
-use crate::ownership::{PassReason, PassedFile};
+use crate::ownership::{SkipReason, SkippedFile};
 use crate::scalar::Scalar;
 use crate::store::StoreEndpoint;
 
@@ -43,9 +43,9 @@ pub struct Config {
     pub(crate) op_log: Option<PathBuf>,
     pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
-    pub(crate) passed: Vec<PassedFile>,
+    pub(crate) skipped: Vec<SkippedFile>,
     /// The values as written in the file, without defaults or overrides.
-    pub(crate) typed: BTreeMap<&'static str, Scalar>,
+    pub(crate) file_values: BTreeMap<&'static str, Scalar>,
     pub(crate) is_bundle: bool,
     pub(crate) seeds: Vec<HostPort>,
 }
@@ -439,10 +439,10 @@ impl Config {
 
     /// The files that the search found before this one, but skipped because another user could
     /// control them. The user might have intended one of those instead.
-    pub fn distrusted(&self) -> impl Iterator<Item = &PassedFile> {
-        self.passed
+    pub fn distrusted(&self) -> impl Iterator<Item = &SkippedFile> {
+        self.skipped
             .iter()
-            .filter(|file| file.reason != PassReason::ClosedFolder)
+            .filter(|file| file.reason != SkipReason::ClosedFolder)
     }
 
     /// All effective values with their origins, as `mcomp config show` prints them.

@@ -27,7 +27,7 @@ impl Config {
     pub fn draft(&self) -> Draft {
         Draft {
             servers: self.servers.clone(),
-            values: self.typed.clone(),
+            values: self.file_values.clone(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::origin::Origin;
-use crate::ownership::PassedFile;
+use crate::ownership::SkippedFile;
 
 /// An error from loading the configuration, or from looking something up in it.
 #[derive(Debug, thiserror::Error)]
@@ -15,13 +15,13 @@ pub enum ConfigError {
     #[error(
         "no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` installs \
          one, and --config names another",
-        list(.looked), reasons(.passed)
+        list(.looked), reasons(.skipped)
     )]
     NotFound {
         /// The paths that were searched, in order.
         looked: Vec<PathBuf>,
         /// The searched paths that were skipped as untrusted or inaccessible, with the reasons.
-        passed: Vec<PassedFile>,
+        skipped: Vec<SkippedFile>,
     },
     /// The file exists but can't be read.
     #[error("{}: cannot be read: {source}", .path.display())]
@@ -36,7 +36,7 @@ pub enum ConfigError {
         "the folder of --base-dir, {}, cannot be used: {source}; create it, or name another",
         .path.display()
     )]
-    Data {
+    BaseDir {
         /// The path given as `--base-dir`.
         path: PathBuf,
         /// The underlying IO error.
@@ -175,8 +175,8 @@ fn list(paths: &[PathBuf]) -> String {
     paths.join(", ")
 }
 
-fn reasons(passed: &[PassedFile]) -> String {
-    passed.iter().map(|file| format!("; {file}")).collect()
+fn reasons(skipped: &[SkippedFile]) -> String {
+    skipped.iter().map(|file| format!("; {file}")).collect()
 }
 
 fn join(ids: &[u32]) -> String {

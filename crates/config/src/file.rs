@@ -51,8 +51,8 @@ impl RawConfig {
         for (name, value) in table {
             match keys::find(section, name.get_ref()) {
                 Some(key) => {
-                    let entry = RawEntry::typed(value, lines);
-                    self.typed.insert(key.dotted, entry.value.clone());
+                    let entry = RawEntry::from_file(value, lines);
+                    self.file_values.insert(key.dotted, entry.value.clone());
                     self.entries.insert(key.dotted, entry);
                 }
                 None => self.reject_in_file(
@@ -85,18 +85,18 @@ impl RawConfig {
         table: &DeTable<'_>,
         lines: &LineIndex,
     ) {
-        let mut typed = RawServer {
+        let mut raw_server = RawServer {
             line: Some(lines.line(server.span().start)),
             ..RawServer::default()
         };
         for (name, value) in table {
-            let entry = RawEntry::typed(value, lines);
+            let entry = RawEntry::from_file(value, lines);
             match name.get_ref().as_ref() {
-                "address" => typed.address = Some(entry),
-                "snapshot" => typed.snapshot = Some(entry),
-                "http" => typed.http = Some(entry),
-                "snapshot_http" => typed.snapshot_http = Some(entry),
-                "zone" => typed.zone = Some(entry),
+                "address" => raw_server.address = Some(entry),
+                "snapshot" => raw_server.snapshot = Some(entry),
+                "http" => raw_server.http = Some(entry),
+                "snapshot_http" => raw_server.snapshot_http = Some(entry),
+                "zone" => raw_server.zone = Some(entry),
                 other => {
                     let line = Some(lines.line(name.span().start));
                     self.reject_in_file(
@@ -107,12 +107,12 @@ impl RawConfig {
                 }
             }
         }
-        self.servers.push(typed);
+        self.servers.push(raw_server);
     }
 }
 
 impl RawEntry {
-    fn typed(value: &Spanned<DeValue<'_>>, lines: &LineIndex) -> Self {
+    fn from_file(value: &Spanned<DeValue<'_>>, lines: &LineIndex) -> Self {
         Self {
             value: scalar(value.get_ref()),
             origin: Origin::File,
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn integers_keep_their_sign_and_saturate() {
-        for (typed, number) in [
+        for (raw_server, number) in [
             ("-5", -5),
             ("+5", 5),
             ("0o17", 15),
@@ -227,7 +227,7 @@ mod tests {
             ("99999999999999999999999999999999999999999", i128::MAX),
             ("-99999999999999999999999999999999999999999", i128::MIN),
         ] {
-            let raw = raw(&format!("[cluster]\nk = {typed}"));
+            let raw = raw(&format!("[cluster]\nk = {raw_server}"));
             assert_eq!(raw.entries["cluster.k"].value, Scalar::Integer(number));
         }
     }

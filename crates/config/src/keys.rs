@@ -173,7 +173,7 @@ const OTHER_VARIABLES: [&str; 7] = [
     "MCOMP_SEEDS",
 ];
 /// Prefixes of the environment variables that `mcomp run` and the tests use internally.
-const FOREIGN: [&str; 4] = [
+const INTERNAL_PREFIXES: [&str; 4] = [
     "MCOMP_RUN_",
     "MCOMP_TEST_",
     "MCOMP_MUTANT",
@@ -202,7 +202,9 @@ pub(crate) enum VariableError {
 pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, VariableError>> {
     let rest = name.strip_prefix("MCOMP_")?;
     if OTHER_VARIABLES.contains(&name)
-        || FOREIGN.iter().any(|beginning| name.starts_with(beginning))
+        || INTERNAL_PREFIXES
+            .iter()
+            .any(|beginning| name.starts_with(beginning))
     {
         return None;
     }

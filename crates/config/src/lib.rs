@@ -49,7 +49,7 @@ pub use endpoint::{HostPort, HostPortError, ZoneError, parse_zone};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
 pub use keys::CREDENTIAL_KEYS;
 pub use origin::{EffectiveValue, Origin, Value};
-pub use ownership::{PassReason, PassedFile};
+pub use ownership::{SkipReason, SkippedFile};
 pub use quantity::{Quantity, QuantityError};
 pub use reload::Reloaded;
 pub use search::{Overrides, SYSTEM_FILE, Search};

@@ -10,7 +10,7 @@ use rustix::fs::{Mode, OFlags};
 use crate::check::check;
 use crate::config::Config;
 use crate::error::ConfigError;
-use crate::ownership::{PassReason, PassedFile, check_file, check_owner};
+use crate::ownership::{SkipReason, SkippedFile, check_file, check_owner};
 use crate::raw::{RawConfig, misspelled_variables};
 use crate::search::{Overrides, SYSTEM_FILE, Search};
 
@@ -28,7 +28,7 @@ impl Config {
             Some(path) => vec![path.clone()],
             None => search.places.clone(),
         };
-        let mut passed = Vec::new();
+        let mut skipped = Vec::new();
         for path in &looked {
             let opened = if named.is_some() {
                 File::open(path).map(Ok)
@@ -38,9 +38,9 @@ impl Config {
             match opened {
                 Ok(Ok(file)) => {
                     let config = Self::parse(&read(file, path)?, path, &search.overrides)?;
-                    return Ok(Config { passed, ..config });
+                    return Ok(Config { skipped, ..config });
                 }
-                Ok(Err(reason)) => passed.push(PassedFile {
+                Ok(Err(reason)) => skipped.push(SkippedFile {
                     path: path.clone(),
                     reason,
                 }),
@@ -54,7 +54,7 @@ impl Config {
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        Err(ConfigError::NotFound { looked, passed })
+        Err(ConfigError::NotFound { looked, skipped })
     }
 
     /// Parses and validates `text` with `overrides` applied.
@@ -62,11 +62,11 @@ impl Config {
     /// This doesn't read any file. `path` is where the text came from: it appears in error
     /// messages, and relative paths are resolved against its folder.
     pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
-        let own_folder = folder(path, None)?;
+        let file_folder = folder(path, None)?;
         let folder = folder(path, overrides.base_dir.as_deref())?;
         let raw = RawConfig::new(text, path, overrides)
             .map_err(|problem| ConfigError::Invalid(vec![problem]))?;
-        check(raw, folder, own_folder).map_err(|mut problems| {
+        check(raw, folder, file_folder).map_err(|mut problems| {
             problems.sort_by(|a, b| a.place.cmp(&b.place));
             ConfigError::Invalid(problems)
         })
@@ -75,10 +75,10 @@ impl Config {
 
 /// Opens a file in one of the default search locations. The user didn't name this file, so we first
 /// check that no other user controls it. The inner `Err` says why it must be skipped.
-fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
+fn open_found(path: &Path) -> io::Result<Result<File, SkipReason>> {
     let entry = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Ok(Err(PassReason::ClosedFolder));
+            return Ok(Err(SkipReason::ClosedFolder));
         }
         entry => entry?,
     };
@@ -97,13 +97,13 @@ fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
     Ok(check_file(&file.metadata()?, path).map(|()| file))
 }
 
-fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
+fn folder(path: &Path, base_dir: Option<&Path>) -> Result<PathBuf, ConfigError> {
     let unreadable = |source| ConfigError::Unreadable {
         path: path.into(),
         source,
     };
-    if let Some(data) = data {
-        return std::path::absolute(data).map_err(unreadable);
+    if let Some(base_dir) = base_dir {
+        return std::path::absolute(base_dir).map_err(unreadable);
     }
     let file = std::path::absolute(path).map_err(unreadable)?;
     Ok(file.parent().unwrap_or(&file).to_path_buf())
@@ -117,7 +117,7 @@ fn check_folder(path: &Path) -> Result<(), ConfigError> {
         Ok(_) => io::ErrorKind::NotADirectory.into(),
         Err(error) => error,
     };
-    Err(ConfigError::Data {
+    Err(ConfigError::BaseDir {
         path: path.into(),
         source,
     })

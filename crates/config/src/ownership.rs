@@ -20,16 +20,16 @@ const ROOT: u32 = 0;
 
 /// A possible configuration file that the search skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PassedFile {
+pub struct SkippedFile {
     /// The skipped path.
     pub path: PathBuf,
     /// Why it was skipped.
-    pub reason: PassReason,
+    pub reason: SkipReason,
 }
 
 /// Why the search skipped a possible configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PassReason {
+pub enum SkipReason {
     /// The current user has no permission to enter the file's folder.
     #[error("this user may not enter its folder")]
     ClosedFolder,
@@ -48,7 +48,7 @@ pub enum PassReason {
     Linked,
 }
 
-impl fmt::Display for PassedFile {
+impl fmt::Display for SkippedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -60,24 +60,24 @@ impl fmt::Display for PassedFile {
 }
 
 /// Checks that a file or symlink is owned by a user that we trust.
-pub(crate) fn check_owner(entry: &Metadata) -> Result<(), PassReason> {
+pub(crate) fn check_owner(entry: &Metadata) -> Result<(), SkipReason> {
     if is_trusted(entry.uid()) {
         Ok(())
     } else {
-        Err(PassReason::Foreign(entry.uid()))
+        Err(SkipReason::Foreign(entry.uid()))
     }
 }
 
 /// Checks that no other user can modify the opened file, or could have hard-linked it to `path`.
-pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), PassReason> {
+pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), SkipReason> {
     check_owner(file)?;
     if is_writable_for_others(file) {
-        return Err(PassReason::Writable(file.mode() & 0o7777));
+        return Err(SkipReason::Writable(file.mode() & 0o7777));
     }
     let is_own = |folder: Metadata| is_trusted(folder.uid()) && !is_writable_for_others(&folder);
     if file.is_file() && file.nlink() > 1 && !path.with_file_name(".").metadata().is_ok_and(is_own)
     {
-        return Err(PassReason::Linked);
+        return Err(SkipReason::Linked);
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(crate) struct RawConfig {
     pub(crate) servers: Vec<RawServer>,
     pub(crate) problems: Vec<ConfigProblem>,
     /// The values as written in the file, even those that a variable or flag overrides.
-    pub(crate) typed: BTreeMap<&'static str, Scalar>,
+    pub(crate) file_values: BTreeMap<&'static str, Scalar>,
     pub(crate) is_bundle: bool,
 }
 

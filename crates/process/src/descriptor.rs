@@ -27,13 +27,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::fs::fstat;
 use rustix::io::fcntl_dupfd_cloexec;
 
-use crate::per_process::{NOT_FORKED, is_forked, process_number};
+use crate::per_process::{NOT_FORKED, is_forked, process_identity};
 
 /// The lowest descriptor number after stdin, stdout and stderr.
 const MIN_NUMBER: RawFd = 3;
 /// A descriptor number that exceeds every kernel limit, so using it always fails with `EBADF`.
 const NEVER_OPEN: RawFd = RawFd::MAX;
-/// A value that [`process_number`] never returns.
+/// A value that [`process_identity`] never returns.
 const NO_PROCESS: u32 = 0;
 
 /// Owns a socket or another file. If the program has closed or reused the descriptor number, using
@@ -44,9 +44,9 @@ pub struct Descriptor<T: AsFd> {
     /// An invalid descriptor, which we hand out in place of `file` after a failed verification.
     closed: ManuallyDrop<T>,
     id: Option<FileId>,
-    /// The [`process_number`] of the process that opened the file.
+    /// The [`process_identity`] of the process that opened the file.
     process: u32,
-    /// The [`process_number`] of the process that is allowed to use `file` without verifying it
+    /// The [`process_identity`] of the process that is allowed to use `file` without verifying it
     /// first. Relaxed ordering suffices, because this value guards no other memory.
     trusted_by: AtomicU32,
 }
@@ -83,7 +83,7 @@ impl<T: AsFd + From<OwnedFd>> From<T> for Descriptor<T> {
             id: FileId::of(&file),
             file: ManuallyDrop::new(file),
             closed: ManuallyDrop::new(closed.into()),
-            process: process_number(),
+            process: process_identity(),
             trusted_by: AtomicU32::new(NOT_FORKED),
         }
     }
@@ -94,7 +94,7 @@ impl<T: AsFd> Descriptor<T> {
     /// system call.
     #[cold]
     pub fn is_own(&self) -> bool {
-        let is_own = self.process == process_number() && self.has_same_file();
+        let is_own = self.process == process_identity() && self.has_same_file();
         if !is_own {
             self.trusted_by.store(NO_PROCESS, Ordering::Relaxed);
         }
@@ -132,7 +132,7 @@ impl<T: AsFd> Descriptor<T> {
 
     #[inline]
     fn is_trusted(&self) -> bool {
-        self.trusted_by.load(Ordering::Relaxed) == process_number()
+        self.trusted_by.load(Ordering::Relaxed) == process_identity()
     }
 
     #[cold]

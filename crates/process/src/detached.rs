@@ -23,7 +23,7 @@ use crate::signals;
 /// Stack size of the short-lived intermediate process that spawns the helper.
 const STACK_BYTES: usize = 256 << 10;
 /// The lowest descriptor number after stdin, stdout and stderr.
-const FIRST_OTHER: c_int = 3;
+const FIRST_NON_STDIO: c_int = 3;
 
 unsafe extern "C" {
     static mut environ: *const *mut c_char;
@@ -33,8 +33,8 @@ unsafe extern "C" {
 /// because that process must not allocate.
 struct SpawnArgs {
     /// The program name, followed by its arguments.
-    words: Vec<CString>,
-    /// Null-terminated array of pointers into `words`.
+    strings: Vec<CString>,
+    /// Null-terminated array of pointers into `strings`.
     argv: Vec<*mut c_char>,
     /// The descriptor that becomes the helper's stdin, stdout and stderr. Its own number is
     /// above 2.
@@ -56,16 +56,16 @@ pub fn spawn_detached(
     arguments: &[&CStr],
     streams: BorrowedFd<'_>,
 ) -> io::Result<()> {
-    let streams = fcntl_dupfd_cloexec(streams, FIRST_OTHER)?;
-    let mut words = vec![CString::new(program.as_bytes())?];
-    words.extend(arguments.iter().copied().map(CStr::to_owned));
-    let argv = words
+    let streams = fcntl_dupfd_cloexec(streams, FIRST_NON_STDIO)?;
+    let mut strings = vec![CString::new(program.as_bytes())?];
+    strings.extend(arguments.iter().copied().map(CStr::to_owned));
+    let argv = strings
         .iter()
-        .map(|word| word.as_ptr().cast_mut())
+        .map(|argument| argument.as_ptr().cast_mut())
         .chain([ptr::null_mut()])
         .collect();
     let spawn_args = Box::new(SpawnArgs {
-        words,
+        strings,
         argv,
         streams: streams.as_raw_fd(),
     });
@@ -112,7 +112,7 @@ extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
     if let Err(error) = detach(spawn_args.streams) {
         return error.raw_os_error().unwrap_or(libc::EINVAL);
     }
-    let program = spawn_args.words[0].as_ptr();
+    let program = spawn_args.strings[0].as_ptr();
     let mut pid = 0;
     // SAFETY: `argv` and `environ` are null-terminated arrays of C strings, and setenv(3) forbids
     // changing the environment concurrently. Without file actions or attributes, `posix_spawnp`
@@ -134,13 +134,13 @@ extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
 fn detach(streams: c_int) -> io::Result<()> {
     rustix::process::setsid()?;
     signals::reset();
-    for number in 0..FIRST_OTHER {
+    for number in 0..FIRST_NON_STDIO {
         // SAFETY: this process has its own copy of the descriptor table, and nothing in it uses the
         // descriptor that we replace.
         check(unsafe { libc::dup2(streams, number) })?;
     }
     // SAFETY: this closes descriptors only in this process's own copy of the table.
-    check(unsafe { libc::syscall(libc::SYS_close_range, FIRST_OTHER, u32::MAX, 0) } as c_int)
+    check(unsafe { libc::syscall(libc::SYS_close_range, FIRST_NON_STDIO, u32::MAX, 0) } as c_int)
         .map(drop)
 }
 

@@ -32,4 +32,4 @@ pub mod thread;
 pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};
 pub use detached::spawn_detached;
-pub use per_process::{PerProcess, process_number};
+pub use per_process::{PerProcess, process_identity};

@@ -2,8 +2,8 @@
 //!
 //! `fork` copies all of a process's memory, including its connections, IDs that must be unique, and
 //! locks held by threads that don't exist in the child. To detect a fork cheaply, we keep a process
-//! number in a page that the kernel zeroes in the child (`MADV_WIPEONFORK`). Reading that number
-//! tells us whether we are still the process that created a value.
+//! identity in a page that the kernel zeroes in the child (`MADV_WIPEONFORK`). Reading that
+//! identity tells us whether we are still the process that created a value.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -12,18 +12,18 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
-/// The [`process_number`] of a process that hasn't been forked since its last exec.
+/// The [`process_identity`] of a process that hasn't been forked since its last exec.
 pub(crate) const NOT_FORKED: u32 = 1;
 
-/// Points to the current process's number, which is stored in a page that the kernel zeroes in a
+/// Points to the current process's identity, which is stored in a page that the kernel zeroes in a
 /// forked child.
-static NUMBER: AtomicPtr<AtomicU32> = AtomicPtr::new((&raw const UNUSED).cast_mut());
-/// What [`NUMBER`] points to until the wipe-on-fork page is mapped. Always zero.
-static UNUSED: AtomicU32 = AtomicU32::new(0);
-/// What [`NUMBER`] points to if the kernel doesn't support wipe-on-fork pages. Always zero.
+static IDENTITY: AtomicPtr<AtomicU32> = AtomicPtr::new((&raw const UNINITIALIZED).cast_mut());
+/// What [`IDENTITY`] points to until the wipe-on-fork page is mapped. Always zero.
+static UNINITIALIZED: AtomicU32 = AtomicU32::new(0);
+/// What [`IDENTITY`] points to if the kernel doesn't support wipe-on-fork pages. Always zero.
 static NO_PAGE: AtomicU32 = AtomicU32::new(0);
-/// The highest process number assigned so far. A forked child inherits this counter and increments
-/// it, so its number differs from those of all its ancestors.
+/// The highest process identity assigned so far. A forked child inherits this counter and
+/// increments it, so its identity differs from those of all its ancestors.
 static LAST: AtomicU32 = AtomicU32::new(NOT_FORKED);
 
 /// Returns a number that distinguishes this process from every ancestor that it was forked from.
@@ -32,45 +32,45 @@ static LAST: AtomicU32 = AtomicU32::new(NOT_FORKED);
 /// It costs two memory loads, or a system call on kernels without `MADV_WIPEONFORK` (gVisor, and
 /// Linux before 4.14).
 #[inline]
-pub fn process_number() -> u32 {
-    // SAFETY: `NUMBER` always points to a static or to a page that is never unmapped.
-    let number = unsafe { &*NUMBER.load(Ordering::Acquire) };
-    // Relaxed ordering suffices, because the number guards no other memory.
-    match number.load(Ordering::Relaxed) {
-        0 => new_number(),
-        number => number,
+pub fn process_identity() -> u32 {
+    // SAFETY: `IDENTITY` always points to a static or to a page that is never unmapped.
+    let identity = unsafe { &*IDENTITY.load(Ordering::Acquire) };
+    // Relaxed ordering suffices, because the identity guards no other memory.
+    match identity.load(Ordering::Relaxed) {
+        0 => assign_identity(),
+        identity => identity,
     }
 }
 
 /// Whether this process was forked and hasn't called exec since. Also `true` if we can't tell.
 #[inline]
 pub(crate) fn is_forked() -> bool {
-    process_number() != NOT_FORKED
+    process_identity() != NOT_FORKED
 }
 
-/// Assigns a process number, on first use or after a fork has wiped the previous one.
+/// Assigns a process identity, on first use or after a fork has wiped the previous one.
 #[cold]
-fn new_number() -> u32 {
-    let unused = (&raw const UNUSED).cast_mut();
-    if NUMBER.load(Ordering::Acquire) == unused {
+fn assign_identity() -> u32 {
+    let uninitialized = (&raw const UNINITIALIZED).cast_mut();
+    if IDENTITY.load(Ordering::Acquire) == uninitialized {
         let page = map_page().unwrap_or((&raw const NO_PAGE).cast_mut());
         // If this fails, another thread installed its page first, and we leak ours.
-        let _ = NUMBER.compare_exchange(unused, page, Ordering::AcqRel, Ordering::Relaxed);
+        let _ = IDENTITY.compare_exchange(uninitialized, page, Ordering::AcqRel, Ordering::Relaxed);
     }
-    let page = NUMBER.load(Ordering::Acquire);
+    let page = IDENTITY.load(Ordering::Acquire);
     if ptr::eq(page, &raw const NO_PAGE) {
         return NOT_FORKED + std::process::id();
     }
     // SAFETY: the pointer came from `map_page`, and that page is never unmapped.
-    let number = unsafe { &*page };
+    let identity = unsafe { &*page };
     let new = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-    match number.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed) {
+    match identity.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed) {
         Ok(_) => new,
         Err(found) => found,
     }
 }
 
-/// Maps the wipe-on-fork page that holds the process number. Returns `None` if the kernel can't
+/// Maps the wipe-on-fork page that holds the process identity. Returns `None` if the kernel can't
 /// provide one.
 fn map_page() -> Option<*mut AtomicU32> {
     const PAGE: usize = 4096;
@@ -86,15 +86,15 @@ fn map_page() -> Option<*mut AtomicU32> {
     let page = page.ok()?;
     // SAFETY: we just mapped this page, and nothing uses it yet.
     unsafe { madvise(page, PAGE, Advice::LinuxWipeOnFork) }.ok()?;
-    let number = page.cast::<AtomicU32>();
+    let identity = page.cast::<AtomicU32>();
     // The process may have forked before the library was first used, or even before it was loaded,
     // so we ask the kernel.
     let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
     if has_fork_flag(&stat) == Some(false) {
         // SAFETY: the page is mapped and writable, and no other thread can see it yet.
-        unsafe { number.write(AtomicU32::new(NOT_FORKED)) };
+        unsafe { identity.write(AtomicU32::new(NOT_FORKED)) };
     }
-    Some(number)
+    Some(identity)
 }
 
 /// Parses the contents of `/proc/self/stat` (see proc_pid_stat(5)), and returns whether the process
@@ -130,7 +130,7 @@ struct Entry<T> {
 impl<T> Entry<T> {
     fn new(value: T) -> Entry<T> {
         Entry {
-            process: process_number(),
+            process: process_identity(),
             value: ManuallyDrop::new(value),
             next: AtomicPtr::default(),
         }
@@ -153,7 +153,7 @@ impl<T: Send + Sync> PerProcess<T> {
     /// result is kept.
     #[inline]
     pub fn get(&self, renew: impl Fn(&T) -> T) -> &T {
-        if self.first.process == process_number() {
+        if self.first.process == process_identity() {
             &self.first.value
         } else {
             self.find(renew)
@@ -162,7 +162,7 @@ impl<T: Send + Sync> PerProcess<T> {
 
     #[cold]
     fn find(&self, renew: impl Fn(&T) -> T) -> &T {
-        let process = process_number();
+        let process = process_identity();
         let mut entry = &self.first;
         while entry.process != process {
             let mut next = entry.next.load(Ordering::Acquire);
@@ -195,7 +195,7 @@ impl<T: Send + Sync> PerProcess<T> {
 
 impl<T> Drop for PerProcess<T> {
     fn drop(&mut self) {
-        let process = process_number();
+        let process = process_identity();
         let drop_own = |entry: &mut Entry<T>| {
             if entry.process == process {
                 // SAFETY: each entry is visited exactly once and then freed, so its value is
@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    /// Changes the number of this process, as a fork does.
+    /// Changes the identity of this process, as a fork does.
     fn act_as_forked<T>(value: &mut PerProcess<T>) {
         value.first.process = u32::MAX;
     }
@@ -248,7 +248,7 @@ mod tests {
     fn a_process_keeps_its_value() {
         let value = PerProcess::new(7);
         assert_eq!(*value.get(|_| unreachable!("no fork")), 7);
-        assert_eq!(process_number(), process_number());
+        assert_eq!(process_identity(), process_identity());
     }
 
     #[test]

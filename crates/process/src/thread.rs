@@ -15,7 +15,7 @@ use std::mem::MaybeUninit;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{io, ptr};
 
-use crate::{process_number, signals};
+use crate::{process_identity, signals};
 
 /// The same stack size that `std::thread` uses by default.
 const STACK_BYTES: usize = 2 << 20;
@@ -79,7 +79,7 @@ impl Thread {
     ///
     /// Returns `false` immediately if called from the thread itself or in a forked child.
     pub fn join(mut self) -> bool {
-        let Some(id) = self.own_id() else {
+        let Some(id) = self.live_id() else {
             return false;
         };
         // SAFETY: `pthread_self` has no preconditions.
@@ -94,15 +94,15 @@ impl Thread {
 
     /// Returns the thread's ID, unless it was joined or we are in a forked child. The thread
     /// doesn't exist in the child, where a new thread could reuse its ID.
-    fn own_id(&self) -> Option<libc::pthread_t> {
+    fn live_id(&self) -> Option<libc::pthread_t> {
         let id = self.id?;
-        (self.process == process_number()).then_some(id)
+        (self.process == process_identity()).then_some(id)
     }
 }
 
 impl Drop for Thread {
     fn drop(&mut self) {
-        if let Some(id) = self.own_id() {
+        if let Some(id) = self.live_id() {
             // SAFETY: the thread belongs to this process, and hasn't been joined or detached.
             unsafe { libc::pthread_detach(id) };
         }
@@ -126,11 +126,11 @@ impl<'env> Scope<'env> {
 
     /// Joins all threads, and returns `true` if none of them panicked.
     fn join_all(&mut self) -> bool {
-        let mut are_fine = true;
+        let mut all_succeeded = true;
         for thread in self.threads.take() {
-            are_fine &= thread.join();
+            all_succeeded &= thread.join();
         }
-        are_fine
+        all_succeeded
     }
 }
 
@@ -172,7 +172,7 @@ unsafe fn create(start: ThreadStart<'_>) -> io::Result<Thread> {
     let id = unsafe { id.assume_init() };
     Ok(Thread {
         id: Some(id),
-        process: process_number(),
+        process: process_identity(),
     })
 }
 

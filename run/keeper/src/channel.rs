@@ -94,11 +94,12 @@ impl Channel {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut with = SendAncillaryBuffer::new(&mut space);
+            let mut ancillary = SendAncillaryBuffer::new(&mut space);
             let files = file.take();
-            with.push(SendAncillaryMessage::ScmRights(files.as_slice()));
+            ancillary.push(SendAncillaryMessage::ScmRights(files.as_slice()));
             let slices = [IoSlice::new(rest)];
-            let sent = retry_on_intr(|| sendmsg(&self.0, &slices, &mut with, SendFlags::NOSIGNAL))?;
+            let sent =
+                retry_on_intr(|| sendmsg(&self.0, &slices, &mut ancillary, SendFlags::NOSIGNAL))?;
             rest = &rest[sent..];
         }
         Ok(())
@@ -107,16 +108,16 @@ impl Channel {
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Option<OwnedFd>)> {
         let mut len = [0; 4];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut with = RecvAncillaryBuffer::new(&mut space);
+        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
         let head = retry_on_intr(|| {
             recvmsg(
                 &self.0,
                 &mut [IoSliceMut::new(&mut len)],
-                &mut with,
+                &mut ancillary,
                 RecvFlags::CMSG_CLOEXEC,
             )
         })?;
-        let file = with.drain().find_map(|message| match message {
+        let file = ancillary.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut files) => files.next(),
             _ => None,
         });

@@ -78,8 +78,8 @@ pub(crate) struct Descriptors {
 
 impl Descriptors {
     pub(crate) fn new() -> Result<Descriptors, KeeperError> {
-        let inotify =
-            inotify::init(CreateFlags::CLOEXEC).map_err(lacks("fs.inotify.max_user_instances"))?;
+        let inotify = inotify::init(CreateFlags::CLOEXEC)
+            .map_err(sysctl_error("fs.inotify.max_user_instances"))?;
         Ok(Descriptors {
             inotify,
             objects: Mutex::default(),
@@ -99,14 +99,14 @@ impl Descriptors {
         fchmod(&file, Mode::RUSR | Mode::WUSR)?;
         let path = ObjectDescriptor::path(file.as_raw_fd());
         let watch = inotify::add_watch(&self.inotify, &path, WatchFlags::DELETE_SELF);
-        let watch = watch.map_err(lacks("fs.inotify.max_user_watches"))?;
+        let watch = watch.map_err(sysctl_error("fs.inotify.max_user_watches"))?;
         self.objects.lock().insert(watch, object);
         Ok(open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
     }
 
     /// Processes inotify events, and releases our reference to an object whenever its descriptor
     /// has been closed. Returns only on error.
-    pub(crate) fn follow(&self) -> io::Result<()> {
+    pub(crate) fn watch_for_closes(&self) -> io::Result<()> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
         loop {
@@ -129,7 +129,7 @@ impl Descriptors {
 }
 
 /// Converts an inotify failure into an error that names the sysctl to raise.
-fn lacks(setting: &str) -> impl Fn(Errno) -> KeeperError {
+fn sysctl_error(setting: &str) -> impl Fn(Errno) -> KeeperError {
     move |errno| {
         KeeperError::new(
             Errno::NFILE,

@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use rangemap::{RangeMap, RangeSet};
 use rustix::io::Errno;
 
-use crate::memory::{Memories, Memory, ephemeral};
+use crate::memory::{Memory, MemoryRegistry, ephemeral};
 use crate::message::KeeperError;
 
 /// When the heap is full, how long a request waits for pages to be freed by a process that has just
@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Everything needed to create a heap.
 #[derive(Debug)]
 pub(crate) struct HeapConfig {
-    pub(crate) memories: Arc<Memories>,
+    pub(crate) registry: Arc<MemoryRegistry>,
     /// The client that zeroes pages. Its timeout is very long, so that it waits for a paused
     /// server. If we abandoned a fill request, the server could still execute it later and
     /// overwrite a program's newer stores.
@@ -45,37 +45,36 @@ pub(crate) struct Heap {
     /// before `memory`, so the space is available again as soon as the mapping is gone.
     _session: Session,
     pub(crate) memory: Arc<Memory>,
-    memories: Arc<Memories>,
+    registry: Arc<MemoryRegistry>,
     /// A handle to the heap's allocation, opened through [`HeapConfig::fill_client`].
     fill_client: Cluster,
-    /// Lock order: acquire this before [`Memories::report`].
+    /// Lock order: acquire this before [`MemoryRegistry::report`].
     pages: Mutex<Pages>,
     returned: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Pages {
-    /// Maps each byte range that is in use to the user ID that the keeper assigned to the owning
-    /// process.
-    users: RangeMap<u64, u64>,
+    /// Maps each byte range that is in use to the ID of the owning process's record in the keeper.
+    owners: RangeMap<u64, u64>,
     /// Free ranges that were used before, and must be zeroed before we hand them out again.
     stale: RangeSet<u64>,
-    taken_bytes: u64,
+    allocated_bytes: u64,
 }
 
 impl Heap {
     pub(crate) fn new(config: &HeapConfig) -> Result<Heap, Error> {
-        let session = config.memories.cluster.session_with_ttl(config.ttl)?;
+        let session = config.registry.cluster.session_with_ttl(config.ttl)?;
         let allocation = session.allocate(ephemeral(config.size, "heap"))?;
-        let memory = config.memories.map(&allocation)?;
+        let memory = config.registry.map(&allocation)?;
         let fill_client = config.fill_client.open_allocation(&allocation)?;
-        let memories = Arc::clone(&config.memories);
+        let registry = Arc::clone(&config.registry);
         let pages = Mutex::default();
         let returned = Condvar::new();
         Ok(Heap {
             _session: session,
             memory,
-            memories,
+            registry,
             fill_client,
             pages,
             returned,
@@ -104,16 +103,16 @@ impl Heap {
                 bytes.start,
                 bytes.end - bytes.start,
             )?;
-            copy.pages.lock().take(bytes, child);
+            copy.pages.lock().assign(bytes, child);
         }
         Ok(copy)
     }
 
     /// Assigns `len` bytes of zeroed pages to a process and returns their offset, or `None` if they
-    /// don't fit. See [`Request::Take`](crate::Request::Take).
-    pub(crate) fn take(
+    /// don't fit. See [`Request::Allocate`](crate::Request::Allocate).
+    pub(crate) fn allocate(
         &self,
-        user: u64,
+        owner: u64,
         len: u64,
         at: Option<u64>,
         may_wait: bool,
@@ -126,11 +125,11 @@ impl Heap {
                 gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start)
             };
             if len > 0
-                && let Some(gap) = pages.users.gaps(&(0..size)).find(fits)
+                && let Some(gap) = pages.owners.gaps(&(0..size)).find(fits)
             {
                 break gap.start;
             }
-            let has_others = len <= size && pages.users.iter().any(|(_, other)| *other != user);
+            let has_others = len <= size && pages.owners.iter().any(|(_, other)| *other != owner);
             if !may_wait || !has_others {
                 return Ok(None);
             }
@@ -138,35 +137,35 @@ impl Heap {
                 return Ok(None);
             }
         };
-        let stale = pages.take(start..start + len, user);
-        let mut report = self.memories.report.lock();
-        report.heap_peak_bytes = report.heap_peak_bytes.max(pages.taken_bytes);
+        let stale = pages.assign(start..start + len, owner);
+        let mut report = self.registry.report.lock();
+        report.heap_peak_bytes = report.heap_peak_bytes.max(pages.allocated_bytes);
         drop(report);
         drop(pages);
         for bytes in stale {
-            self.zero(user, bytes)?;
+            self.zero(owner, bytes)?;
         }
         Ok(Some(start))
     }
 
-    pub(crate) fn free(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
-        self.discard(user, &bytes)?;
+    pub(crate) fn free(&self, owner: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
+        self.discard(owner, &bytes)?;
         self.mark_free(bytes);
         Ok(())
     }
 
     /// Frees all pages of a process that has exited.
-    pub(crate) fn free_all(&self, user: u64) {
-        for bytes in self.pages_of(user) {
+    pub(crate) fn free_all(&self, owner: u64) {
+        for bytes in self.pages_of(owner) {
             // This fails only if the heap's memory is gone anyway.
-            let _ = self.free(user, bytes);
+            let _ = self.free(owner, bytes);
         }
     }
 
     /// Zeroes pages that the process owns. If the server is unavailable, this waits until it is
     /// back.
-    pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
-        self.discard(user, &bytes)?;
+    pub(crate) fn zero(&self, owner: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
+        self.discard(owner, &bytes)?;
         loop {
             match self
                 .fill_client
@@ -182,9 +181,9 @@ impl Heap {
     }
 
     /// Drops the pages from the pager's cache without writing them back. Fails with `EINVAL` unless
-    /// `user` owns all of them.
-    fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
-        if !self.pages.lock().is_owned_by(user, bytes) {
+    /// `owner` owns all of them.
+    fn discard(&self, owner: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
+        if !self.pages.lock().is_owned_by(owner, bytes) {
             return Err(Errno::INVAL.into());
         }
         Ok(self
@@ -195,38 +194,38 @@ impl Heap {
 
     fn mark_free(&self, bytes: Range<u64>) {
         let mut pages = self.pages.lock();
-        pages.taken_bytes -= bytes.end - bytes.start;
-        pages.users.remove(bytes.clone());
+        pages.allocated_bytes -= bytes.end - bytes.start;
+        pages.owners.remove(bytes.clone());
         pages.stale.insert(bytes);
         self.returned.notify_all();
     }
 
-    fn pages_of(&self, user: u64) -> Vec<Range<u64>> {
+    fn pages_of(&self, owner: u64) -> Vec<Range<u64>> {
         self.pages
             .lock()
-            .users
+            .owners
             .iter()
-            .filter(|(_, found)| **found == user)
+            .filter(|(_, found)| **found == owner)
             .map(|(bytes, _)| bytes.clone())
             .collect()
     }
 }
 
 impl Pages {
-    /// Whether the range is non-empty and belongs entirely to `user`.
-    fn is_owned_by(&self, user: u64, bytes: &Range<u64>) -> bool {
-        let Some((range, found)) = self.users.get_key_value(&bytes.start) else {
+    /// Whether the range is non-empty and belongs entirely to `owner`.
+    fn is_owned_by(&self, owner: u64, bytes: &Range<u64>) -> bool {
+        let Some((range, found)) = self.owners.get_key_value(&bytes.start) else {
             return false;
         };
-        *found == user && !bytes.is_empty() && bytes.end <= range.end
+        *found == owner && !bytes.is_empty() && bytes.end <= range.end
     }
-    /// Assigns the range to `user`, and returns the parts that were used before and need zeroing.
-    fn take(&mut self, bytes: Range<u64>, user: u64) -> Vec<Range<u64>> {
+    /// Assigns the range to `owner`, and returns the parts that were used before and need zeroing.
+    fn assign(&mut self, bytes: Range<u64>, owner: u64) -> Vec<Range<u64>> {
         let inside = |stale: &Range<u64>| stale.start.max(bytes.start)..stale.end.min(bytes.end);
         let stale = self.stale.overlapping(&bytes).map(inside).collect();
-        self.taken_bytes += bytes.end - bytes.start;
+        self.allocated_bytes += bytes.end - bytes.start;
         self.stale.remove(bytes.clone());
-        self.users.insert(bytes, user);
+        self.owners.insert(bytes, owner);
         stale
     }
 }

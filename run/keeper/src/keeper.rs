@@ -26,8 +26,8 @@ use serde::Serialize;
 use crate::channel::Channel;
 use crate::descriptors::Descriptors;
 use crate::heap::{Heap, HeapConfig};
-use crate::memory::{Memories, Memory};
-use crate::message::{KeeperError, MemoryId, Opening, Request};
+use crate::memory::{Memory, MemoryRegistry};
+use crate::message::{KeeperError, MemoryId, OpenArgs, Request};
 use crate::objects::{Object, Objects};
 use crate::report::Report;
 
@@ -64,7 +64,7 @@ pub struct KeeperOptions {
 /// the programs.
 #[derive(Debug)]
 pub struct Keeper {
-    memories: Arc<Memories>,
+    registry: Arc<MemoryRegistry>,
     objects: Objects,
     /// Created only when the first object is opened, because Linux allows each user just 128
     /// inotify(7) instances by default.
@@ -74,14 +74,14 @@ pub struct Keeper {
     /// request, which has a timeout.
     heap: Mutex<Option<Arc<Heap>>>,
     /// No other lock is acquired while this one is held.
-    users: Mutex<Users>,
-    /// Notified whenever [`Users::connections`] changes.
+    processes: Mutex<Processes>,
+    /// Notified whenever [`Processes::connections`] changes.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Users {
-    by_id: HashMap<u64, Weak<User>>,
+struct Processes {
+    by_id: HashMap<u64, Weak<ProcessRecord>>,
     last_id: u64,
     /// Number of open connections. A connection that sent `Hello` stays counted after it closes,
     /// until its process exits, so that the keeper outlives the process.
@@ -91,7 +91,7 @@ struct Users {
 /// The cluster memory that one process is using: its mapped objects and its heap pages. They are
 /// released when the last connection that refers to this record closes.
 #[derive(Debug, Default)]
-struct User {
+struct ProcessRecord {
     id: u64,
     /// The objects that the process has mapped, by ID. No other lock is acquired while this one is
     /// held.
@@ -99,7 +99,7 @@ struct User {
     heap: OnceLock<Arc<Heap>>,
 }
 
-impl Drop for User {
+impl Drop for ProcessRecord {
     fn drop(&mut self) {
         if let Some(heap) = self.heap.get() {
             heap.free_all(self.id);
@@ -113,7 +113,7 @@ impl Keeper {
     /// # Errors
     /// Fails if the cluster is unreachable or the heap doesn't fit.
     pub fn new(options: KeeperOptions) -> Result<Arc<Keeper>, Error> {
-        let memories = Memories::new(
+        let registry = MemoryRegistry::new(
             Cluster::with_options(options.client.clone())?,
             options.is_verbose,
         );
@@ -125,7 +125,7 @@ impl Keeper {
             .give_up
             .clamp(IDLE_TIME, Duration::from_millis(*SESSION_TTL_MS.end()));
         let heap_config = options.heap_bytes.map(|size| HeapConfig {
-            memories: Arc::clone(&memories),
+            registry: Arc::clone(&registry),
             fill_client,
             size,
             ttl,
@@ -133,18 +133,18 @@ impl Keeper {
         // Zeroing the heap takes time, so we normally put off allocating it until a program asks
         // for its first large block. If the heap doesn't seem to fit, we try right away, so that
         // `mcomp run` fails at startup with the cluster's own error.
-        let largest_free = memories.cluster.space_report()?.largest_free;
+        let largest_free = registry.cluster.space_report()?.largest_free;
         let heap = match &heap_config {
             Some(config) if config.size > largest_free => Some(Arc::new(Heap::new(config)?)),
             _ => None,
         };
         Ok(Arc::new(Keeper {
-            objects: Objects::new(&memories),
-            memories,
+            objects: Objects::new(&registry),
+            registry,
             descriptors: OnceLock::new(),
             heap_config,
             heap: Mutex::new(heap),
-            users: Mutex::default(),
+            processes: Mutex::default(),
             changed: Condvar::new(),
         }))
     }
@@ -161,16 +161,18 @@ impl Keeper {
 
     /// Blocks until all processes under this `mcomp run` have exited, and then releases their
     /// memory.
-    pub fn wait_for_end(&self) {
-        let mut users = self.users.lock();
-        while users.connections > 0 || !self.changed.wait_for(&mut users, IDLE_TIME).timed_out() {
+    pub fn wait_for_processes(&self) {
+        let mut processes = self.processes.lock();
+        while processes.connections > 0
+            || !self.changed.wait_for(&mut processes, IDLE_TIME).timed_out()
+        {
             self.changed
-                .wait_while(&mut users, |users| users.connections > 0);
+                .wait_while(&mut processes, |processes| processes.connections > 0);
         }
-        drop(users);
+        drop(processes);
         self.release_all();
         // Another thread might still be dropping a mapping. `sync` waits for it to finish.
-        let _ = self.memories.sync();
+        let _ = self.registry.sync();
     }
 
     fn accept(self: Arc<Self>, listener: &UnixListener) {
@@ -188,16 +190,16 @@ impl Keeper {
             // We use a pidfd to wait for the peer's exit later. Opening it fails if the peer is
             // already gone.
             let pid = Pid::from_raw(peer.pid.cast_signed());
-            let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-            let connection = Connection::new(&self, Channel(socket), process);
+            let pidfd = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+            let connection = Connection::new(&self, Channel(socket), pidfd);
             // If the thread can't be started, the connection is dropped and thereby closed.
             let _ = spawn("connection", move || connection.serve());
         }
     }
 
-    fn user(&self, id: u64) -> Result<Arc<User>, KeeperError> {
+    fn record(&self, id: u64) -> Result<Arc<ProcessRecord>, KeeperError> {
         Ok(self
-            .users
+            .processes
             .lock()
             .by_id
             .get(&id)
@@ -220,19 +222,19 @@ impl Keeper {
         Ok(heap)
     }
 
-    fn open(self: &Arc<Self>, opening: &Opening) -> Result<(u64, OwnedFd), KeeperError> {
+    fn open(self: &Arc<Self>, args: &OpenArgs) -> Result<(u64, OwnedFd), KeeperError> {
         if self.descriptors.get().is_none() && self.descriptors.set(Descriptors::new()?).is_ok() {
             let keeper = Arc::clone(self);
             // If watching for closed descriptors fails, their objects simply stay alive until the
             // keeper shuts down.
             spawn("descriptors", move || {
-                drop(keeper.descriptors.wait().follow())
+                drop(keeper.descriptors.wait().watch_for_closes())
             })?;
         }
-        let object = self.objects.open(opening)?;
+        let object = self.objects.open(args)?;
         Ok((
             object.id,
-            self.descriptors.wait().open(object, opening.is_writable)?,
+            self.descriptors.wait().open(object, args.is_writable)?,
         ))
     }
 
@@ -241,15 +243,18 @@ impl Keeper {
     fn finish(&self) -> Result<Report, KeeperError> {
         // One of the connections belongs to `mcomp run` itself, so we wait for the count to drop
         // to 1.
-        let mut users = self.users.lock();
-        self.changed
-            .wait_while_for(&mut users, |users| users.connections > 1, STRAGGLER_TIME);
-        let is_alone = users.connections == 1;
-        drop(users);
+        let mut processes = self.processes.lock();
+        self.changed.wait_while_for(
+            &mut processes,
+            |processes| processes.connections > 1,
+            STRAGGLER_TIME,
+        );
+        let is_alone = processes.connections == 1;
+        drop(processes);
         if is_alone {
             self.release_all();
         }
-        self.memories.sync()
+        self.registry.sync()
     }
 
     /// Releases the resources that don't belong to any single process: open objects, the heap, and
@@ -269,26 +274,26 @@ struct Connection {
     channel: Channel,
     /// A pidfd for the peer process, unless that process was already gone when we accepted the
     /// connection.
-    process: Option<OwnedFd>,
-    user: Arc<User>,
+    pidfd: Option<OwnedFd>,
+    record: Arc<ProcessRecord>,
     keeper: Arc<Keeper>,
 }
 
 impl Connection {
-    fn new(keeper: &Arc<Keeper>, channel: Channel, process: Option<OwnedFd>) -> Connection {
-        let mut users = keeper.users.lock();
-        users.connections += 1;
-        users.last_id += 1;
-        let user = Arc::new(User {
-            id: users.last_id,
+    fn new(keeper: &Arc<Keeper>, channel: Channel, pidfd: Option<OwnedFd>) -> Connection {
+        let mut processes = keeper.processes.lock();
+        processes.connections += 1;
+        processes.last_id += 1;
+        let record = Arc::new(ProcessRecord {
+            id: processes.last_id,
             objects: Mutex::default(),
             heap: OnceLock::new(),
         });
         keeper.changed.notify_all();
         Connection {
             channel,
-            process,
-            user,
+            pidfd,
+            record,
             keeper: Arc::clone(keeper),
         }
     }
@@ -302,39 +307,38 @@ impl Connection {
         if outlasts_process {
             self.wait_for_process(None);
         }
-        // Dropping the last reference to `user` frees its heap pages for other processes. First
+        // Dropping the last reference to `record` frees its heap pages for other processes. First
         // wait for the process to exit, so that none of its threads can still store to them.
-        if self.user.heap.get().is_some() && Arc::strong_count(&self.user) == 1 {
+        if self.record.heap.get().is_some() && Arc::strong_count(&self.record) == 1 {
             self.wait_for_process(Some(EXIT_TIME));
         }
     }
 
     fn wait_for_process(&self, timeout: Option<Duration>) {
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        if let Some(process) = &self.process {
+        if let Some(pidfd) = &self.pidfd {
             // A pidfd becomes readable when its process exits. `poll` fails only if the kernel is
             // out of memory.
-            let _ = retry_on_intr(|| {
-                poll(&mut [PollFd::new(process, PollFlags::IN)], timeout.as_ref())
-            });
+            let _ =
+                retry_on_intr(|| poll(&mut [PollFd::new(pidfd, PollFlags::IN)], timeout.as_ref()));
         }
     }
 
     fn handle_request(&mut self, request: Request) {
         let Keeper {
-            objects, memories, ..
+            objects, registry, ..
         } = &*self.keeper;
-        let user = self.user.id;
+        let owner = self.record.id;
         match request {
             Request::Hello => {}
-            Request::NoteLocal(name) => memories.report.lock().note_local(name),
-            Request::User(id) => {
-                let id = self.switch_user(id);
+            Request::NoteLocal(name) => registry.report.lock().note_local(name),
+            Request::Attach(id) => {
+                let id = self.attach(id);
                 self.reply(id);
             }
             Request::InheritObjects(parent) => self.reply(self.inherit_objects(parent)),
             Request::InheritHeap(parent) => self.reply(self.inherit_heap(parent)),
-            Request::Open(opening) => match self.keeper.open(&opening) {
+            Request::Open(args) => match self.keeper.open(&args) {
                 Ok((id, file)) => {
                     let _ = self
                         .channel
@@ -363,7 +367,7 @@ impl Connection {
                 self.reply(self.memory(id).and_then(|memory| Ok(memory.confirm()?)))
             }
             Request::Release(id) => {
-                let object = self.user.objects.lock().remove(&id);
+                let object = self.record.objects.lock().remove(&id);
                 drop(object);
                 self.reply(Ok(()));
             }
@@ -372,20 +376,22 @@ impl Connection {
                 offset,
                 tag,
             } => self.reply(self.is_mapped(object, offset, tag)),
-            Request::Take {
+            Request::Allocate {
                 len,
                 at,
                 is_last_attempt,
             } => {
                 self.reply(
                     self.heap()
-                        .and_then(|heap| heap.take(user, len, at, is_last_attempt)),
+                        .and_then(|heap| heap.allocate(owner, len, at, is_last_attempt)),
                 );
             }
-            Request::Return(bytes) => {
-                self.reply(self.heap().and_then(|heap| heap.free(user, bytes)))
+            Request::Free(bytes) => {
+                self.reply(self.heap().and_then(|heap| heap.free(owner, bytes)))
             }
-            Request::Zero(bytes) => self.reply(self.heap().and_then(|heap| heap.zero(user, bytes))),
+            Request::Zero(bytes) => {
+                self.reply(self.heap().and_then(|heap| heap.zero(owner, bytes)))
+            }
             Request::Finish => self.reply(self.keeper.finish()),
         }
     }
@@ -395,38 +401,38 @@ impl Connection {
         let _ = self.channel.send(&reply, None);
     }
 
-    fn switch_user(&mut self, id: Option<u64>) -> Result<u64, KeeperError> {
+    fn attach(&mut self, id: Option<u64>) -> Result<u64, KeeperError> {
         if let Some(id) = id {
-            self.user = self.keeper.user(id)?;
+            self.record = self.keeper.record(id)?;
         }
-        let by_id = &mut self.keeper.users.lock().by_id;
-        by_id.retain(|_, user| user.strong_count() > 0);
-        by_id.insert(self.user.id, Arc::downgrade(&self.user));
-        Ok(self.user.id)
+        let by_id = &mut self.keeper.processes.lock().by_id;
+        by_id.retain(|_, record| record.strong_count() > 0);
+        by_id.insert(self.record.id, Arc::downgrade(&self.record));
+        Ok(self.record.id)
     }
 
     fn inherit_objects(&self, parent: u64) -> Result<(), KeeperError> {
-        let objects = self.keeper.user(parent)?.objects.lock().clone();
-        self.user.objects.lock().extend(objects);
+        let objects = self.keeper.record(parent)?.objects.lock().clone();
+        self.record.objects.lock().extend(objects);
         Ok(())
     }
 
     fn inherit_heap(&self, parent: u64) -> Result<(), KeeperError> {
-        let parent = self.keeper.user(parent)?;
+        let parent = self.keeper.record(parent)?;
         let config = self.keeper.heap_config()?;
         let parent_heap = parent.heap.get().ok_or(Errno::INVAL)?;
-        let copy = parent_heap.copy(config, parent.id, self.user.id)?;
-        if self.user.heap.set(Arc::new(copy)).is_err() {
+        let copy = parent_heap.copy(config, parent.id, self.record.id)?;
+        if self.record.heap.set(Arc::new(copy)).is_err() {
             return Err(Errno::INVAL.into());
         }
         Ok(())
     }
 
     fn heap(&self) -> Result<&Heap, KeeperError> {
-        if self.user.heap.get().is_none() {
-            let _ = self.user.heap.set(self.keeper.heap()?);
+        if self.record.heap.get().is_none() {
+            let _ = self.record.heap.set(self.keeper.heap()?);
         }
-        Ok(self.user.heap.wait())
+        Ok(self.record.heap.wait())
     }
 
     /// Looks up the heap or a shared object, and keeps it alive on behalf of this connection's
@@ -443,7 +449,7 @@ impl Connection {
             );
             return Err(KeeperError::new(Errno::NXIO, message));
         };
-        self.user.objects.lock().insert(id, object);
+        self.record.objects.lock().insert(id, object);
         Ok(memory)
     }
 
@@ -472,7 +478,7 @@ impl Connection {
         // rejected once the object has been unlinked.
         Ok(self
             .keeper
-            .memories
+            .registry
             .cluster
             .is_mapped(memory.handle.address_of(offset), tag)?)
     }
@@ -482,8 +488,8 @@ impl Drop for Connection {
     fn drop(&mut self) {
         // Release the process's memory before we decrement the count, because shutdown proceeds as
         // soon as the count drops.
-        self.user = Arc::default();
-        self.keeper.users.lock().connections -= 1;
+        self.record = Arc::default();
+        self.keeper.processes.lock().connections -= 1;
         self.keeper.changed.notify_all();
     }
 }

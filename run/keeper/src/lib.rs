@@ -17,8 +17,7 @@
 //!   reserves the name.
 //! - The *heap* is the allocation that serves the programs' large `malloc` and `mmap` calls under
 //!   `--heap`.
-//! - A *user* is the keeper's record of the objects and heap pages that one process is using. It
-//!   has nothing to do with Unix users.
+//! - A *process record* lists the objects and heap pages that one process is using.
 //!
 //! # Example
 //!
@@ -63,6 +62,6 @@ pub use blocker::{Blocker, is_native};
 pub use channel::Channel;
 pub use descriptors::ObjectDescriptor;
 pub use keeper::{Keeper, KeeperOptions};
-pub use message::{Creation, KeeperError, MemoryId, Opening, Request};
+pub use message::{CreateArgs, KeeperError, MemoryId, OpenArgs, Request};
 pub use report::Report;
 pub use settings::Settings;

@@ -13,13 +13,13 @@ use parking_lot::{Condvar, Mutex};
 use crate::message::KeeperError;
 use crate::report::Report;
 
-/// How long [`Memories::sync`] waits for other threads to finish dropping their mappings. Each of
-/// those drops also has its own timeout.
+/// How long [`MemoryRegistry::sync`] waits for other threads to finish dropping their mappings.
+/// Each of those drops also has its own timeout.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keeper's cluster client, and a registry of all allocations that it has mapped.
 #[derive(Debug)]
-pub(crate) struct Memories {
+pub(crate) struct MemoryRegistry {
     pub(crate) cluster: Cluster,
     /// Lock order: acquire this after `all`.
     pub(crate) report: Mutex<Report>,
@@ -35,15 +35,15 @@ pub(crate) struct Memories {
 pub(crate) struct Memory {
     pub(crate) handle: Cluster,
     pub(crate) mapping: Mapping,
-    /// Declared last, so that we stay registered in [`Memories::all`] until `mapping` has been
-    /// dropped.
+    /// Declared last, so that we stay registered in [`MemoryRegistry::all`] until `mapping` has
+    /// been dropped.
     entry: Entry,
 }
 
-/// Removes a [`Memory`] from the registry [`Memories::all`] when dropped.
+/// Removes a [`Memory`] from the registry [`MemoryRegistry::all`] when dropped.
 #[derive(Debug)]
 struct Entry {
-    memories: Arc<Memories>,
+    registry: Arc<MemoryRegistry>,
     memory: Weak<Memory>,
 }
 
@@ -59,9 +59,9 @@ pub(crate) fn ephemeral(size: u64, purpose: &str) -> AllocationSpec {
     }
 }
 
-impl Memories {
-    pub(crate) fn new(cluster: Cluster, is_verbose: bool) -> Arc<Memories> {
-        Arc::new(Memories {
+impl MemoryRegistry {
+    pub(crate) fn new(cluster: Cluster, is_verbose: bool) -> Arc<MemoryRegistry> {
+        Arc::new(MemoryRegistry {
             cluster,
             report: Mutex::default(),
             is_verbose,
@@ -74,7 +74,7 @@ impl Memories {
         let handle = self.cluster.open_allocation(allocation)?;
         let mapping = handle.map_range_read_only(0, allocation.size)?;
         let entry = |memory: &Weak<Memory>| Entry {
-            memories: Arc::clone(self),
+            registry: Arc::clone(self),
             memory: memory.clone(),
         };
         let memory = Arc::new_cyclic(|memory| Memory {
@@ -120,7 +120,7 @@ impl Memory {
     /// Returns the bytes that the pager has transferred for this mapping. The counts are zero
     /// without `-v`, or if the mapping is no longer valid.
     fn traffic(&self) -> Traffic {
-        if !self.entry.memories.is_verbose {
+        if !self.entry.registry.is_verbose {
             return Traffic::default();
         }
         self.mapping.traffic().unwrap_or_default()
@@ -129,22 +129,22 @@ impl Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        if self.entry.memories.is_verbose {
+        if self.entry.registry.is_verbose {
             // Write back the dirty pages now. Dropping the mapping would do that too, but only
             // after we have read the traffic counters.
             let _ = self.mapping.sync();
         }
         let traffic = self.traffic();
-        self.entry.memories.report.lock().add(traffic);
+        self.entry.registry.report.lock().add(traffic);
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.memories
+        self.registry
             .all
             .lock()
             .retain(|memory| !memory.ptr_eq(&self.memory));
-        self.memories.dropped.notify_all();
+        self.registry.dropped.notify_all();
     }
 }

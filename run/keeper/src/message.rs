@@ -3,8 +3,8 @@
 //! Each reply is a `Result<T, KeeperError>`, where `T` is `()` unless the request's documentation
 //! says otherwise.
 //!
-//! The keeper records a process's mapped objects and heap pages in a *user*, which lives as long as
-//! some connection is attached to it. Each connection starts out attached to a new, empty user.
+//! The keeper lists a process's mapped objects and heap pages in a *process record*, which lives as
+//! long as some connection is attached to it. Each connection starts out with a new, empty record.
 
 use std::fmt::{self, Display};
 use std::io;
@@ -14,8 +14,7 @@ use mcomp_client::{Error, MapError, Status};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-/// A request to the keeper process. In these requests, a *user* is the keeper's record of the
-/// memory that one process is using.
+/// A request to the keeper process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Keeps the keeper running until the sending process exits. There is no reply.
@@ -23,18 +22,18 @@ pub enum Request {
     /// Reports the name of an object that stays local because no `--share` pattern matches it.
     /// There is no reply.
     NoteLocal(String),
-    /// Replies with the ID (`u64`) of this connection's user, which is the keeper's record of a
-    /// process's memory. If an ID is given, the connection first attaches to that existing user.
-    User(Option<u64>),
+    /// Replies with the ID (`u64`) of the record that lists the memory held for this connection. If
+    /// an ID is given, the connection first attaches to that existing record.
+    Attach(Option<u64>),
     /// Prepares for a fork: the child's connection takes a reference to every object that the
-    /// parent has mapped. The value is the parent's ID from [`Request::User`].
+    /// parent has mapped. The value is the parent's ID from [`Request::Attach`].
     InheritObjects(u64),
     /// Prepares for a fork: the child's connection gets its own heap, with a copy of the parent's
-    /// pages. The value is the parent's ID from [`Request::User`].
+    /// pages. The value is the parent's ID from [`Request::Attach`].
     InheritHeap(u64),
     /// Opens a shared object. The reply is the object's ID (`u64`), with a file descriptor
     /// attached.
-    Open(Opening),
+    Open(OpenArgs),
     /// Removes a shared object's name, like shm_unlink(3).
     Unlink(String),
     /// Replies with the size in bytes (`u64`) of the object with this ID.
@@ -70,7 +69,7 @@ pub enum Request {
     },
     /// Allocates zeroed pages from the heap. The reply is an `Option<u64>` with their offset, or
     /// `None` if they don't fit.
-    Take {
+    Allocate {
         /// The number of bytes to allocate.
         len: u64,
         /// If set, the pages must start at exactly this offset. This is used to grow a block in
@@ -81,7 +80,7 @@ pub enum Request {
         is_last_attempt: bool,
     },
     /// Returns this byte range of the heap to the keeper, for reuse by any process.
-    Return(Range<u64>),
+    Free(Range<u64>),
     /// Zeroes this byte range of the heap.
     Zero(Range<u64>),
     /// Tells the keeper that the main program has exited. It replies with a
@@ -100,12 +99,12 @@ pub enum MemoryId {
 
 /// The arguments of shm_open(3) or sem_open(3).
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Opening {
+pub struct OpenArgs {
     /// The name of the cluster allocation, such as `shm/NAME` or `sem/NAME`.
     pub name: String,
     /// How to create the object if it doesn't exist (`O_CREAT`). With `None`, a missing object is
     /// an error.
-    pub creation: Option<Creation>,
+    pub create: Option<CreateArgs>,
     /// Whether `O_TRUNC` was given. We can't shrink an object, so opening fails unless it is empty.
     pub truncates: bool,
     /// Whether the object is opened for writing.
@@ -114,7 +113,7 @@ pub struct Opening {
 
 /// How to create a shared object that doesn't exist yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Creation {
+pub struct CreateArgs {
     /// Whether to fail if the object already exists (`O_EXCL`).
     pub is_exclusive: bool,
     /// The initial contents, such as a semaphore's value. They are written before the name becomes

@@ -27,8 +27,8 @@ use mcomp_wire::BLOCK_SIZE;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::memory::{Memories, Memory, ephemeral};
-use crate::message::{Creation, KeeperError, Opening};
+use crate::memory::{Memory, MemoryRegistry, ephemeral};
+use crate::message::{CreateArgs, KeeperError, OpenArgs};
 
 const SIZE_LABEL: &str = "size";
 const ID_LABEL: &str = "id";
@@ -36,7 +36,7 @@ const ID_LABEL: &str = "id";
 /// The shared objects that this keeper's programs have opened or mapped.
 #[derive(Debug)]
 pub(crate) struct Objects {
-    memories: Arc<Memories>,
+    registry: Arc<MemoryRegistry>,
     session: RenewedSession,
     /// The live objects, by ID. No other lock is acquired while this one is held.
     by_id: Mutex<HashMap<u64, Weak<Object>>>,
@@ -62,10 +62,10 @@ enum ObjectState {
 }
 
 impl Objects {
-    pub(crate) fn new(memories: &Arc<Memories>) -> Objects {
-        let session = RenewedSession::new(memories.cluster.clone());
+    pub(crate) fn new(registry: &Arc<MemoryRegistry>) -> Objects {
+        let session = RenewedSession::new(registry.cluster.clone());
         Objects {
-            memories: Arc::clone(memories),
+            registry: Arc::clone(registry),
             session,
             by_id: Mutex::default(),
         }
@@ -85,19 +85,19 @@ impl Objects {
             .ok_or_else(unknown)
     }
 
-    pub(crate) fn open(&self, opening: &Opening) -> Result<Arc<Object>, KeeperError> {
+    pub(crate) fn open(&self, args: &OpenArgs) -> Result<Arc<Object>, KeeperError> {
         loop {
-            let allocation = self.find_or_create(opening)?;
-            let object = self.object_of(&allocation, &opening.name);
+            let allocation = self.find_or_create(args)?;
+            let object = self.object_of(&allocation, &args.name);
             match self.adopt(&object, &mut object.state.lock(), &allocation) {
                 // The allocation was freed or replaced since we looked up the name, so look it up
                 // again.
-                Err(error) if has_ended(&error) => continue,
+                Err(error) if is_stale_lookup(&error) => continue,
                 adopted => adopted?,
             }
             let size = size_of(&allocation);
-            self.memories.report.lock().note_shared(&object.name, size);
-            return if opening.truncates && size > 0 {
+            self.registry.report.lock().note_shared(&object.name, size);
+            return if args.truncates && size > 0 {
                 Err(fixed_size(&object, size, 0))
             } else {
                 Ok(object)
@@ -108,7 +108,7 @@ impl Objects {
     pub(crate) fn unlink(&self, name: &str) -> Result<(), KeeperError> {
         loop {
             let allocation = self
-                .memories
+                .registry
                 .cluster
                 .allocation_named(name)?
                 .ok_or(Errno::NOENT)?;
@@ -127,7 +127,7 @@ impl Objects {
                     .free(allocation.addr, Some(allocation.generation))
             });
             match freed {
-                Err(error) if has_ended(&error) => continue,
+                Err(error) if is_stale_lookup(&error) => continue,
                 freed => freed?,
             };
             if let Some(state @ ObjectState::Named) = state.as_deref_mut() {
@@ -168,16 +168,16 @@ impl Objects {
                 _ if wanted == 0 => return Ok(()),
                 _ => {}
             }
-            match self.make_pages(object, placeholder, wanted) {
+            match self.allocate_pages(object, placeholder, wanted) {
                 Ok(memory) => *state = ObjectState::Sized(wanted, memory),
-                Err(error) if has_ended(&error) || is_taken(&error) => {}
+                Err(error) if is_stale_lookup(&error) || is_name_taken(&error) => {}
                 Err(error) => {
                     return Err(
                         KeeperError::from(error).during(format!("set the size of {}", object.name))
                     );
                 }
             }
-            self.memories
+            self.registry
                 .report
                 .lock()
                 .note_shared(&object.name, wanted);
@@ -194,13 +194,13 @@ impl Objects {
 
     fn find_or_create(
         &self,
-        Opening { name, creation, .. }: &Opening,
+        OpenArgs { name, create, .. }: &OpenArgs,
     ) -> Result<Allocation, KeeperError> {
         loop {
-            let created = match (self.memories.cluster.allocation_named(name)?, creation) {
+            let created = match (self.registry.cluster.allocation_named(name)?, create) {
                 (
                     Some(_),
-                    Some(Creation {
+                    Some(CreateArgs {
                         is_exclusive: true, ..
                     }),
                 ) => return Err(Errno::EXIST.into()),
@@ -217,10 +217,10 @@ impl Objects {
                     return Err(KeeperError::new(Errno::INVAL, message));
                 }
                 (None, None) => return Err(Errno::NOENT.into()),
-                (None, Some(creation)) => self.create(name, &creation.contents),
+                (None, Some(create)) => self.create(name, &create.contents),
             };
             match created {
-                Err(error) if is_taken(&error) => {}
+                Err(error) if is_name_taken(&error) => {}
                 created => {
                     return created.map_err(|error| {
                         KeeperError::from(error).during(format!("create {name}"))
@@ -245,7 +245,7 @@ impl Objects {
             });
         }
         self.with_draft(contents.len() as u64, |draft| {
-            self.memories
+            self.registry
                 .cluster
                 .open_allocation(draft)?
                 .write_at(0, contents)?;
@@ -258,14 +258,14 @@ impl Objects {
     ///
     /// `None` means that the object was already unlinked. We then free the new allocation at once,
     /// and only our mapping keeps the memory alive.
-    fn make_pages(
+    fn allocate_pages(
         &self,
         object: &Object,
         placeholder: Option<u64>,
         size: u64,
     ) -> Result<Arc<Memory>, Error> {
         self.with_draft(size, |draft| {
-            let memory = self.memories.map(draft)?;
+            let memory = self.registry.map(draft)?;
             let session = self.session.current()?;
             let labels = vec![label(SIZE_LABEL, size), label(ID_LABEL, object.id)];
             if let Some(generation) = placeholder {
@@ -325,7 +325,7 @@ impl Objects {
         state: &mut ObjectState,
     ) -> Result<Option<u64>, KeeperError> {
         while let ObjectState::Named = state {
-            let found = self.memories.cluster.allocation_named(&object.name)?;
+            let found = self.registry.cluster.allocation_named(&object.name)?;
             let Some(allocation) = found.filter(|found| id_of(found) == object.id) else {
                 let message = format!(
                     "{} was removed before this run has seen its size: remove it later",
@@ -337,7 +337,7 @@ impl Objects {
                 return Ok(Some(allocation.generation));
             }
             match self.adopt(object, state, &allocation) {
-                Err(error) if has_ended(&error) => {}
+                Err(error) if is_stale_lookup(&error) => {}
                 adopted => adopted?,
             }
         }
@@ -354,8 +354,8 @@ impl Objects {
     ) -> Result<(), Error> {
         let size = size_of(allocation);
         if size > 0 && matches!(state, ObjectState::Named) {
-            *state = ObjectState::Sized(size, self.memories.map(allocation)?);
-            self.memories.report.lock().note_shared(&object.name, size);
+            *state = ObjectState::Sized(size, self.registry.map(allocation)?);
+            self.registry.report.lock().note_shared(&object.name, size);
         }
         Ok(())
     }
@@ -365,17 +365,17 @@ fn label(key: &str, number: u64) -> (String, String) {
     (key.to_owned(), number.to_string())
 }
 
-fn number_in(allocation: &Allocation, key: &str) -> Option<u64> {
+fn numeric_label(allocation: &Allocation, key: &str) -> Option<u64> {
     let (_, value) = allocation.labels.iter().find(|(name, _)| name == key)?;
     value.parse().ok()
 }
 
 fn size_of(allocation: &Allocation) -> u64 {
-    number_in(allocation, SIZE_LABEL).map_or(allocation.size, |size| size.min(allocation.size))
+    numeric_label(allocation, SIZE_LABEL).map_or(allocation.size, |size| size.min(allocation.size))
 }
 
 fn id_of(allocation: &Allocation) -> u64 {
-    number_in(allocation, ID_LABEL).unwrap_or(allocation.generation)
+    numeric_label(allocation, ID_LABEL).unwrap_or(allocation.generation)
 }
 
 fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperError {
@@ -387,7 +387,7 @@ fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperErr
 }
 
 /// Whether a request failed because the allocation was freed or replaced after we looked it up.
-fn has_ended(error: &Error) -> bool {
+fn is_stale_lookup(error: &Error) -> bool {
     matches!(
         error,
         Error::Metadata {
@@ -397,7 +397,7 @@ fn has_ended(error: &Error) -> bool {
     )
 }
 
-fn is_taken(error: &Error) -> bool {
+fn is_name_taken(error: &Error) -> bool {
     matches!(
         error,
         Error::Metadata {

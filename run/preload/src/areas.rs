@@ -11,7 +11,7 @@ use mcomp_keeper::{KeeperError, ObjectDescriptor};
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
-use crate::failure::{OwnCall, answer, attempt, errno, reject};
+use crate::failure::{CallGuard, errno, or_errno, reject, try_or_errno};
 use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::shared::Placement;
@@ -80,7 +80,7 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
         if heap::overlaps(pages) {
             return or_failed(|| replace_in_heap(pages, protection, is_private_memory));
         }
-        if views::overlapping(pages).is_some() && attempt(|| remove_views(pages)).is_none() {
+        if views::overlapping(pages).is_some() && try_or_errno(|| remove_views(pages)).is_none() {
             return MAP_FAILED;
         }
     }
@@ -92,10 +92,10 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
         && pages.start == 0
         && protection == READ_WRITE;
     if is_plain && pages.len() >= BLOCK_BYTES_MIN && state::uses_heap() {
-        let own_call = OwnCall::begin();
+        let guard = CallGuard::begin();
         let start =
-            state::take_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
-        drop(own_call);
+            state::allocate_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
+        drop(guard);
         return match start {
             Some(start) => or_failed(|| start),
             None => real(),
@@ -120,9 +120,9 @@ pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
         return None;
     }
     if heap::overlaps(pages) {
-        return Some(answer(|| unmap_in_heap(pages).map(|()| 0)));
+        return Some(or_errno(|| unmap_in_heap(pages).map(|()| 0)));
     }
-    if views::overlapping(pages).is_some() && attempt(|| remove_views(pages)).is_none() {
+    if views::overlapping(pages).is_some() && try_or_errno(|| remove_views(pages)).is_none() {
         return Some(-1);
     }
     None
@@ -173,7 +173,7 @@ pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
     match advice {
         _ if IGNORED_ADVICE.contains(&advice) => Some(0),
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_heap => {
-            Some(answer(|| zero(pages).map(|()| 0)))
+            Some(or_errno(|| zero(pages).map(|()| 0)))
         }
         libc::MADV_REMOVE => Some(reject(
             Errno::INVAL,
@@ -190,7 +190,7 @@ fn is_valid(pages: &Range<usize>) -> bool {
 }
 
 fn or_failed(work: impl FnOnce() -> Result<usize, KeeperError>) -> *mut c_void {
-    attempt(work).map_or(MAP_FAILED, pointer)
+    try_or_errno(work).map_or(MAP_FAILED, pointer)
 }
 
 /// Handles an `mmap` call on a shared object's descriptor, and returns the mapped address.
@@ -260,7 +260,7 @@ fn replace_in_heap(
 ) -> Result<usize, KeeperError> {
     let mut state = state::lock()?;
     match state.mapped_heap() {
-        Some((heap, link)) if is_private_memory && heap.is_taken(pages) => {
+        Some((heap, link)) if is_private_memory && heap.is_allocated(pages) => {
             heap.replace(link, pages, protection).map(|()| pages.start)
         }
         _ => Err(KeeperError::new(
@@ -280,7 +280,7 @@ fn unmap_in_heap(pages: &Range<usize>) -> Result<(), KeeperError> {
 
 fn zero(pages: &Range<usize>) -> Result<(), KeeperError> {
     match state::lock()?.mapped_heap() {
-        Some((heap, link)) if heap.is_taken(pages) => heap.zero(link, pages),
+        Some((heap, link)) if heap.is_allocated(pages) => heap.zero(link, pages),
         Some(_) => Err(Errno::NOMEM.into()),
         // This is a forked child without a copy of the heap. It can't read the old contents anyway,
         // so there is nothing to zero.
@@ -319,7 +319,7 @@ unsafe fn remap_in_heap(
     if !may_move {
         return Err(Errno::NOMEM.into());
     }
-    let taken = state::take_from_heap(len, |heap, link| heap.map_area(link, len));
+    let taken = state::allocate_from_heap(len, |heap, link| heap.map_area(link, len));
     let moved = taken.ok_or(Errno::NOMEM)??;
     pages::protect(pages, READ_WRITE)?;
     // SAFETY: the old and the new mapping both belong to the caller and don't overlap, and the

@@ -16,8 +16,8 @@ use mcomp_keeper::{Blocker, Settings};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use crate::failure::{Failure, errno, fail, reject, say_parts};
-use crate::real::Text;
+use crate::failure::{Failure, errno, fail, reject, warn_parts};
+use crate::real::CStrPtr;
 use crate::settings;
 
 /// Size limits for a child environment to which we add our variables. We build the copy on the
@@ -30,7 +30,7 @@ const PATH_BYTES_MAX: usize = 512;
 
 /// What we add to a child's environment: the `NAME=value` entry with the settings of `mcomp run`,
 /// and this library's path for `LD_PRELOAD`.
-static OWN: OnceLock<(CString, Vec<u8>)> = OnceLock::new();
+static ADDITIONS: OnceLock<(CString, Vec<u8>)> = OnceLock::new();
 
 unsafe extern "C" {
     static mut environ: *const *const c_char;
@@ -40,60 +40,62 @@ unsafe extern "C" {
 /// strings.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-struct List(*const *const c_char);
+struct CStrArray(*const *const c_char);
 
 // If the environment lacks our variables, a replacement calls itself again with a completed copy.
 // That second call then goes on to the real function.
 replace! {
-    fn [execve](path: Text, words: List, variables: List) -> c_int = |real| {
+    fn [execve](path: CStrPtr, argv: CStrArray, envp: CStrArray) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        let again = |all| unsafe { execve(path, words, all) };
-        variables.complete(again).unwrap_or_else(|| run(path, check, real))
+        let retry = |all| unsafe { execve(path, argv, all) };
+        envp.call_if_incomplete(retry).unwrap_or_else(|| check_and_call(path, check, real))
     };
-    fn [execv](path: Text, words: List) -> c_int = |_| {
+    fn [execv](path: CStrPtr, argv: CStrArray) -> c_int = |_| {
         // SAFETY: we forward the caller's arguments, and add the process's environment.
-        unsafe { libc::execve(path.0, words.0, List::of_process().0) }
+        unsafe { libc::execve(path.0, argv.0, CStrArray::of_process().0) }
     };
-    fn [execvpe](file: Text, words: List, variables: List) -> c_int = |real| {
+    fn [execvpe](file: CStrPtr, argv: CStrArray, envp: CStrArray) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        let again = |all| unsafe { execvpe(file, words, all) };
-        variables.complete(again).unwrap_or_else(|| run(file, search, real))
+        let retry = |all| unsafe { execvpe(file, argv, all) };
+        envp.call_if_incomplete(retry).unwrap_or_else(|| check_and_call(file, search, real))
     };
-    fn [execvp](file: Text, words: List) -> c_int = |_| {
+    fn [execvp](file: CStrPtr, argv: CStrArray) -> c_int = |_| {
         // SAFETY: we forward the caller's arguments, and add the process's environment.
-        unsafe { libc::execvpe(file.0, words.0, List::of_process().0) }
+        unsafe { libc::execvpe(file.0, argv.0, CStrArray::of_process().0) }
     };
-    fn [fexecve](file: c_int, words: List, variables: List) -> c_int = |real| {
+    fn [fexecve](file: c_int, argv: CStrArray, envp: CStrArray) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        variables.complete(|all| unsafe { fexecve(file, words, all) }).unwrap_or_else(real)
+        envp.call_if_incomplete(|all| unsafe { fexecve(file, argv, all) }).unwrap_or_else(real)
     };
     fn [execveat](
-        folder: c_int, path: Text, words: List, variables: List, flags: c_int
+        folder: c_int, path: CStrPtr, argv: CStrArray, envp: CStrArray, flags: c_int
     ) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        let again = |all| unsafe { execveat(folder, path, words, all, flags) };
-        variables.complete(again).unwrap_or_else(real)
+        let retry = |all| unsafe { execveat(folder, path, argv, all, flags) };
+        envp.call_if_incomplete(retry).unwrap_or_else(real)
     };
     fn [posix_spawn](
-        pid: *mut c_int, path: Text, actions: Actions, options: Options, words: List,
-        variables: List
+        pid: *mut c_int, path: CStrPtr, actions: Actions, options: Options, argv: CStrArray,
+        envp: CStrArray
     ) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        let again = |all| unsafe { posix_spawn(pid, path, actions, options, words, all) };
-        variables.complete(again).map_or_else(|| run(path, check, real), code_of_spawn)
+        let retry = |all| unsafe { posix_spawn(pid, path, actions, options, argv, all) };
+        envp.call_if_incomplete(retry)
+            .map_or_else(|| check_and_call(path, check, real), spawn_error_code)
     };
     fn [posix_spawnp](
-        pid: *mut c_int, file: Text, actions: Actions, options: Options, words: List,
-        variables: List
+        pid: *mut c_int, file: CStrPtr, actions: Actions, options: Options, argv: CStrArray,
+        envp: CStrArray
     ) -> c_int = |real| {
         // SAFETY: we forward the caller's arguments, with a valid copy of the environment.
-        let again = |all| unsafe { posix_spawnp(pid, file, actions, options, words, all) };
-        variables.complete(again).map_or_else(|| run(file, search, real), code_of_spawn)
+        let retry = |all| unsafe { posix_spawnp(pid, file, actions, options, argv, all) };
+        envp.call_if_incomplete(retry)
+            .map_or_else(|| check_and_call(file, search, real), spawn_error_code)
     };
     // These two always use the process's own environment, which we can't patch because other
     // threads might be reading it. So they fail if our variables are missing.
-    fn [system](command: Text) -> c_int = |real| reject_shell().unwrap_or_else(real);
-    fn [popen](command: Text, mode: Text) -> *mut c_void =
+    fn [system](command: CStrPtr) -> c_int = |real| reject_shell().unwrap_or_else(real);
+    fn [popen](command: CStrPtr, mode: CStrPtr) -> *mut c_void =
         |real| reject_shell().unwrap_or_else(real);
 }
 
@@ -106,7 +108,7 @@ macro_rules! with_list {
         // it restores the stack before returning.
         #[unsafe(no_mangle)]
         #[unsafe(naked)]
-        unsafe extern "C" fn $name(path: *const c_char, first_word: *const c_char) -> c_int {
+        unsafe extern "C" fn $name(path: *const c_char, arg0: *const c_char) -> c_int {
             #[cfg(target_arch = "x86_64")]
             naked_asm!(
                 "pop rax", "push r9", "push r8", "push rcx", "push rdx", "push rsi",
@@ -128,31 +130,31 @@ macro_rules! with_list {
     )+};
 }
 
-with_list!(execl => run_path, execlp => run_file, execle => run_with_variables);
+with_list!(execl => execl_array, execlp => execlp_array, execle => execle_array);
 
-unsafe extern "C" fn run_path(path: Text, words: List) -> c_int {
+unsafe extern "C" fn execl_array(path: CStrPtr, argv: CStrArray) -> c_int {
     // SAFETY: these are the arguments that the program passed to `execl`.
-    unsafe { libc::execv(path.0, words.0) }
+    unsafe { libc::execv(path.0, argv.0) }
 }
 
-unsafe extern "C" fn run_file(file: Text, words: List) -> c_int {
+unsafe extern "C" fn execlp_array(file: CStrPtr, argv: CStrArray) -> c_int {
     // SAFETY: these are the arguments that the program passed to `execlp`.
-    unsafe { libc::execvp(file.0, words.0) }
+    unsafe { libc::execvp(file.0, argv.0) }
 }
 
-unsafe extern "C" fn run_with_variables(path: Text, words: List) -> c_int {
+unsafe extern "C" fn execle_array(path: CStrPtr, argv: CStrArray) -> c_int {
     // SAFETY: these are the arguments that the program passed to `execle`, where the environment
     // pointer follows the null pointer that terminates the argument list.
     unsafe {
         libc::execve(
             path.0,
-            words.0,
-            words.0.add(words.entries().count() + 1).read().cast(),
+            argv.0,
+            argv.0.add(argv.entries().count() + 1).read().cast(),
         )
     }
 }
 
-fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
+fn check_and_call(program: CStrPtr, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
     if let Some(program) = program.get()
         && settings::shares()
     {
@@ -164,7 +166,7 @@ fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
 /// Prints a warning if this library can't intercept the calls of the program at `path`.
 fn check(path: &CStr) {
     if let Some(Blocker { kind, remedy }) = Blocker::of(path) {
-        say_parts([
+        warn_parts([
             path.to_str().unwrap_or("a child"),
             " is ",
             kind,
@@ -180,7 +182,7 @@ fn search(file: &CStr) {
     if file.to_bytes().contains(&b'/') {
         return check(file);
     }
-    let folders = List::of_process()
+    let folders = CStrArray::of_process()
         .value(b"PATH=")
         .unwrap_or(b"/bin:/usr/bin");
     for folder in folders.split(|byte| *byte == b':') {
@@ -197,14 +199,14 @@ fn search(file: &CStr) {
     }
 }
 
-fn code_of_spawn(result: c_int) -> c_int {
+fn spawn_error_code(result: c_int) -> c_int {
     if result < 0 { errno() } else { result }
 }
 
 fn reject_shell<T: Failure>() -> Option<T> {
     let message = "the environment lacks the variables of this run, so a shell would leave it: \
                    keep LD_PRELOAD and MCOMP_RUN_1";
-    let is_incomplete = List::of_process().complete(|_| 0).is_some();
+    let is_incomplete = CStrArray::of_process().call_if_incomplete(|_| 0).is_some();
     is_incomplete.then(|| reject(Errno::NOTSUP, message))
 }
 
@@ -213,18 +215,18 @@ type Options = *const libc::posix_spawnattr_t;
 
 pub(crate) fn start(settings: &Settings, library: &CStr) {
     if let Ok(variable) = CString::new(format!("{}={settings}", Settings::VARIABLE)) {
-        OWN.get_or_init(|| (variable, library.to_bytes().to_vec()));
+        ADDITIONS.get_or_init(|| (variable, library.to_bytes().to_vec()));
     }
 }
 
-impl List {
-    fn of_process() -> List {
+impl CStrArray {
+    fn of_process() -> CStrArray {
         // SAFETY: setenv(3) forbids changing the environment while another thread reads it.
-        List(unsafe { environ })
+        CStrArray(unsafe { environ })
     }
 
     fn entries<'a>(self) -> impl Iterator<Item = &'a CStr> {
-        // SAFETY: a `List` is null or a null-terminated array of C strings, and we stop at the
+        // SAFETY: a `CStrArray` is null or a null-terminated array of C strings, and we stop at the
         // terminator. No entry is kept after the program's call returns.
         let entry = move |at| unsafe {
             self.0
@@ -247,8 +249,8 @@ impl List {
     ///
     /// An empty settings variable is how a user opts a child out of `mcomp run`, so we leave such
     /// an environment alone.
-    fn complete(self, start: impl FnOnce(List) -> c_int) -> Option<c_int> {
-        let (settings_entry, library) = OWN.get()?;
+    fn call_if_incomplete(self, start: impl FnOnce(CStrArray) -> c_int) -> Option<c_int> {
+        let (settings_entry, library) = ADDITIONS.get()?;
         let name_and_equals = &settings_entry.to_bytes()[..=Settings::VARIABLE.len()];
         let settings = self.value(name_and_equals);
         let preloaded = self.value(PRELOAD).unwrap_or_default();
@@ -278,14 +280,14 @@ impl List {
         self,
         parts: [&[u8]; 4],
         settings: Option<&CStr>,
-        start: impl FnOnce(List) -> c_int,
+        start: impl FnOnce(CStrArray) -> c_int,
     ) -> c_int {
         let mut all = [ptr::null(); VARIABLES_MAX];
         let mut preload = [0; PRELOAD_BYTES_MAX];
         if self.entries().count() + 2 >= all.len()
             || parts.iter().map(|part| part.len()).sum::<usize>() >= preload.len()
         {
-            say_parts([
+            warn_parts([
                 "the environment of a child is too large for the variables of this run: pass them \
                  on",
             ]);
@@ -302,6 +304,6 @@ impl List {
         for (slot, entry) in all.iter_mut().zip(entries) {
             *slot = entry;
         }
-        start(List(all.as_ptr()))
+        start(CStrArray(all.as_ptr()))
     }
 }

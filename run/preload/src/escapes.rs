@@ -12,15 +12,15 @@ use std::ptr;
 use std::sync::atomic::AtomicPtr;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::failure::say_parts;
-use crate::real::{self, Next, Text};
+use crate::failure::warn_parts;
+use crate::real::{self, CStrPtr, RealFn};
 
 /// This library's own `dlopen` handle, or null until it has been initialized under `mcomp run`.
 /// Relaxed ordering suffices, because the dynamic linker's lock protects the data behind the
 /// handle.
-static OWN: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
-static REAL_DLOPEN: Next = Next::new("dlopen\0");
-static REAL_DLSYM: Next = Next::new("dlsym\0");
+static THIS_LIBRARY: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+static REAL_DLOPEN: RealFn = RealFn::new("dlopen\0");
+static REAL_DLSYM: RealFn = RealFn::new("dlsym\0");
 
 /// The two arguments of a `dlopen` or `dlsym` call, saved on the stack so that the check function
 /// can modify them.
@@ -60,15 +60,17 @@ after_check!(dlopen => check_loading, dlsym => check_lookup);
 
 pub(crate) fn start(library: &CStr) {
     // SAFETY: `library` is a valid C string, and with `RTLD_NOLOAD` nothing new is loaded.
-    OWN.store(
+    THIS_LIBRARY.store(
         unsafe { libc::dlopen(library.as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD) },
         Relaxed,
     );
 }
 
-extern "C" fn check_loading(Arguments(_path, flags): &mut Arguments<Text, c_int>) -> *mut c_void {
-    if *flags & libc::RTLD_DEEPBIND != 0 && !OWN.load(Relaxed).is_null() {
-        say_parts([
+extern "C" fn check_loading(
+    Arguments(_path, flags): &mut Arguments<CStrPtr, c_int>,
+) -> *mut c_void {
+    if *flags & libc::RTLD_DEEPBIND != 0 && !THIS_LIBRARY.load(Relaxed).is_null() {
+        warn_parts([
             "a library with RTLD_DEEPBIND would not see the memory of the cluster: load it \
              without that flag",
         ]);
@@ -79,9 +81,9 @@ extern "C" fn check_loading(Arguments(_path, flags): &mut Arguments<Text, c_int>
 }
 
 extern "C" fn check_lookup(
-    Arguments(library, name): &mut Arguments<*mut c_void, Text>,
+    Arguments(library, name): &mut Arguments<*mut c_void, CStrPtr>,
 ) -> *mut c_void {
-    let this_library = OWN.load(Relaxed);
+    let this_library = THIS_LIBRARY.load(Relaxed);
     let is_specific = ![libc::RTLD_DEFAULT, libc::RTLD_NEXT].contains(library);
     if !this_library.is_null() && is_specific && bypasses_us(this_library, *library, *name) {
         *library = this_library;
@@ -94,14 +96,14 @@ extern "C" fn check_lookup(
 ///
 /// We must not redirect any other lookup. The caller might be another preloaded library that sits
 /// between us and the C library, and our replacement would call back into it.
-fn bypasses_us(this_library: *mut c_void, library: *mut c_void, name: Text) -> bool {
-    type Dlsym = unsafe extern "C" fn(*mut c_void, Text) -> *mut c_void;
+fn bypasses_us(this_library: *mut c_void, library: *mut c_void, name: CStrPtr) -> bool {
+    type Dlsym = unsafe extern "C" fn(*mut c_void, CStrPtr) -> *mut c_void;
     // SAFETY: `REAL_DLSYM` is the address of dlsym(3). We pass it valid handles and the symbol name
     // that the program supplied.
     let find = |handle| unsafe {
         std::mem::transmute::<*mut c_void, Dlsym>(REAL_DLSYM.get())(handle, name)
     };
-    if !real::is_own(find(this_library)) {
+    if !real::is_in_this_library(find(this_library)) {
         return false;
     }
     let found = find(library);

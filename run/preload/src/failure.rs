@@ -10,7 +10,7 @@ use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
-/// Maximum number of pieces in a line that [`say_parts`] writes, including the prefix and the
+/// Maximum number of pieces in a line that [`warn_parts`] writes, including the prefix and the
 /// newline.
 const PARTS_MAX: usize = 8;
 
@@ -49,24 +49,24 @@ impl<T> Failure for *mut T {
 
 /// A guard for the time during which one of the program's threads runs our code. It disables thread
 /// cancellation, and restores `errno` when it is dropped.
-pub(crate) struct OwnCall {
+pub(crate) struct CallGuard {
     errno: c_int,
     cancel_state: c_int,
 }
 
-impl OwnCall {
-    pub(crate) fn begin() -> OwnCall {
-        let mut call = OwnCall {
+impl CallGuard {
+    pub(crate) fn begin() -> CallGuard {
+        let mut guard = CallGuard {
             errno: errno(),
             cancel_state: 0,
         };
-        // SAFETY: the call writes only to `call.cancel_state`.
-        unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut call.cancel_state) };
-        call
+        // SAFETY: the call writes only to `guard.cancel_state`.
+        unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut guard.cancel_state) };
+        guard
     }
 }
 
-impl Drop for OwnCall {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         // SAFETY: the call writes only to `self.cancel_state`.
         unsafe { pthread_setcancelstate(self.cancel_state, &raw mut self.cancel_state) };
@@ -76,20 +76,20 @@ impl Drop for OwnCall {
 
 /// Runs the body of an intercepted call. On failure, prints the error's message if it has one, sets
 /// `errno`, and returns the C failure value.
-pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, KeeperError>) -> T {
-    attempt(work).unwrap_or(T::FAILED)
+pub(crate) fn or_errno<T: Failure>(work: impl FnOnce() -> Result<T, KeeperError>) -> T {
+    try_or_errno(work).unwrap_or(T::FAILED)
 }
 
-/// Like [`answer`], but returns `None` on failure.
-pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Option<T> {
-    let mut call = OwnCall::begin();
+/// Like [`or_errno`], but returns `None` on failure.
+pub(crate) fn try_or_errno<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Option<T> {
+    let mut guard = CallGuard::begin();
     match work() {
         Ok(value) => Some(value),
         Err(KeeperError { errno, message }) => {
             if let Some(message) = message {
-                say(message);
+                warn(message);
             }
-            call.errno = errno;
+            guard.errno = errno;
             None
         }
     }
@@ -97,7 +97,7 @@ pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Optio
 
 /// Prints `message` on stderr, sets `errno`, and returns the C failure value.
 pub(crate) fn reject<T: Failure>(errno: Errno, message: impl Display) -> T {
-    answer(|| Err(KeeperError::new(errno, message)))
+    or_errno(|| Err(KeeperError::new(errno, message)))
 }
 
 /// Sets `errno` and returns the C failure value, without printing anything.
@@ -107,12 +107,12 @@ pub(crate) fn fail<T: Failure>(errno: Errno) -> T {
 }
 
 /// Writes a line to stderr. It bypasses stdio, so it takes none of the program's locks.
-pub(crate) fn say(message: impl Display) {
-    say_parts([&message.to_string().replace(char::is_control, " ")]);
+pub(crate) fn warn(message: impl Display) {
+    warn_parts([&message.to_string().replace(char::is_control, " ")]);
 }
 
-/// Like [`say`], but doesn't allocate, and is async-signal-safe.
-pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
+/// Like [`warn`], but doesn't allocate, and is async-signal-safe.
+pub(crate) fn warn_parts<const N: usize>(parts: [&str; N]) {
     let mut line = [IoSlice::new(b""); PARTS_MAX];
     const { assert!(N + 2 <= PARTS_MAX) };
     let texts = ["mcomp run: "].into_iter().chain(parts).chain(["\n"]);

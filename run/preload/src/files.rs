@@ -14,7 +14,7 @@ use mcomp_keeper::{KeeperError, ObjectDescriptor, Request};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::failure::{Failure, answer, attempt, errno, reject};
+use crate::failure::{Failure, errno, or_errno, reject, try_or_errno};
 use crate::{heap, link, views};
 
 replace! {
@@ -31,7 +31,7 @@ replace! {
         let code = real();
         if code == libc::EBADF && let Some(descriptor) = ObjectDescriptor::of(file) {
             let size = offset.saturating_add(len);
-            return attempt(|| resize(descriptor, size, true)).map_or_else(errno, |()| 0);
+            return try_or_errno(|| resize(descriptor, size, true)).map_or_else(errno, |()| 0);
         }
         code
     };
@@ -132,7 +132,7 @@ impl<T: Fields> Status<T> {
         let Some(ObjectDescriptor { object, .. }) = ObjectDescriptor::of(file) else {
             return result;
         };
-        answer(|| {
+        or_errno(|| {
             let size = link::call(&Request::Size(object))?;
             status.set(object, size);
             Ok(0)
@@ -152,7 +152,7 @@ fn if_object<T: Failure + PartialEq>(
         && errno() == libc::EBADF
         && let Some(descriptor) = ObjectDescriptor::of(file)
     {
-        return answer(|| work(descriptor));
+        return or_errno(|| work(descriptor));
     }
     result
 }

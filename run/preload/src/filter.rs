@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
 use rustix::io::Errno;
 
-use crate::failure::{Failure, errno, reject, say};
+use crate::failure::{Failure, errno, reject, warn};
 
 /// The system calls that the filter rejects. The first two create a ring or an AIO context; the
 /// others could still use an inherited ring.
@@ -64,7 +64,7 @@ pub(crate) fn forbid_pinning_calls() {
         is_filtered = rustix::thread::set_no_new_privs(true).is_ok() && install();
     }
     if !is_filtered {
-        say(format_args!(
+        warn(format_args!(
             "cannot forbid io_uring ({}): allow the system call seccomp",
             std::io::Error::last_os_error()
         ));

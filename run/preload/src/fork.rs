@@ -29,10 +29,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use mcomp_keeper::{Channel, KeeperError, Request};
 
-use crate::failure::{OwnCall, say, say_parts};
+use crate::failure::{CallGuard, warn, warn_parts};
 use crate::link::{self, Link};
 use crate::pages::{self, READ_WRITE};
-use crate::real::Next;
+use crate::real::RealFn;
 use crate::state::{self, State};
 use crate::sync::wait;
 use crate::{heap, malloc, settings, threads, views};
@@ -75,7 +75,7 @@ struct Fork {
     /// restore it.
     protections: Vec<(Range<usize>, c_int)>,
     _signals: Option<BlockedSignals>,
-    _call: OwnCall,
+    _guard: CallGuard,
 }
 
 /// The keeper connection that holds the child's memory across the fork.
@@ -127,19 +127,19 @@ replace! {
         type Function = unsafe extern "C" fn(
             Main, *mut c_void, c_int, *mut c_void, usize, usize, usize
         ) -> c_int;
-        static HIDDEN: Next = Next::new("clone\0");
+        static REAL_CLONE: RealFn = RealFn::new("clone\0");
         if flags & libc::CLONE_VM != 0 || main.is_none() {
             return real();
         }
         let mut work = (main, argument);
         if heap::contains(stack.wrapping_byte_sub(1)) || heap::contains(&raw const work) {
-            say_parts([NO_STACK]);
+            warn_parts([NO_STACK]);
         }
         // SAFETY: `Function` is the signature of `clone`, and we forward the caller's arguments.
         // Without `CLONE_VM`, the child has its own copy of `work`.
         unsafe {
-            let hidden = std::mem::transmute::<*mut c_void, Function>(HIDDEN.get());
-            hidden(Some(begin_clone), stack, flags, (&raw mut work).cast(), a, b, c)
+            let real_clone = std::mem::transmute::<*mut c_void, Function>(REAL_CLONE.get());
+            real_clone(Some(begin_clone), stack, flags, (&raw mut work).cast(), a, b, c)
         }
     };
 }
@@ -167,17 +167,19 @@ pub(crate) fn begin_without_handlers() {
 pub(crate) fn register() {
     register_first();
     // SAFETY: these calls have no preconditions. The `malloc` makes a custom allocator register its
-    // fork handlers now, so that `end_in_child` runs after them.
+    // fork handlers now, so that `finish_in_child` runs after them.
     unsafe {
         libc::free(std::hint::black_box(libc::malloc(1)));
-        libc::pthread_atfork(None, None, Some(end_in_child));
+        libc::pthread_atfork(None, None, Some(finish_in_child));
     }
 }
 
 fn register_first() {
     if !IS_REGISTERED.swap(true, Relaxed) {
         // SAFETY: the handlers stay valid, because this library is never unloaded.
-        unsafe { libc::pthread_atfork(Some(prepare), Some(end_in_parent), Some(begin_in_child)) };
+        unsafe {
+            libc::pthread_atfork(Some(prepare), Some(finish_in_parent), Some(begin_in_child))
+        };
     }
 }
 
@@ -187,10 +189,10 @@ extern "C" fn prepare() {
     let Some(settings) = settings::get() else {
         return;
     };
-    if !state::is_own() {
+    if !state::is_for_this_process() {
         return;
     }
-    let guard = OwnCall::begin();
+    let guard = CallGuard::begin();
     // glibc's `fork` takes the stdio list lock after this handler, but we must take it before our
     // state lock. Its current holder might be waiting for a stream whose thread is in a large
     // `malloc`, which needs our state lock.
@@ -202,7 +204,7 @@ extern "C" fn prepare() {
     let loses_stack =
         heap::contains(&raw const guard) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
     if loses_stack {
-        say_parts([NO_STACK]);
+        warn_parts([NO_STACK]);
     }
     let copies_heap = settings.copies_heap
         && state.mapped_heap().is_some()
@@ -213,7 +215,7 @@ extern "C" fn prepare() {
     // fork, or access cluster memory in the child before we have mapped it again.
     let signals = inherits_memory.then(BlockedSignals::new);
     let parent = match &state.link {
-        Some(link) if inherits_memory => Some(link.user),
+        Some(link) if inherits_memory => Some(link.record_id),
         _ => None,
     };
     let child_connection = ChildConnection::open(parent, copies_heap);
@@ -227,13 +229,13 @@ extern "C" fn prepare() {
         child_connection,
         protections,
         _signals: signals,
-        _call: guard,
+        _guard: guard,
     })));
 }
 
 impl ChildConnection {
-    /// Connects to the keeper. If `parent` is the ID of the parent's record there, the keeper attaches
-    /// the parent's shared objects to the connection, and a copy of its heap if requested.
+    /// Connects to the keeper. If `parent` is the ID of the parent's record there, the keeper
+    /// attaches the parent's shared objects to the connection, and a copy of its heap if requested.
     fn open(parent: Option<u64>, copies_heap: bool) -> Result<ChildConnection, KeeperError> {
         let channel = link::connect()?;
         let mut record_id = None;
@@ -246,7 +248,7 @@ impl ChildConnection {
                     Err(error) => explain_copy(error),
                 }
             }
-            record_id = Some(channel.call(&Request::User(None))?);
+            record_id = Some(channel.call(&Request::Attach(None))?);
         }
         Ok(ChildConnection {
             _channel: channel,
@@ -256,10 +258,10 @@ impl ChildConnection {
     }
 }
 
-extern "C" fn end_in_parent() {
+extern "C" fn finish_in_parent() {
     // Preserve the `errno` that `fork` has just set. Dropping the `Fork` below would reset it to
     // its value from before the fork.
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     if FORK.take().map(ManuallyDrop::into_inner).is_some() {
         // SAFETY: `prepare` acquired this lock on the same thread.
         unsafe { _IO_list_unlock() };
@@ -274,16 +276,16 @@ extern "C" fn begin_in_child() {
     // SAFETY: the child has only this thread, so nobody else is using the lock.
     unsafe { _IO_list_resetlock() };
     wait::forget_thread();
-    views::forget_visitors();
-    threads::note_first();
+    views::forget_other_readers();
+    threads::register_main_thread();
     fill_holes();
     fork.state.link = None;
     if let Some(heap) = &mut fork.state.heap {
-        heap.lose();
+        heap.mark_unmapped();
     }
     FORK.set(Some(fork));
-    if malloc::is_of_glibc() {
-        end_in_child();
+    if malloc::is_glibc() {
+        finish_in_child();
     }
 }
 
@@ -303,7 +305,7 @@ fn fill_holes() {
 
 /// Maps the inherited cluster memory again in a forked child. This starts threads, so the program's
 /// allocator must be usable by now.
-extern "C" fn end_in_child() {
+extern "C" fn finish_in_child() {
     let Some(mut fork) = FORK.take().map(ManuallyDrop::into_inner) else {
         return;
     };
@@ -323,13 +325,13 @@ extern "C" fn end_in_child() {
         Err(error) => Err(error.clone()),
     };
     // SAFETY: `begin_in_child` has reserved the pages of all shared mappings.
-    unsafe { shared.renew(opened.as_ref()) };
+    unsafe { shared.remap_after_fork(opened.as_ref()) };
     if has_heap_copy
         && let Some(heap) = heap.as_mut()
         && let Ok(link) = &opened
     {
         // SAFETY: `begin_in_child` has reserved the heap's pages.
-        match unsafe { heap.renew(link) } {
+        match unsafe { heap.remap_after_fork(link) } {
             Ok(()) => stop_explaining_faults(),
             Err(error) => explain_copy(error),
         }
@@ -355,7 +357,7 @@ extern "C" fn end_in_child() {
 }
 
 fn explain_copy(error: KeeperError) {
-    say(format_args!(
+    warn(format_args!(
         "cannot copy the heap for the child of a fork: {error}"
     ));
 }
@@ -400,11 +402,11 @@ fn explain_faults() {
         // runs again, this time with the signal action that we set here.
         unsafe {
             let address = (*info).si_addr();
-            let is_raw = !state::is_own();
+            let is_raw = !state::is_for_this_process();
             if (*info).si_code > 0
                 && (heap::contains(address) || (is_raw && views::at(address).is_some()))
             {
-                say_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
+                warn_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
                 libc::signal(signal, libc::SIG_DFL);
                 return;
             }

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
 use crate::link::Link;
-use crate::pages::{self, PAGE, READ_WRITE, Target};
+use crate::pages::{self, MemoryRange, PAGE, READ_WRITE};
 
 /// Allocations of at least this size are served from the cluster heap. Smaller ones stay local.
 pub(crate) const BLOCK_BYTES_MIN: usize = 256 << 10;
@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// heap. It returns the rest to the keeper.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_DIVISOR: usize = 64;
-const TARGET: Target = Target {
+const ENTIRE_HEAP: MemoryRange = MemoryRange {
     id: MemoryId::Heap,
     bytes: None,
     tag: 0,
@@ -83,7 +83,7 @@ impl Heap {
         // mappings from touching the heap.
         // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
         let guarded =
-            unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
+            unsafe { pages::reserve(0, ENTIRE_HEAP.measure(link)? + 2 * PAGE, MapFlags::empty()) };
         let guarded = guarded.map_err(|errno| {
             KeeperError::new(errno, "not enough address space: see `ulimit -v`")
         })?;
@@ -91,7 +91,7 @@ impl Heap {
         // SAFETY: we just reserved these pages for the heap, and the program can't know about them
         // yet.
         let memory = unsafe {
-            TARGET
+            ENTIRE_HEAP
                 .map(link, &pages)
                 .inspect_err(|_| pages::release(&guarded))
         }?;
@@ -124,7 +124,7 @@ impl Heap {
 
     /// Marks the heap as unmapped in a forked child. We keep the bookkeeping, so that the child can
     /// still free its blocks.
-    pub(crate) fn lose(&mut self) {
+    pub(crate) fn mark_unmapped(&mut self) {
         self.memory = None;
     }
 
@@ -132,9 +132,9 @@ impl Heap {
     ///
     /// # Safety
     /// The heap's address range must be reserved and otherwise unused.
-    pub(crate) unsafe fn renew(&mut self, link: &Link) -> Result<(), KeeperError> {
+    pub(crate) unsafe fn remap_after_fork(&mut self, link: &Link) -> Result<(), KeeperError> {
         // SAFETY: the caller guarantees that the heap's address range is reserved.
-        self.memory = Some(unsafe { TARGET.map(link, &self.pages) }?);
+        self.memory = Some(unsafe { ENTIRE_HEAP.map(link, &self.pages) }?);
         Ok(())
     }
 
@@ -146,7 +146,7 @@ impl Heap {
         align: usize,
         zeroes: bool,
     ) -> Result<Option<usize>, KeeperError> {
-        let Some(block) = self.take(link, len, align.max(PAGE), zeroes)? else {
+        let Some(block) = self.allocate_pages(link, len, align.max(PAGE), zeroes)? else {
             return Ok(None);
         };
         self.blocks.insert(block.start, block.len());
@@ -175,7 +175,7 @@ impl Heap {
     ) -> Result<bool, KeeperError> {
         let old_end = start + self.block_len(start).ok_or(Errno::INVAL)?;
         let end = pages::covering(pages::pointer(start), len).end;
-        if end > old_end && !self.take_exactly(link, old_end..end, false)? {
+        if end > old_end && !self.allocate_exactly(link, old_end..end, false)? {
             return Ok(false);
         }
         self.release_pages(Some(link), end..old_end);
@@ -189,7 +189,7 @@ impl Heap {
         link: &Link,
         len: usize,
     ) -> Result<Option<usize>, KeeperError> {
-        let Some(area) = self.take(link, len, PAGE, true)? else {
+        let Some(area) = self.allocate_pages(link, len, PAGE, true)? else {
             return Ok(None);
         };
         self.areas.insert(area.clone());
@@ -203,11 +203,11 @@ impl Heap {
         link: &Link,
         pages: Range<usize>,
     ) -> Result<bool, KeeperError> {
-        let is_taken = self.take_exactly(link, pages.clone(), true)?;
-        if is_taken {
+        let is_allocated = self.allocate_exactly(link, pages.clone(), true)?;
+        if is_allocated {
             self.areas.insert(pages);
         }
-        Ok(is_taken)
+        Ok(is_allocated)
     }
 
     pub(crate) fn unmap_areas(&mut self, link: Option<&Link>, pages: &Range<usize>) {
@@ -219,7 +219,7 @@ impl Heap {
 
     /// Whether all these pages are allocated to the program, either by `mmap` or within a single
     /// `malloc` block.
-    pub(crate) fn is_taken(&self, pages: &Range<usize>) -> bool {
+    pub(crate) fn is_allocated(&self, pages: &Range<usize>) -> bool {
         let in_block = self
             .blocks
             .range(..=pages.start)
@@ -248,7 +248,7 @@ impl Heap {
         link.call(Request::Zero(self.offsets(pages)))
     }
 
-    fn take(
+    fn allocate_pages(
         &mut self,
         link: &Link,
         len: usize,
@@ -283,7 +283,7 @@ impl Heap {
             .map(|()| Some(start..start + len))
     }
 
-    fn take_exactly(
+    fn allocate_exactly(
         &mut self,
         link: &Link,
         pages: Range<usize>,
@@ -324,7 +324,7 @@ impl Heap {
         is_last_attempt: bool,
     ) -> Result<bool, KeeperError> {
         let at = at.map(|at| (at - self.pages.start) as u64);
-        let request = Request::Take {
+        let request = Request::Allocate {
             len: len as u64,
             at,
             is_last_attempt,
@@ -368,7 +368,7 @@ impl Heap {
                 .expect("some bytes are free")
                 .clone();
             // If this fails, the pages are leaked until the process exits.
-            let _ = link.call::<()>(Request::Return(self.offsets(&longest)));
+            let _ = link.call::<()>(Request::Free(self.offsets(&longest)));
             self.clean.remove(longest.clone());
             self.free.remove(longest);
         }

@@ -19,7 +19,7 @@ type Job = Box<dyn FnOnce(&Result<Channel, KeeperError>) + Send>;
 /// until this connection closes.
 pub(crate) struct Link {
     /// The ID under which the keeper records this process's memory.
-    pub(crate) user: u64,
+    pub(crate) record_id: u64,
     /// Passes requests to the thread that owns the socket. Sending `None` makes that thread exit.
     jobs: Arc<Slot<Option<Job>>>,
 }
@@ -45,21 +45,21 @@ pub(crate) fn tell(request: &Request) {
 }
 
 impl Link {
-    /// Connects to the keeper. If `user` is given, this process takes over the memory that the
+    /// Connects to the keeper. If `record_id` is given, this process takes over the memory that the
     /// keeper holds under that ID, as a forked child does. Otherwise it starts with none.
-    pub(crate) fn open(user: Option<u64>) -> Result<Link, KeeperError> {
+    pub(crate) fn open(record_id: Option<u64>) -> Result<Link, KeeperError> {
         let jobs = Slot::<Option<Job>>::new();
-        let own = Arc::clone(&jobs);
+        let receiver = Arc::clone(&jobs);
         let serve = move || {
             let channel = connect();
-            while let Some(job) = own.take() {
+            while let Some(job) = receiver.take() {
                 job(&channel);
             }
         };
         DescriptorTable::private()?.run(move || thread::spawn(c"mcomp-link", serve).map(drop))?;
-        let mut link = Link { user: 0, jobs };
-        link.user = link
-            .call(Request::User(user))
+        let mut link = Link { record_id: 0, jobs };
+        link.record_id = link
+            .call(Request::Attach(record_id))
             .inspect_err(|_| link.jobs.put(None))?;
         Ok(link)
     }

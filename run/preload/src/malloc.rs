@@ -10,16 +10,16 @@ use std::ptr;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::failure::{OwnCall, answer, say};
+use crate::failure::{CallGuard, or_errno, warn};
 use crate::heap::{self, BLOCK_BYTES_MIN};
-use crate::own_allocator::is_malloc_of_glibc;
+use crate::own_allocator::is_glibc_malloc;
 use crate::pages::{PAGE, pointer};
-use crate::real::{Next, is_first};
+use crate::real::{RealFn, is_first};
 use crate::state;
 
 /// Whether the program uses glibc's allocator. Relaxed ordering suffices, because this is set once
 /// at startup.
-static IS_OF_GLIBC: AtomicBool = AtomicBool::new(false);
+static IS_GLIBC: AtomicBool = AtomicBool::new(false);
 
 replace! {
     fn [malloc, valloc, pvalloc](len: usize) -> *mut c_void =
@@ -53,30 +53,30 @@ replace! {
 /// Detects which allocator the program uses. With `mcomp run --heap`, starts to serve large
 /// allocations from the cluster heap.
 pub(crate) fn start(has_heap: bool) {
-    let is_of_glibc = is_malloc_of_glibc(Next::new("malloc\0").get()) && is_first(c"malloc");
-    IS_OF_GLIBC.store(is_of_glibc, Relaxed);
+    let is_glibc = is_glibc_malloc(RealFn::new("malloc\0").get()) && is_first(c"malloc");
+    IS_GLIBC.store(is_glibc, Relaxed);
     if has_heap {
         // With a third-party allocator, we map the heap now instead of on first use. Mapping it
         // starts threads, and pthread_create(3) calls the allocator, so we can't do it from inside
         // the allocator's own `mmap` call.
-        if !is_of_glibc && let Ok(mut state) = state::lock() {
+        if !is_glibc && let Ok(mut state) = state::lock() {
             state.map_heap();
         }
-        state::begin_to_use_heap();
+        state::enable_heap();
     }
 }
 
 /// Whether the program uses glibc's allocator.
 #[inline]
-pub(crate) fn is_of_glibc() -> bool {
-    IS_OF_GLIBC.load(Relaxed)
+pub(crate) fn is_glibc() -> bool {
+    IS_GLIBC.load(Relaxed)
 }
 
 /// Whether our `malloc` returned this block. Being in the cluster heap isn't enough, because a
 /// third-party allocator carves its own blocks out of heap pages that it got from `mmap`.
 #[inline]
 fn is_ours(block: *mut c_void) -> bool {
-    heap::contains(block) && is_of_glibc()
+    heap::contains(block) && is_glibc()
 }
 
 /// Allocates a large block from the cluster heap. Returns `None` if the real allocator should
@@ -84,7 +84,7 @@ fn is_ours(block: *mut c_void) -> bool {
 #[inline]
 fn allocate(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
     let is_caught =
-        len >= BLOCK_BYTES_MIN && is_of_glibc() && state::uses_heap() && align.is_power_of_two();
+        len >= BLOCK_BYTES_MIN && is_glibc() && state::uses_heap() && align.is_power_of_two();
     if is_caught {
         allocate_block(len, align, zeroes)
     } else {
@@ -94,15 +94,16 @@ fn allocate(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
 
 #[inline(never)]
 fn allocate_block(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
-    let call = OwnCall::begin();
-    let start = state::take_from_heap(len, |heap, link| heap.allocate(link, len, align, zeroes));
-    drop(call);
-    start.map(|start| answer(|| start.map(pointer)))
+    let guard = CallGuard::begin();
+    let start =
+        state::allocate_from_heap(len, |heap, link| heap.allocate(link, len, align, zeroes));
+    drop(guard);
+    start.map(|start| or_errno(|| start.map(pointer)))
 }
 
 #[inline(never)]
 fn free_block(block: *mut c_void) {
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     // Locking fails in a child that skipped our fork handlers, such as after vfork(2). We then
     // leave the block to the parent.
     let Ok(mut state) = state::lock() else { return };
@@ -153,7 +154,7 @@ unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
 }
 
 fn resize_in_place(block: *mut c_void, len: usize) -> bool {
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     let Ok(mut state) = state::lock() else {
         return false;
     };
@@ -164,7 +165,7 @@ fn resize_in_place(block: *mut c_void, len: usize) -> bool {
 
 /// Reports an invalid pointer and aborts, as glibc does.
 fn invalid_pointer(block: *mut c_void) -> ! {
-    say(format_args!(
+    warn(format_args!(
         "invalid pointer {block:p} into the heap: the program has already freed it, or never \
          allocated it"
     ));

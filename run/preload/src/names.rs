@@ -8,13 +8,13 @@ use std::ffi::{CStr, c_int, c_uint, c_void};
 use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 
 use libc::sem_t;
-use mcomp_keeper::{Creation, KeeperError, Opening, Request};
+use mcomp_keeper::{CreateArgs, KeeperError, OpenArgs, Request};
 use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
 
-use crate::failure::{Failure, OwnCall, answer, reject};
+use crate::failure::{CallGuard, Failure, or_errno, reject};
 use crate::pages::pointer;
-use crate::real::Text;
+use crate::real::CStrPtr;
 use crate::start::start;
 use crate::{link, settings, state, views};
 
@@ -26,56 +26,57 @@ const NAME_MAX: usize = 255;
 const HERE: c_int = libc::AT_FDCWD;
 
 replace! {
-    fn [shm_open](name: Text, flags: c_int, mode: c_uint) -> c_int = |real| {
+    fn [shm_open](name: CStrPtr, flags: c_int, mode: c_uint) -> c_int = |real| {
         let Some(name) = shared_name(MEMORY, name) else {
             return real();
         };
-        answer(|| {
+        or_errno(|| {
             let (_object, file) = open(name?, flags, Vec::new())?;
             Ok(file.into_raw_fd())
         })
     };
-    fn [shm_unlink](name: Text) -> c_int =
+    fn [shm_unlink](name: CStrPtr) -> c_int =
         |real| shared_name(MEMORY, name).map_or_else(real, remove_object);
-    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t = |real| {
+    fn [sem_open](name: CStrPtr, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t = |real| {
         match shared_name(SEMAPHORE, name) {
-            Some(name) => answer(|| open_semaphore(name?, flags, value)),
+            Some(name) => or_errno(|| open_semaphore(name?, flags, value)),
             None => real(),
         }
     };
-    fn [sem_unlink](name: Text) -> c_int =
+    fn [sem_unlink](name: CStrPtr) -> c_int =
         |real| shared_name(SEMAPHORE, name).map_or_else(real, remove_object);
     fn [sem_close](semaphore: *mut sem_t) -> c_int =
         |real| views::at(semaphore).map_or_else(real, |_| close_semaphore(semaphore));
 
-    fn [unlink, remove](path: Text) -> c_int = |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [unlinkat](folder: c_int, path: Text, flags: c_int) -> c_int =
+    fn [unlink, remove](path: CStrPtr) -> c_int =
+        |real| reject_path(HERE, path).unwrap_or_else(real);
+    fn [unlinkat](folder: c_int, path: CStrPtr, flags: c_int) -> c_int =
         |real| reject_path(folder, path).unwrap_or_else(real);
-    fn [rename, link](old: Text, path: Text) -> c_int =
+    fn [rename, link](old: CStrPtr, path: CStrPtr) -> c_int =
         |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [renameat, renameat2, linkat](
-        old_folder: c_int, old: Text, folder: c_int, path: Text, flags: c_int
+        old_folder: c_int, old: CStrPtr, folder: c_int, path: CStrPtr, flags: c_int
     ) -> c_int = |real| reject_path(folder, path).unwrap_or_else(real);
-    fn [open, open64](path: Text, flags: c_int, mode: c_uint) -> c_int =
+    fn [open, open64](path: CStrPtr, flags: c_int, mode: c_uint) -> c_int =
         |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [__open_2, __open64_2, creat, creat64](path: Text, flags_or_mode: c_int) -> c_int =
+    fn [__open_2, __open64_2, creat, creat64](path: CStrPtr, flags_or_mode: c_int) -> c_int =
         |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [openat, openat64](folder: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int =
+    fn [openat, openat64](folder: c_int, path: CStrPtr, flags: c_int, mode: c_uint) -> c_int =
         |real| reject_path(folder, path).unwrap_or_else(real);
-    fn [__openat_2, __openat64_2](folder: c_int, path: Text, flags: c_int) -> c_int =
+    fn [__openat_2, __openat64_2](folder: c_int, path: CStrPtr, flags: c_int) -> c_int =
         |real| reject_path(folder, path).unwrap_or_else(real);
-    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void =
+    fn [fopen, fopen64](path: CStrPtr, mode: CStrPtr) -> *mut c_void =
         |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [freopen, freopen64](path: Text, mode: Text, stream: *mut c_void) -> *mut c_void =
+    fn [freopen, freopen64](path: CStrPtr, mode: CStrPtr, stream: *mut c_void) -> *mut c_void =
         |real| reject_path(HERE, path).unwrap_or_else(real);
 }
 
 /// If the object's name matches a `--share` pattern, returns the name of its cluster allocation.
 /// Returns `None` if the C library should handle the call, which includes invalid names, such as
 /// those with a slash in the middle.
-fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> {
+fn shared_name(prefix: &str, name: CStrPtr) -> Option<Result<String, KeeperError>> {
     start();
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     let settings = settings::get()?;
     let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
     let allocation = format!("{prefix}{}", name.to_string_lossy());
@@ -109,16 +110,16 @@ fn without_slashes(name: &CStr) -> Option<&CStr> {
 
 /// Asks the keeper to open a shared object, and returns the object's ID and a descriptor for it.
 fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), KeeperError> {
-    let creation = (flags & libc::O_CREAT != 0).then_some(Creation {
+    let create = (flags & libc::O_CREAT != 0).then_some(CreateArgs {
         is_exclusive: flags & libc::O_EXCL != 0,
         contents,
     });
     let truncates = flags & libc::O_TRUNC != 0;
     let is_writable = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let channel = link::connect()?;
-    let (object, file) = channel.call_with_file(&Request::Open(Opening {
+    let (object, file) = channel.call_with_file(&Request::Open(OpenArgs {
         name,
-        creation,
+        create,
         truncates,
         is_writable,
     }))?;
@@ -132,7 +133,7 @@ fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd),
 }
 
 fn remove_object(name: Result<String, KeeperError>) -> c_int {
-    answer(|| link::call(&Request::Unlink(name?)).map(|()| 0))
+    or_errno(|| link::call(&Request::Unlink(name?)).map(|()| 0))
 }
 
 fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, KeeperError> {
@@ -149,7 +150,7 @@ fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_
 }
 
 fn close_semaphore(semaphore: *mut sem_t) -> c_int {
-    answer(|| {
+    or_errno(|| {
         let mut state = state::lock()?;
         let (shared, link) = state.shared()?;
         shared.close_semaphore(link, semaphore.addr()).map(|()| 0)
@@ -159,7 +160,7 @@ fn close_semaphore(semaphore: *mut sem_t) -> c_int {
 /// Fails the call if `path` names a file in /dev/shm that matches a `--share` pattern. Such a file
 /// would be local to each machine, although the user expects it to be shared. Returns `None` for
 /// all other paths.
-fn reject_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
+fn reject_path<T: Failure>(folder: c_int, path: CStrPtr) -> Option<T> {
     const SEMAPHORE_FILE: &[u8] = b"sem.";
     let path = path.get()?;
     if path.to_bytes().starts_with(b"/dev/shm/") {

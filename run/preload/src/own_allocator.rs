@@ -45,7 +45,7 @@ fn glibc() -> &'static Glibc {
 }
 
 /// Whether `address` is the address of glibc's malloc(3).
-pub(crate) fn is_malloc_of_glibc(address: *mut c_void) -> bool {
+pub(crate) fn is_glibc_malloc(address: *mut c_void) -> bool {
     glibc().malloc == address.addr()
 }
 

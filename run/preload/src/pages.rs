@@ -11,7 +11,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, MprotectFlags, ProtFlags};
 
-use crate::failure::say;
+use crate::failure::warn;
 use crate::link::Link;
 
 pub(crate) const PAGE: usize = 4096;
@@ -105,7 +105,7 @@ pub(crate) fn protect(pages: &Range<usize>, protection: c_int) -> Result<(), Err
 
 /// Describes the cluster memory to map: the heap, or a byte range of a shared object.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct MemoryRange {
     pub(crate) id: MemoryId,
     /// The byte range to map, or `None` for all of the memory.
     pub(crate) bytes: Option<Range<u64>>,
@@ -114,7 +114,7 @@ pub(crate) struct Target {
     pub(crate) tag: u64,
 }
 
-impl Target {
+impl MemoryRange {
     /// Asks the keeper whether this memory can be mapped, and returns its size in bytes.
     pub(crate) fn measure(&self, link: &Link) -> Result<usize, KeeperError> {
         Ok(self
@@ -137,7 +137,7 @@ impl Target {
     ) -> Result<MappedMemory, KeeperError> {
         let start = NonNull::new(pointer(pages.start).cast()).ok_or(Errno::INVAL)?;
         let began = Instant::now();
-        let mut has_said = false;
+        let mut has_warned = false;
         loop {
             // SAFETY: the caller guarantees that `pages` is reserved and has the right size.
             match unsafe { MappedMemory::over(start, &self.sources(link)?, MapOptions::default()) }
@@ -148,9 +148,9 @@ impl Target {
                 Err(error @ MapError::NoPager(_))
                     if began.elapsed() < WAIT_MAX && crate::link::connect().is_ok() =>
                 {
-                    if began.elapsed() >= NOTICE_TIME && !has_said {
-                        has_said = true;
-                        say(format_args!("a new mapping waits: {error}"));
+                    if began.elapsed() >= NOTICE_TIME && !has_warned {
+                        has_warned = true;
+                        warn(format_args!("a new mapping waits: {error}"));
                     }
                     std::thread::sleep(RETRY_DELAY);
                 }

@@ -20,8 +20,8 @@ macro_rules! replace {
     };
     (@one $name:ident ($($argument:ident: $type:ty),*) $result:ty, $real:pat, $body:expr) => {
         const _: () = {
-            static NEXT: $crate::real::Next =
-                $crate::real::Next::new(concat!(stringify!($name), "\0"));
+            static REAL: $crate::real::RealFn =
+                $crate::real::RealFn::new(concat!(stringify!($name), "\0"));
 
             // Look up the real function at load time. A lookup on first use could block on the
             // dynamic linker's lock, or happen inside a signal handler.
@@ -31,7 +31,7 @@ macro_rules! replace {
             #[unsafe(link_section = ".init_array.1000")]
             static LOOK_UP: extern "C" fn() = {
                 extern "C" fn look_up() {
-                    NEXT.get();
+                    REAL.get();
                 }
                 look_up
             };
@@ -44,7 +44,7 @@ macro_rules! replace {
                     // SAFETY: the address is either null or that of the real function, which has
                     // this signature.
                     let next = unsafe {
-                        std::mem::transmute::<*mut std::ffi::c_void, Option<Function>>(NEXT.get())
+                        std::mem::transmute::<*mut std::ffi::c_void, Option<Function>>(REAL.get())
                     };
                     match next {
                         // SAFETY: we forward the arguments, and the program upholds the function's
@@ -91,29 +91,30 @@ static EARLY: [(&CStr, AtomicPtr<c_void>); 3] = [
 /// A string argument from the program: either null, or a C string that is valid during the call.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-pub(crate) struct Text(pub(crate) *const c_char);
+pub(crate) struct CStrPtr(pub(crate) *const c_char);
 
-impl Text {
+impl CStrPtr {
     pub(crate) fn get(&self) -> Option<&CStr> {
-        // SAFETY: a non-null `Text` points to a C string that is valid during the program's call.
+        // SAFETY: a non-null `CStrPtr` points to a C string that is valid during the program's
+        // call.
         (!self.0.is_null()).then(|| unsafe { CStr::from_ptr(self.0) })
     }
 }
 
 /// The cached address of a real function that we override. Relaxed ordering suffices, because
 /// concurrent lookups all find the same address.
-pub(crate) struct Next {
+pub(crate) struct RealFn {
     name: &'static CStr,
     address: AtomicPtr<c_void>,
     has_begun: AtomicBool,
 }
 
-impl Next {
-    pub(crate) const fn new(name: &'static str) -> Next {
+impl RealFn {
+    pub(crate) const fn new(name: &'static str) -> RealFn {
         let Ok(name) = CStr::from_bytes_with_nul(name.as_bytes()) else {
             panic!("a name ends with a zero")
         };
-        Next {
+        RealFn {
             name,
             address: AtomicPtr::new(ptr::null_mut()),
             has_begun: AtomicBool::new(false),
@@ -196,7 +197,7 @@ pub(crate) fn is_first(name: &CStr) -> bool {
 }
 
 /// Whether the address is inside this library.
-pub(crate) fn is_own(address: *const c_void) -> bool {
+pub(crate) fn is_in_this_library(address: *const c_void) -> bool {
     describe(address).is_some_and(|(library, _)| Some(library) == own_library())
 }
 

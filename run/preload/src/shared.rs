@@ -10,9 +10,9 @@ use mcomp_pager::MappedMemory;
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
-use crate::failure::say;
+use crate::failure::warn;
 use crate::link::Link;
-use crate::pages::{self, PAGE, Target};
+use crate::pages::{self, MemoryRange, PAGE};
 use crate::views::{self, VIEWS_MAX, View};
 
 /// The width of a mapping's tag, the random ID that identifies this process as a lock owner. A
@@ -88,12 +88,12 @@ impl Shared {
             offset,
             tag: self.tag_for(object)?,
         };
-        target_of(&view).measure(link)?;
+        range_of(&view).measure(link)?;
         // SAFETY: our caller guarantees that `MAP_FIXED` replaces only unused pages.
         let pages = unsafe { pages::reserve(pages.start, pages.len(), flags) }?;
         let view = View { pages, ..view };
         // SAFETY: we just reserved these pages for this mapping.
-        let memory = unsafe { target_of(&view).map(link, &view.pages) };
+        let memory = unsafe { range_of(&view).map(link, &view.pages) };
         let memory =
             memory.and_then(|memory| Ok(pages::protect(&view.pages, protection).map(|()| memory)?));
         // SAFETY: we haven't returned the address to the program, so the pages are unused.
@@ -123,7 +123,7 @@ impl Shared {
         let removed: Vec<_> = self.0.extract_if(pages.clone(), |_, _| true).collect();
         self.publish();
         if !removed.is_empty() {
-            views::await_visitors();
+            views::wait_for_readers();
         }
         for (_, Mapped { view, memory, .. }) in removed {
             drop(memory);
@@ -182,7 +182,7 @@ impl Shared {
     ///
     /// # Safety
     /// The address ranges of all mappings must be reserved.
-    pub(crate) unsafe fn renew(&mut self, link: Result<&Link, &KeeperError>) {
+    pub(crate) unsafe fn remap_after_fork(&mut self, link: Result<&Link, &KeeperError>) {
         let inherited = std::mem::take(&mut self.0);
         self.publish();
         for Mapped {
@@ -197,7 +197,7 @@ impl Shared {
                     ..view
                 };
                 // SAFETY: the caller guarantees that the mapping's address range is reserved.
-                let memory = unsafe { target_of(&view).map(link, &view.pages) }?;
+                let memory = unsafe { range_of(&view).map(link, &view.pages) }?;
                 Ok(Mapped {
                     memory,
                     view,
@@ -206,7 +206,7 @@ impl Shared {
             });
             match renewed {
                 Ok(mapped) => self.insert(mapped),
-                Err(error) => say(format_args!(
+                Err(error) => warn(format_args!(
                     "the child of a fork lacks a shared object: {error}"
                 )),
             }
@@ -244,14 +244,14 @@ impl Shared {
     }
 }
 
-fn target_of(view: &View) -> Target {
+fn range_of(view: &View) -> MemoryRange {
     let View {
         pages,
         object,
         offset,
         tag,
     } = view;
-    Target {
+    MemoryRange {
         id: MemoryId::Object(*object),
         bytes: Some(*offset..offset.saturating_add(pages.len() as u64)),
         tag: *tag,

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use mcomp_keeper::Request;
 
-use crate::failure::OwnCall;
+use crate::failure::CallGuard;
 use crate::{children, escapes, filter, fork, link, malloc, real, settings, state, threads};
 
 /// The library's constructor. The dynamic linker runs it before `main`, but after the constructors
@@ -25,7 +25,7 @@ pub(crate) extern "C" fn start() {
     if HAS_BEGUN.swap(true, Relaxed) {
         return;
     }
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     let Some(settings) = settings::load() else {
         return;
     };
@@ -34,7 +34,7 @@ pub(crate) extern "C" fn start() {
     // of our own threads, it could deadlock (see build.rs).
     let _ = getrandom::u32();
     state::note_process();
-    threads::note_first();
+    threads::register_main_thread();
     link::tell(&Request::Hello);
     filter::forbid_pinning_calls();
     if let Some(library) = real::own_library() {

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
-use crate::failure::say;
+use crate::failure::warn;
 use crate::heap::Heap;
 use crate::link::Link;
 use crate::shared::Shared;
@@ -21,7 +21,7 @@ static STATE: Mutex<State> = Mutex::new(State {
     link: None,
     shared: Shared::new(),
     heap: None,
-    has_failed: false,
+    has_heap_failed: false,
     last_errno: None,
 });
 /// The PID of the process that owns `STATE` and runs its background threads. This and `USES_HEAP`
@@ -36,7 +36,7 @@ pub(crate) struct State {
     /// The cluster heap, usually mapped on the first large allocation.
     pub(crate) heap: Option<Heap>,
     /// Whether mapping the heap has failed, in which case we don't try again.
-    has_failed: bool,
+    has_heap_failed: bool,
     /// The errno of the most recent failed heap allocation, so that we don't print the same error
     /// over and over.
     last_errno: Option<i32>,
@@ -50,12 +50,12 @@ pub(crate) fn note_process() {
 
 /// Whether the global state belongs to the current process. This is `false` in a child that skipped
 /// our fork handlers, as after vfork(2), clone(2) or `_Fork`.
-pub(crate) fn is_own() -> bool {
+pub(crate) fn is_for_this_process() -> bool {
     PROCESS.load(Relaxed) == std::process::id()
 }
 
 pub(crate) fn lock() -> Result<MutexGuard<'static, State>, KeeperError> {
-    if !is_own() {
+    if !is_for_this_process() {
         return Err(KeeperError::new(
             Errno::NOSYS,
             "the child of vfork or clone cannot map cluster memory: use fork, or exec first",
@@ -71,19 +71,19 @@ pub(crate) fn uses_heap() -> bool {
     USES_HEAP.load(Relaxed)
 }
 
-pub(crate) fn begin_to_use_heap() {
+pub(crate) fn enable_heap() {
     USES_HEAP.store(true, Relaxed);
 }
 
-/// Allocates `len` bytes from the cluster heap by calling `take`, mapping the heap first if
+/// Allocates `len` bytes from the cluster heap by calling `allocate`, mapping the heap first if
 /// necessary. Returns `None` if the caller should use local memory instead.
-pub(crate) fn take_from_heap(
+pub(crate) fn allocate_from_heap(
     len: usize,
-    take: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, KeeperError>,
+    allocate: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, KeeperError>,
 ) -> Option<Result<usize, KeeperError>> {
     // Our own threads can end up here through the program's allocator. They must use local memory,
     // because the holder of the state lock might be waiting for them.
-    if threads::is_own() {
+    if threads::is_library_thread() {
         return None;
     }
     let mut state = lock().ok()?;
@@ -98,12 +98,12 @@ pub(crate) fn take_from_heap(
         );
         KeeperError::new(Errno::NOMEM, message)
     };
-    let taken = take(heap, link)
+    let result = allocate(heap, link)
         .map_err(|error| error.during("use the heap"))
         .and_then(|start| start.ok_or_else(full));
     // Programs tend to retry failed allocations, so we print the message only if the error differs
     // from the previous one.
-    Some(taken.map_err(|KeeperError { errno, message }| {
+    Some(result.map_err(|KeeperError { errno, message }| {
         let is_new = state.last_errno.replace(errno) != Some(errno);
         KeeperError {
             errno: libc::ENOMEM,
@@ -128,14 +128,14 @@ impl State {
     /// Maps the cluster heap on the first call. If that fails, we print a warning, and the process
     /// uses local memory from then on.
     pub(crate) fn map_heap(&mut self) {
-        if self.heap.is_some() || self.has_failed {
+        if self.heap.is_some() || self.has_heap_failed {
             return;
         }
         match open(&mut self.link).and_then(Heap::map) {
             Ok(heap) => self.heap = Some(heap),
             Err(reason) => {
-                self.has_failed = true;
-                say(format_args!(
+                self.has_heap_failed = true;
+                warn(format_args!(
                     "this process gets no heap, and uses the memory of its machine: {reason}"
                 ));
             }

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use crate::areas::{self, MapCall};
 use crate::failure::{fail, reject};
 use crate::pages::{covering, pointer};
-use crate::sync::wait::{Object, Time, Wait};
+use crate::sync::wait::{SyncPtr, Time, Wait};
 use crate::{filter, fork, views};
 
 /// The system call numbers of futex_wake(2), futex_wait(2) and futex_requeue(2), which are the same
@@ -159,15 +159,15 @@ fn futex(
     } else {
         libc::CLOCK_REALTIME
     };
-    let limit = match operation {
+    let timeout = match operation {
         _ if !word.is_multiple_of(align_of::<AtomicU32>()) => return Some(fail(Errno::INVAL)),
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => return Some(0),
         libc::FUTEX_WAIT => time.relative(),
         libc::FUTEX_WAIT_BITSET => time.on(clock),
         _ => return Some(reject_futex()),
     };
-    let waited = Object(pointer(word).cast())
-        .if_shared(|word, _| wait_for_change(word, expected, Wait::new(limit)))?;
+    let waited = SyncPtr(pointer(word).cast())
+        .if_shared(|word, _| wait_for_change(word, expected, Wait::new(timeout)))?;
     Some(waited.map_or_else(|code| fail(Errno::from_raw_os_error(code)), |()| 0))
 }
 
@@ -176,7 +176,8 @@ fn wait_for_change(word: &AtomicU32, expected: u32, wait: Wait) -> Result<(), c_
         return Err(libc::EAGAIN);
     }
     wait.until_interrupted(|wait, _| {
-        word.load(SeqCst) != expected || (!wait.has_limit() && wait.elapsed() >= SPURIOUS_WAKE_TIME)
+        word.load(SeqCst) != expected
+            || (!wait.has_timeout() && wait.elapsed() >= SPURIOUS_WAKE_TIME)
     })
 }
 

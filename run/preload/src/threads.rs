@@ -9,7 +9,7 @@ use std::time::Duration;
 use mcomp_process::thread;
 use rustix::fs::{Dir, Mode, OFlags};
 
-use crate::failure::OwnCall;
+use crate::failure::CallGuard;
 
 const LAST: &CStr = c"mcomp-last";
 const OWN_NAMES: [&CStr; 4] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", LAST];
@@ -18,14 +18,14 @@ const INTERVAL: Duration = Duration::from_millis(20);
 
 /// A function to run when a thread exits. It runs after the destructors of the program's own
 /// pthread_key_create(3) keys.
-pub(crate) struct AtEnd {
+pub(crate) struct ExitHook {
     key: OnceLock<Option<libc::pthread_key_t>>,
     work: fn(),
 }
 
-impl AtEnd {
-    pub(crate) const fn new(work: fn()) -> AtEnd {
-        AtEnd {
+impl ExitHook {
+    pub(crate) const fn new(work: fn()) -> ExitHook {
+        ExitHook {
             key: OnceLock::new(),
             work,
         }
@@ -42,12 +42,13 @@ impl AtEnd {
         /// pointer's lowest bit as a marker. That triggers a second round of destructors, by which
         /// time the program's own destructors have run.
         extern "C" fn run(value: *mut c_void) {
-            // SAFETY: apart from the marker bit, `value` is the `&'static AtEnd` that `arm` stored.
-            let at_end = unsafe { &*value.map_addr(|address| address & !1).cast::<AtEnd>() };
+            // SAFETY: apart from the marker bit, `value` is the `&'static ExitHook` that `arm`
+            // stored.
+            let hook = unsafe { &*value.map_addr(|address| address & !1).cast::<ExitHook>() };
             if value.addr() & 1 == 0 {
-                at_end.set(value.wrapping_byte_add(1))
+                hook.set(value.wrapping_byte_add(1))
             } else {
-                (at_end.work)()
+                (hook.work)()
             }
         }
         let mut key = 0;
@@ -64,13 +65,13 @@ impl AtEnd {
 
 /// Registers the calling thread as the main thread, so that we notice if it exits before the
 /// others. Called at startup and in the child after fork(2).
-pub(crate) fn note_first() {
-    static END: AtEnd = AtEnd::new(exit_after_last_thread);
-    END.arm();
+pub(crate) fn register_main_thread() {
+    static MAIN_THREAD_EXIT: ExitHook = ExitHook::new(exit_after_last_thread);
+    MAIN_THREAD_EXIT.arm();
 }
 
 /// Whether the calling thread is one of this library's background threads.
-pub(crate) fn is_own() -> bool {
+pub(crate) fn is_library_thread() -> bool {
     rustix::thread::name().is_ok_and(|name| OWN_NAMES.contains(&name.as_c_str()))
 }
 
@@ -105,7 +106,7 @@ pub(crate) fn count() -> Option<usize> {
 /// thread, but our background threads would keep it alive forever. So we start a watcher that calls
 /// `exit` once the program has no threads left.
 fn exit_after_last_thread() {
-    let _call = OwnCall::begin();
+    let _guard = CallGuard::begin();
     let watch = || {
         // Check twice, because one scan can miss a thread that was just started by an exiting
         // thread.

@@ -17,10 +17,10 @@ pub(crate) const VIEWS_MAX: usize = 4096;
 /// Incremented after each update; the current table is `TABLES[VERSION % 2]`. Zero means that no
 /// object was ever mapped.
 static VERSION: AtomicUsize = AtomicUsize::new(0);
-/// The number of threads inside [`while_mapped`]. That function and [`await_visitors`] each have a
-/// `SeqCst` fence, so either the reader sees that a mapping was removed, or the unmapping thread
+/// The number of threads inside [`while_mapped`]. That function and [`wait_for_readers`] each have
+/// a `SeqCst` fence, so either the reader sees that a mapping was removed, or the unmapping thread
 /// sees the reader and waits.
-static VISITORS: AtomicUsize = AtomicUsize::new(0);
+static READERS: AtomicUsize = AtomicUsize::new(0);
 static TABLES: [Table; 2] = [const {
     Table {
         len: AtomicUsize::new(0),
@@ -29,9 +29,9 @@ static TABLES: [Table; 2] = [const {
 }; 2];
 
 thread_local! {
-    /// This thread's own share of [`VISITORS`]. If a signal handler unmaps an object, it must not
+    /// This thread's own share of [`READERS`]. If a signal handler unmaps an object, it must not
     /// wait for the code that it interrupted.
-    static OWN_VISITS: Cell<usize> = const { Cell::new(0) };
+    static THREAD_READERS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// One copy of the table. Each row holds the fields of a [`View`], and the rows are sorted by
@@ -118,27 +118,27 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
 /// Runs `work`, and guarantees that any mapping that it looks up stays mapped until it returns.
 /// Keep the work short, because it holds up `munmap` in other threads.
 pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
-    OWN_VISITS.set(OWN_VISITS.get() + 1);
-    VISITORS.fetch_add(1, SeqCst);
+    THREAD_READERS.set(THREAD_READERS.get() + 1);
+    READERS.fetch_add(1, SeqCst);
     fence(SeqCst);
     let result = work();
-    VISITORS.fetch_sub(1, SeqCst);
-    OWN_VISITS.set(OWN_VISITS.get() - 1);
+    READERS.fetch_sub(1, SeqCst);
+    THREAD_READERS.set(THREAD_READERS.get() - 1);
     result
 }
 
 /// Waits until no other thread is inside [`while_mapped`], so that none can still be using a
 /// mapping that [`publish`] has removed. This can take long if such a thread is stuck in a page
 /// fault during a server outage.
-pub(crate) fn await_visitors() {
+pub(crate) fn wait_for_readers() {
     fence(SeqCst);
-    while VISITORS.load(Acquire) > OWN_VISITS.get() {
+    while READERS.load(Acquire) > THREAD_READERS.get() {
         std::thread::sleep(Duration::from_micros(10));
     }
 }
 
 /// Stops counting other threads as being inside [`while_mapped`]. Call this in a forked child,
 /// where those threads don't exist.
-pub(crate) fn forget_visitors() {
-    VISITORS.store(OWN_VISITS.get(), Relaxed);
+pub(crate) fn forget_other_readers() {
+    READERS.store(THREAD_READERS.get(), Relaxed);
 }

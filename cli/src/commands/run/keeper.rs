@@ -69,7 +69,7 @@ pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
         .write_all(&[0, exit.code()])
         .and_then(|()| io::stdout().flush());
     if let Some(keeper) = keeper {
-        keeper.wait_for_end();
+        keeper.wait_for_processes();
     }
     exit
 }

@@ -437,7 +437,7 @@ impl<'a> BatchFrame<'a> {
     /// If `retries` is given, requests that might succeed on another replica are added to it
     /// instead of failing. Returns an error if the reply doesn't match the requests; the caller
     /// must then fail the requests that have no result yet.
-    pub(super) fn take_reply(
+    pub(super) fn record_reply(
         &self,
         body: &[u8],
         progress: &mut BatchProgress<'_>,
@@ -456,7 +456,7 @@ impl<'a> BatchFrame<'a> {
         for (index, (part, reply)) in self.parts.iter().zip(replies.items()).enumerate() {
             if reply.status == Status::Ok as u16 {
                 progress
-                    .take_reply(part, reply.body, self.server)
+                    .record_reply(part, reply.body, self.server)
                     .map_err(malformed)?;
             } else {
                 let status = Status::from_wire(reply.status);
@@ -541,7 +541,7 @@ impl<'a> BatchFrame<'a> {
         let part = &self.parts[index];
         let taken = result.and_then(|body| {
             progress
-                .take_reply(part, &body, self.server)
+                .record_reply(part, &body, self.server)
                 .map_err(|error| label.protocol(error.to_string()))
         });
         if let Err(error) = taken {

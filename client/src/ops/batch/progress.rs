@@ -121,7 +121,7 @@ impl<'a> BatchProgress<'a> {
     /// Decodes the successful reply that `server` sent for one request, and stores it in the result
     /// of the request's operation.
     #[inline(always)]
-    pub(super) fn take_reply(
+    pub(super) fn record_reply(
         &mut self,
         part: &ItemPart,
         body: &[u8],

@@ -72,7 +72,7 @@ impl Pool {
                 Ok(socket) => self
                     .list
                     .check(server, &address, &socket.handshake().welcome),
-                Err(error) => self.renew_after(error, &address),
+                Err(error) => self.refresh_if_moved(error, &address),
             };
             checked.map_err(OpenError::Permanent)?;
             if !address.is_stale() {
@@ -132,7 +132,7 @@ impl Pool {
 
     /// Refreshes the server list after a failure to connect, if the error suggests that the server
     /// might have moved away from `address`.
-    fn renew_after(&self, error: &ConnectError, address: &ServerAddress) -> Result<(), Error> {
+    fn refresh_if_moved(&self, error: &ConnectError, address: &ServerAddress) -> Result<(), Error> {
         let order = match error {
             ConnectError::Cancelled(_)
             | ConnectError::Rejected {
@@ -147,7 +147,7 @@ impl Pool {
             } => SeedOrder::First(self.label.server),
             _ => SeedOrder::Without(self.label.server),
         };
-        self.list.renew_after_failure(address, order)
+        self.list.refresh_after_failure(address, order)
     }
 
     fn not_opened(&self, error: ConnectError, timeout: Duration) -> OpenError {
@@ -165,12 +165,12 @@ impl Pool {
 
     /// Refreshes the server list after the server at `address` has replied that it is moving. The
     /// list will keep showing the old address until the cluster has committed the move.
-    pub(crate) fn renew_after_moved(&self, address: &ServerAddress) -> Result<(), Error> {
+    pub(crate) fn refresh_after_moved(&self, address: &ServerAddress) -> Result<(), Error> {
         /// Threads that learn of the move within this interval share a single refresh of the server
         /// list.
         const MAX_AGE: Duration = Duration::from_millis(2);
         self.list
-            .renew(MAX_AGE, SeedOrder::First(self.label.server), |_| {
+            .refresh(MAX_AGE, SeedOrder::First(self.label.server), |_| {
                 address.is_stale()
             })
     }

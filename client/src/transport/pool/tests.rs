@@ -22,10 +22,10 @@ impl HandshakeServer {
         let address = socket.local_addr().unwrap().to_string();
         drop(socket);
         let listener = Arc::new(Listener::bind(&Endpoint::Tcp(address.clone())).unwrap());
-        let session = Arc::clone(&listener);
+        let thread_listener = Arc::clone(&listener);
         let thread = std::thread::spawn(move || {
             let mut streams = Vec::new();
-            while let Ok(stream) = session.accept() {
+            while let Ok(stream) = thread_listener.accept() {
                 streams.push(shake_hands(stream));
             }
         });

@@ -16,7 +16,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
-use mcomp_process::{DescriptorTable, process_number, thread};
+use mcomp_process::{DescriptorTable, process_identity, thread};
 
 use crate::application::part::Part;
 use crate::error::MapError;
@@ -163,12 +163,12 @@ fn submit_from_handler(task: fn(Sender<()>) -> AgentTask) {
 impl Agent {
     fn of_process() -> Option<&'static Agent> {
         // SAFETY: the pointer is either null or points to an agent, and agents are never freed.
-        unsafe { AGENT.load(Acquire).as_ref() }.filter(|agent| agent.process == process_number())
+        unsafe { AGENT.load(Acquire).as_ref() }.filter(|agent| agent.process == process_identity())
     }
 
     fn create() -> &'static Agent {
         let new = Box::into_raw(Box::new(Agent {
-            process: process_number(),
+            process: process_identity(),
             mailbox: Mutex::new(None),
         }));
         // The update fails if another thread of this process installed an agent first. We then use

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mcomp_process::process_number;
+use mcomp_process::process_identity;
 use mcomp_wire::mapping::UserfaultLevel;
 
 use crate::application::mapping::{MappedMemory, send};
@@ -103,7 +103,7 @@ impl MappedMemory {
         let mut pinned = PinnedPages {
             pins: Vec::new(),
             end: None,
-            process: process_number(),
+            process: process_identity(),
         };
         if self.userfault_level() == UserfaultLevel::Plain {
             return Ok(pinned);
@@ -191,7 +191,7 @@ impl PinnedPages {
     /// Releases all pins, and returns whether all of them were still valid. In a forked child this
     /// does nothing, because the pins belong to the parent.
     fn end_pins(&mut self) -> bool {
-        if self.process != process_number() {
+        if self.process != process_identity() {
             return false;
         }
         let mut were_all_known = true;

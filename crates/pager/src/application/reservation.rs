@@ -14,7 +14,7 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize};
 
-use mcomp_process::process_number;
+use mcomp_process::process_identity;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
 /// Head of the lock-free list of reserved address ranges. Entries are reused but never freed.
@@ -104,7 +104,7 @@ impl Reservation {
                 start,
                 len,
                 entry,
-                process: process_number(),
+                process: process_identity(),
                 origin: Origin::Renewed,
             }),
             None => reserve(start.addr().get(), len)
@@ -114,7 +114,7 @@ impl Reservation {
 
     /// Whether the reservation was made by this process, rather than inherited through a fork.
     pub(crate) fn is_own(&self) -> bool {
-        self.process == process_number()
+        self.process == process_identity()
     }
 
     /// Whether the addresses were inherited through a fork, and reserved again by
@@ -151,7 +151,7 @@ impl Reservation {
             start,
             len,
             entry,
-            process: process_number(),
+            process: process_identity(),
             origin,
         }
     }

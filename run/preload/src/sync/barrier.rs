@@ -4,7 +4,7 @@ use std::ffi::{c_int, c_uint, c_void};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-use crate::sync::wait::{Limit, Object, Wait};
+use crate::sync::wait::{SyncPtr, Timeout, Wait};
 
 /// Our layout for a `pthread_barrier_t`. `arrived` and `left` are never reset, but keep counting
 /// across all rounds.
@@ -17,12 +17,12 @@ struct Barrier {
 
 replace! {
     fn [pthread_barrier_init](
-        barrier: Object<Barrier>, attributes: *const c_void, parties: c_uint
+        barrier: SyncPtr<Barrier>, attributes: *const c_void, parties: c_uint
     ) -> c_int =
         |real| barrier.if_shared(|barrier, _| barrier.initialize(parties)).unwrap_or_else(real);
-    fn [pthread_barrier_wait](barrier: Object<Barrier>) -> c_int =
+    fn [pthread_barrier_wait](barrier: SyncPtr<Barrier>) -> c_int =
         |real| barrier.if_shared(|barrier, _| barrier.wait()).unwrap_or_else(real);
-    fn [pthread_barrier_destroy](barrier: Object<Barrier>) -> c_int =
+    fn [pthread_barrier_destroy](barrier: SyncPtr<Barrier>) -> c_int =
         |real| barrier.if_shared(|barrier, _| barrier.destroy()).unwrap_or_else(real);
 }
 
@@ -44,7 +44,7 @@ impl Barrier {
         let Some(full) = number.checked_next_multiple_of(self.parties.load(SeqCst)) else {
             return libc::EINVAL;
         };
-        Wait::new(Limit::Never).until(|| self.arrived.load(SeqCst) >= full);
+        Wait::new(Timeout::Never).until(|| self.arrived.load(SeqCst) >= full);
         self.left.fetch_add(1, SeqCst);
         if number == full {
             libc::PTHREAD_BARRIER_SERIAL_THREAD
@@ -60,6 +60,6 @@ impl Barrier {
         if !arrived.is_multiple_of(self.parties.load(SeqCst)) {
             return libc::EBUSY;
         }
-        Wait::new(Limit::Never).until(|| self.left.load(SeqCst) >= arrived)
+        Wait::new(Timeout::Never).until(|| self.left.load(SeqCst) >= arrived)
     }
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64};
 
 use libc::{CLOCK_MONOTONIC, CLOCK_REALTIME, clockid_t, pthread_cond_t, pthread_mutex_t};
 
-use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation, owner};
+use crate::sync::wait::{SyncPtr, Time, Timeout, Wait, allow_cancellation, owner};
 use crate::views::{self, View};
 
 const BYTES: usize = size_of::<pthread_cond_t>();
@@ -35,33 +35,33 @@ struct Condition {
 }
 
 replace! {
-    fn [pthread_cond_wait](condition: Object<Condition>, mutex: *mut pthread_mutex_t) -> c_int =
-        |real| condition.wait(mutex, |_| Limit::Never).unwrap_or_else(real);
+    fn [pthread_cond_wait](condition: SyncPtr<Condition>, mutex: *mut pthread_mutex_t) -> c_int =
+        |real| condition.wait(mutex, |_| Timeout::Never).unwrap_or_else(real);
     fn [pthread_cond_timedwait](
-        condition: Object<Condition>, mutex: *mut pthread_mutex_t, time: Time
+        condition: SyncPtr<Condition>, mutex: *mut pthread_mutex_t, time: Time
     ) -> c_int =
         |real| condition.wait(mutex, |condition| time.on(condition.clock())).unwrap_or_else(real);
     fn [pthread_cond_clockwait](
-        condition: Object<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time
+        condition: SyncPtr<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time
     ) -> c_int = |real| condition.wait(mutex, |_| time.on(clock)).unwrap_or_else(real);
-    fn [pthread_cond_signal, pthread_cond_broadcast](condition: Object<Condition>) -> c_int =
+    fn [pthread_cond_signal, pthread_cond_broadcast](condition: SyncPtr<Condition>) -> c_int =
         |real| condition.if_shared(|condition, _| condition.signal()).unwrap_or_else(real);
-    fn [pthread_cond_destroy](condition: Object<Condition>) -> c_int =
+    fn [pthread_cond_destroy](condition: SyncPtr<Condition>) -> c_int =
         |real| condition.if_shared(|_, _| 0).unwrap_or_else(real);
 }
 
-impl Object<Condition> {
+impl SyncPtr<Condition> {
     #[inline]
     fn wait(
         self,
         mutex: *mut pthread_mutex_t,
-        limit: impl FnOnce(&Condition) -> Limit,
+        timeout: impl FnOnce(&Condition) -> Timeout,
     ) -> Option<c_int> {
         if views::at(self.0).is_none() && views::at(mutex).is_none() {
             return None;
         }
         // SAFETY: the program passed valid pointers to a condition variable and its mutex.
-        Some(unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) })
+        Some(unsafe { self.wait_shared(mutex, Wait::new(timeout(&*self.0))) })
     }
 
     /// Unlocks the mutex, polls until the variable is signalled or the wait times out, and locks

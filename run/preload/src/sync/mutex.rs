@@ -20,9 +20,9 @@ use std::time::Duration;
 use libc::{CLOCK_REALTIME, clockid_t, pthread_mutexattr_t};
 use mcomp_keeper::Request;
 
-use crate::failure::{OwnCall, say};
-use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
-use crate::threads::AtEnd;
+use crate::failure::{CallGuard, warn};
+use crate::sync::wait::{SyncPtr, THREAD_BITS, Time, Timeout, Wait, owner};
+use crate::threads::ExitHook;
 use crate::views::View;
 use crate::{heap, link};
 
@@ -36,9 +36,9 @@ const TYPE: u32 = 3;
 const ROBUST: u32 = 16;
 const PRIORITY: u32 = 32 | 64;
 /// A thread that waits for a robust mutex first asks the server whether the owner is dead after
-/// `FIRST_QUESTION`, and then every `QUESTION_INTERVAL`.
-const FIRST_QUESTION: Duration = Duration::from_millis(20);
-const QUESTION_INTERVAL: Duration = Duration::from_millis(200);
+/// `FIRST_OWNER_CHECK`, and then every `OWNER_CHECK_INTERVAL`.
+const FIRST_OWNER_CHECK: Duration = Duration::from_millis(20);
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Our layout for a `pthread_mutex_t`. glibc's initialization sets `kind` and zeroes all other
 /// fields.
@@ -59,34 +59,34 @@ pub(crate) struct Mutex {
 thread_local! {
     /// The robust mutexes that this thread holds. The list has no destructor, because the program's
     /// own thread-exit destructors might still lock or unlock mutexes.
-    static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> =
+    static HELD: ManuallyDrop<RefCell<Vec<SyncPtr<Mutex>>>> =
         const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
-static THREAD_END: AtEnd = AtEnd::new(mark_held);
+static THREAD_EXIT: ExitHook = ExitHook::new(abandon_held);
 
 replace! {
     fn [pthread_mutex_init](
-        mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t
+        mutex: SyncPtr<Mutex>, attributes: *const pthread_mutexattr_t
     ) -> c_int = |real| match real() {
         0 => mutex.check_new(),
         error => error,
     };
-    fn [pthread_mutex_lock](mutex: Object<Mutex>) -> c_int =
-        |real| mutex.lock(|| Limit::Never).unwrap_or_else(real);
-    fn [pthread_mutex_trylock](mutex: Object<Mutex>) -> c_int =
-        |real| mutex.lock(|| Limit::Now).unwrap_or_else(real);
-    fn [pthread_mutex_timedlock](mutex: Object<Mutex>, time: Time) -> c_int =
+    fn [pthread_mutex_lock](mutex: SyncPtr<Mutex>) -> c_int =
+        |real| mutex.lock(|| Timeout::Never).unwrap_or_else(real);
+    fn [pthread_mutex_trylock](mutex: SyncPtr<Mutex>) -> c_int =
+        |real| mutex.lock(|| Timeout::Now).unwrap_or_else(real);
+    fn [pthread_mutex_timedlock](mutex: SyncPtr<Mutex>, time: Time) -> c_int =
         |real| mutex.lock(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
-    fn [pthread_mutex_clocklock](mutex: Object<Mutex>, clock: clockid_t, time: Time) -> c_int =
+    fn [pthread_mutex_clocklock](mutex: SyncPtr<Mutex>, clock: clockid_t, time: Time) -> c_int =
         |real| mutex.lock(|| time.on(clock)).unwrap_or_else(real);
-    fn [pthread_mutex_unlock](mutex: Object<Mutex>) -> c_int =
+    fn [pthread_mutex_unlock](mutex: SyncPtr<Mutex>) -> c_int =
         |real| mutex.if_shared(Mutex::unlock).unwrap_or_else(real);
-    fn [pthread_mutex_consistent, pthread_mutex_consistent_np](mutex: Object<Mutex>) -> c_int =
+    fn [pthread_mutex_consistent, pthread_mutex_consistent_np](mutex: SyncPtr<Mutex>) -> c_int =
         |real| mutex.if_shared(Mutex::make_consistent).unwrap_or_else(real);
 }
 
-impl Object<Mutex> {
+impl SyncPtr<Mutex> {
     /// Rejects a newly initialized mutex if we can't support its attributes.
     ///
     /// Mutexes in the cluster heap are left to glibc, and must not be robust. The kernel marks
@@ -96,7 +96,7 @@ impl Object<Mutex> {
     fn check_new(self) -> c_int {
         // SAFETY: glibc has just initialized the mutex, so the pointer is valid.
         if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
-            say(
+            warn(
                 "a robust mutex in the heap would miss the end of its owner: put it into a small \
                  block, or a static one",
             );
@@ -108,15 +108,15 @@ impl Object<Mutex> {
     }
 
     #[inline]
-    fn lock(self, limit: impl FnOnce() -> Limit) -> Option<c_int> {
-        self.if_shared(|mutex, view| mutex.lock(view, limit()).unwrap_or_else(|code| code))
+    fn lock(self, timeout: impl FnOnce() -> Timeout) -> Option<c_int> {
+        self.if_shared(|mutex, view| mutex.lock(view, timeout()).unwrap_or_else(|code| code))
     }
 }
 
 impl Mutex {
     /// Locks the mutex. `Ok` means that we hold it, and contains the return code, either 0 or
     /// `EOWNERDEAD`.
-    fn lock(&self, view: &View, limit: Limit) -> Result<c_int, c_int> {
+    fn lock(&self, view: &View, timeout: Timeout) -> Result<c_int, c_int> {
         let kind = self.check_kind()?;
         let me = owner(view);
         if self.owner.load(Relaxed) == me {
@@ -127,14 +127,14 @@ impl Mutex {
                         .store(depth.checked_add(1).ok_or(libc::EAGAIN)?, Relaxed);
                     return Ok(0);
                 }
-                libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(limit, Limit::Now) => {
+                libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(timeout, Timeout::Now) => {
                     return Err(libc::EDEADLK);
                 }
                 _ => {}
             }
         }
-        let mut wait = Wait::new(limit);
-        let mut next_question = FIRST_QUESTION;
+        let mut wait = Wait::new(timeout);
+        let mut next_check = FIRST_OWNER_CHECK;
         loop {
             let seen = self.owner.load(Relaxed);
             let is_dead = match seen {
@@ -142,10 +142,10 @@ impl Mutex {
                 DIED => true,
                 NOT_RECOVERABLE => return Err(libc::ENOTRECOVERABLE),
                 _ if kind & ROBUST != 0
-                    && (wait.elapsed() >= next_question || wait.left().is_err()) =>
+                    && (wait.elapsed() >= next_check || wait.left().is_err()) =>
                 {
-                    next_question = wait.elapsed() + QUESTION_INTERVAL;
-                    self.has_ended(view, seen)
+                    next_check = wait.elapsed() + OWNER_CHECK_INTERVAL;
+                    self.is_owner_dead(view, seen)
                 }
                 _ => false,
             };
@@ -203,7 +203,7 @@ impl Mutex {
             return Err(libc::EINVAL);
         }
         if kind & PRIORITY != 0 {
-            say(
+            warn(
                 "a mutex with a priority protocol does not work across machines: use \
                  PTHREAD_PRIO_NONE",
             );
@@ -213,10 +213,10 @@ impl Mutex {
     }
 
     fn begin_to_hold(&self, had_dead_owner: bool) -> c_int {
-        THREAD_END.arm();
+        THREAD_EXIT.arm();
         HELD.with(|held| {
             held.borrow_mut()
-                .push(Object(ptr::from_ref(self).cast_mut()))
+                .push(SyncPtr(ptr::from_ref(self).cast_mut()))
         });
         if !had_dead_owner {
             return 0;
@@ -228,19 +228,19 @@ impl Mutex {
 
     /// Whether the mutex's owner is definitely dead, because the server confirms that the owner's
     /// mapping no longer exists. If we can't find out, we assume that it is alive.
-    fn has_ended(&self, view: &View, owner: u64) -> bool {
-        let _call = OwnCall::begin();
+    fn is_owner_dead(&self, view: &View, owner: u64) -> bool {
+        let _guard = CallGuard::begin();
         let tag = owner >> THREAD_BITS;
         let offset = view.offset + (ptr::from_ref(&self.owner).addr() - view.pages.start) as u64;
         if tag == view.tag {
             return false;
         }
-        static HAS_SAID: AtomicBool = AtomicBool::new(false);
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
         let keeper = match link::connect() {
             Ok(keeper) => keeper,
             Err(error) => {
-                if !HAS_SAID.swap(true, Relaxed) {
-                    say(error.during("find out whether the owner of a robust mutex is alive"));
+                if !HAS_WARNED.swap(true, Relaxed) {
+                    warn(error.during("find out whether the owner of a robust mutex is alive"));
                 }
                 return false;
             }
@@ -255,7 +255,7 @@ impl Mutex {
 }
 
 /// Runs when a thread exits, and marks the robust mutexes that it still holds as abandoned.
-fn mark_held() {
+fn abandon_held() {
     // After a fork or an unmap, the list can contain mutexes that this thread no longer owns, so we
     // check the owner with a compare-and-swap.
     let mark = |mutex: &Mutex, view: &View| {

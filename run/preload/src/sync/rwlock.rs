@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use libc::{CLOCK_REALTIME, clockid_t};
 
 use crate::shared::TAG_BITS;
-use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
+use crate::sync::wait::{SyncPtr, THREAD_BITS, Time, Timeout, Wait, owner};
 
 /// Marks the lock as write-locked. This is the top bit, above the bits that identify the [`owner`].
 const WRITER: u64 = 1 << (TAG_BITS + THREAD_BITS);
@@ -25,40 +25,40 @@ enum Access {
 }
 
 replace! {
-    fn [pthread_rwlock_rdlock](lock: Object<RwLock>) -> c_int =
-        |real| lock.enter(Access::Read, || Limit::Never).unwrap_or_else(real);
-    fn [pthread_rwlock_wrlock](lock: Object<RwLock>) -> c_int =
-        |real| lock.enter(Access::Write, || Limit::Never).unwrap_or_else(real);
-    fn [pthread_rwlock_tryrdlock](lock: Object<RwLock>) -> c_int =
-        |real| lock.enter(Access::Read, || Limit::Now).unwrap_or_else(real);
-    fn [pthread_rwlock_trywrlock](lock: Object<RwLock>) -> c_int =
-        |real| lock.enter(Access::Write, || Limit::Now).unwrap_or_else(real);
-    fn [pthread_rwlock_timedrdlock](lock: Object<RwLock>, time: Time) -> c_int =
+    fn [pthread_rwlock_rdlock](lock: SyncPtr<RwLock>) -> c_int =
+        |real| lock.enter(Access::Read, || Timeout::Never).unwrap_or_else(real);
+    fn [pthread_rwlock_wrlock](lock: SyncPtr<RwLock>) -> c_int =
+        |real| lock.enter(Access::Write, || Timeout::Never).unwrap_or_else(real);
+    fn [pthread_rwlock_tryrdlock](lock: SyncPtr<RwLock>) -> c_int =
+        |real| lock.enter(Access::Read, || Timeout::Now).unwrap_or_else(real);
+    fn [pthread_rwlock_trywrlock](lock: SyncPtr<RwLock>) -> c_int =
+        |real| lock.enter(Access::Write, || Timeout::Now).unwrap_or_else(real);
+    fn [pthread_rwlock_timedrdlock](lock: SyncPtr<RwLock>, time: Time) -> c_int =
         |real| lock.enter(Access::Read, || time.on(CLOCK_REALTIME)).unwrap_or_else(real);
-    fn [pthread_rwlock_timedwrlock](lock: Object<RwLock>, time: Time) -> c_int =
+    fn [pthread_rwlock_timedwrlock](lock: SyncPtr<RwLock>, time: Time) -> c_int =
         |real| lock.enter(Access::Write, || time.on(CLOCK_REALTIME)).unwrap_or_else(real);
-    fn [pthread_rwlock_clockrdlock](lock: Object<RwLock>, clock: clockid_t, time: Time) -> c_int =
+    fn [pthread_rwlock_clockrdlock](lock: SyncPtr<RwLock>, clock: clockid_t, time: Time) -> c_int =
         |real| lock.enter(Access::Read, || time.on(clock)).unwrap_or_else(real);
-    fn [pthread_rwlock_clockwrlock](lock: Object<RwLock>, clock: clockid_t, time: Time) -> c_int =
+    fn [pthread_rwlock_clockwrlock](lock: SyncPtr<RwLock>, clock: clockid_t, time: Time) -> c_int =
         |real| lock.enter(Access::Write, || time.on(clock)).unwrap_or_else(real);
-    fn [pthread_rwlock_unlock](lock: Object<RwLock>) -> c_int =
+    fn [pthread_rwlock_unlock](lock: SyncPtr<RwLock>) -> c_int =
         |real| lock.if_shared(|lock, _| lock.leave()).unwrap_or_else(real);
 }
 
-impl Object<RwLock> {
+impl SyncPtr<RwLock> {
     #[inline]
-    fn enter(self, access: Access, limit: impl FnOnce() -> Limit) -> Option<c_int> {
+    fn enter(self, access: Access, timeout: impl FnOnce() -> Timeout) -> Option<c_int> {
         self.if_shared(|RwLock(state), view| {
             let me = WRITER | owner(view);
-            let limit = limit();
-            if state.load(Relaxed) == me && !matches!(limit, Limit::Now) {
+            let timeout = timeout();
+            if state.load(Relaxed) == me && !matches!(timeout, Timeout::Now) {
                 return libc::EDEADLK;
             }
             let next = |state: u64| match access {
                 Access::Read => (state & WRITER == 0).then_some(state + 1),
                 Access::Write => (state == 0).then_some(me),
             };
-            Wait::new(limit).until(|| state.fetch_update(Acquire, Relaxed, next).is_ok())
+            Wait::new(timeout).until(|| state.fetch_update(Acquire, Relaxed, next).is_ok())
         })
     }
 }

@@ -8,7 +8,7 @@ use libc::{CLOCK_REALTIME, clockid_t};
 use rustix::io::Errno;
 
 use crate::failure::fail;
-use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
+use crate::sync::wait::{SyncPtr, Time, Timeout, Wait, allow_cancellation};
 
 /// The counter of a `sem_t`. glibc keeps it at the same offset, so we don't need to replace
 /// sem_init(3) or sem_getvalue(3).
@@ -16,22 +16,22 @@ use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
 struct Semaphore(AtomicI32);
 
 replace! {
-    fn [sem_wait](semaphore: Object<Semaphore>) -> c_int =
-        |real| semaphore.take(|| Limit::Never).unwrap_or_else(real);
-    fn [sem_trywait](semaphore: Object<Semaphore>) -> c_int =
-        |real| semaphore.take(|| Limit::Now).unwrap_or_else(real);
-    fn [sem_timedwait](semaphore: Object<Semaphore>, time: Time) -> c_int =
-        |real| semaphore.take(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
-    fn [sem_clockwait](semaphore: Object<Semaphore>, clock: clockid_t, time: Time) -> c_int =
-        |real| semaphore.take(|| time.on(clock)).unwrap_or_else(real);
-    fn [sem_post](semaphore: Object<Semaphore>) -> c_int =
+    fn [sem_wait](semaphore: SyncPtr<Semaphore>) -> c_int =
+        |real| semaphore.acquire(|| Timeout::Never).unwrap_or_else(real);
+    fn [sem_trywait](semaphore: SyncPtr<Semaphore>) -> c_int =
+        |real| semaphore.acquire(|| Timeout::Now).unwrap_or_else(real);
+    fn [sem_timedwait](semaphore: SyncPtr<Semaphore>, time: Time) -> c_int =
+        |real| semaphore.acquire(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
+    fn [sem_clockwait](semaphore: SyncPtr<Semaphore>, clock: clockid_t, time: Time) -> c_int =
+        |real| semaphore.acquire(|| time.on(clock)).unwrap_or_else(real);
+    fn [sem_post](semaphore: SyncPtr<Semaphore>) -> c_int =
         |real| semaphore.if_shared(|semaphore, _| semaphore.post()).unwrap_or_else(real);
 }
 
-impl Object<Semaphore> {
+impl SyncPtr<Semaphore> {
     #[inline]
-    fn take(self, limit: impl FnOnce() -> Limit) -> Option<c_int> {
-        self.if_shared(|semaphore, _| match semaphore.take(limit()) {
+    fn acquire(self, timeout: impl FnOnce() -> Timeout) -> Option<c_int> {
+        self.if_shared(|semaphore, _| match semaphore.acquire(timeout()) {
             Ok(()) => 0,
             Err(libc::EBUSY) => fail(Errno::AGAIN),
             Err(code) => fail(Errno::from_raw_os_error(code)),
@@ -40,9 +40,9 @@ impl Object<Semaphore> {
 }
 
 impl Semaphore {
-    fn take(&self, limit: Limit) -> Result<(), c_int> {
-        Wait::new(limit).until_interrupted(|_, cleanup| {
-            if !matches!(limit, Limit::Now) {
+    fn acquire(&self, timeout: Timeout) -> Result<(), c_int> {
+        Wait::new(timeout).until_interrupted(|_, cleanup| {
+            if !matches!(timeout, Timeout::Now) {
                 allow_cancellation(cleanup);
             }
             self.0

@@ -49,17 +49,17 @@ thread_local! {
 /// The program's pointer to a synchronization object, such as a mutex. `T` describes our layout for
 /// the object's bytes, and consists of atomics.
 #[repr(transparent)]
-pub(crate) struct Object<T>(pub(crate) *mut T);
+pub(crate) struct SyncPtr<T>(pub(crate) *mut T);
 
-impl<T> Clone for Object<T> {
-    fn clone(&self) -> Object<T> {
+impl<T> Clone for SyncPtr<T> {
+    fn clone(&self) -> SyncPtr<T> {
         *self
     }
 }
 
-impl<T> Copy for Object<T> {}
+impl<T> Copy for SyncPtr<T> {}
 
-impl<T> Object<T> {
+impl<T> SyncPtr<T> {
     /// Runs `work` if the pointer is inside a mapped shared object. Returns `None` otherwise, so
     /// that the caller can fall back to the C library.
     #[inline]
@@ -96,7 +96,7 @@ pub(crate) struct Time(pub(crate) *const timespec);
 
 /// When a wait times out.
 #[derive(Clone, Copy)]
-pub(crate) enum Limit {
+pub(crate) enum Timeout {
     Never,
     /// Try once without waiting, as `pthread_mutex_trylock` does.
     Now,
@@ -105,13 +105,13 @@ pub(crate) enum Limit {
 }
 
 impl Time {
-    pub(crate) fn on(self, clock: clockid_t) -> Limit {
+    pub(crate) fn on(self, clock: clockid_t) -> Timeout {
         self.get()
-            .map_or(Limit::Never, |time| Limit::At(clock, time))
+            .map_or(Timeout::Never, |time| Timeout::At(clock, time))
     }
 
-    pub(crate) fn relative(self) -> Limit {
-        self.get().map_or(Limit::Never, Limit::After)
+    pub(crate) fn relative(self) -> Timeout {
+        self.get().map_or(Timeout::Never, Timeout::After)
     }
 
     fn get(self) -> Option<timespec> {
@@ -123,18 +123,21 @@ impl Time {
 /// The state of a polling wait. It must not have a destructor, because thread cancellation can
 /// unwind through it.
 pub(crate) struct Wait {
-    limit: Limit,
+    timeout: Timeout,
     /// When the first sleep began.
     began: Option<Instant>,
 }
 
 impl Wait {
-    pub(crate) fn new(limit: Limit) -> Wait {
-        Wait { limit, began: None }
+    pub(crate) fn new(timeout: Timeout) -> Wait {
+        Wait {
+            timeout,
+            began: None,
+        }
     }
 
-    pub(crate) fn has_limit(&self) -> bool {
-        !matches!(self.limit, Limit::Never)
+    pub(crate) fn has_timeout(&self) -> bool {
+        !matches!(self.timeout, Timeout::Never)
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -144,14 +147,14 @@ impl Wait {
     /// Returns the time remaining until the wait times out.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if no time remains, `EBUSY` for [`Limit::Now`], and `EINVAL` for an invalid time
-    /// or clock.
+    /// `ETIMEDOUT` if no time remains, `EBUSY` for [`Timeout::Now`], and `EINVAL` for an invalid
+    /// time or clock.
     pub(crate) fn left(&self) -> Result<Duration, c_int> {
-        let left = match self.limit {
-            Limit::Never => Duration::MAX,
-            Limit::Now => return Err(libc::EBUSY),
-            Limit::At(clock, time) => duration(time)?.saturating_sub(duration(now(clock)?)?),
-            Limit::After(time) => duration(time)?.saturating_sub(self.elapsed()),
+        let left = match self.timeout {
+            Timeout::Never => Duration::MAX,
+            Timeout::Now => return Err(libc::EBUSY),
+            Timeout::At(clock, time) => duration(time)?.saturating_sub(duration(now(clock)?)?),
+            Timeout::After(time) => duration(time)?.saturating_sub(self.elapsed()),
         };
         if left.is_zero() {
             Err(libc::ETIMEDOUT)
@@ -208,7 +211,7 @@ impl Wait {
             return Ok(());
         }
         self.left()?;
-        let earlier = interrupting_signals(self.has_limit())
+        let earlier = interrupting_signals(self.has_timeout())
             .map(|signals| set_mask(libc::SIG_BLOCK, &signals));
         let restore = || {
             if let Some(mask) = &earlier {
@@ -273,7 +276,7 @@ pub(crate) fn set_mask(how: c_int, signals: &sigset_t) -> sigset_t {
 ///
 /// We can't tell which signal ended a sleep, so if any of these handlers is installed, every signal
 /// causes `EINTR`. Such a program has to expect that error anyway.
-fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
+fn interrupting_signals(has_timeout: bool) -> Option<sigset_t> {
     let faults = [
         libc::SIGSEGV,
         libc::SIGBUS,
@@ -294,7 +297,7 @@ fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
             let mut action: libc::sigaction = std::mem::zeroed();
             libc::sigaction(signal, ptr::null(), &raw mut action);
             let has_handler = ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction);
-            if has_handler && (has_limit || action.sa_flags & libc::SA_RESTART == 0) {
+            if has_handler && (has_timeout || action.sa_flags & libc::SA_RESTART == 0) {
                 libc::sigaddset(found.get_or_insert(std::mem::zeroed()), signal);
             }
         }

@@ -443,10 +443,7 @@ impl Connection {
         };
         let object = self.keeper.objects.get(id)?;
         let Some((_, memory)) = self.keeper.objects.contents(&object)? else {
-            let message = format!(
-                "{} has the size 0: set its size before mapping it",
-                object.name
-            );
+            let message = format!("{} has size 0: set its size before mapping it", object.name);
             return Err(KeeperError::new(Errno::NXIO, message));
         };
         self.record.objects.lock().insert(id, object);

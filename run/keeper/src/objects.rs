@@ -328,7 +328,7 @@ impl Objects {
             let found = self.registry.cluster.allocation_named(&object.name)?;
             let Some(allocation) = found.filter(|found| id_of(found) == object.id) else {
                 let message = format!(
-                    "{} was removed before this run has seen its size: remove it later",
+                    "{} was unlinked before this run learned its size: unlink it later",
                     object.name
                 );
                 return Err(KeeperError::new(Errno::STALE, message));

@@ -150,7 +150,9 @@ impl MemoryRange {
                 {
                     if began.elapsed() >= NOTICE_TIME && !has_warned {
                         has_warned = true;
-                        warn(format_args!("a new mapping waits: {error}"));
+                        warn(format_args!(
+                            "a new mapping is waiting for the pager: {error}"
+                        ));
                     }
                     std::thread::sleep(RETRY_DELAY);
                 }

@@ -207,7 +207,7 @@ impl Shared {
             match renewed {
                 Ok(mapped) => self.insert(mapped),
                 Err(error) => warn(format_args!(
-                    "the child of a fork lacks a shared object: {error}"
+                    "cannot map a shared object in the child of a fork: {error}"
                 )),
             }
         }

@@ -97,8 +97,8 @@ impl SyncPtr<Mutex> {
         // SAFETY: glibc has just initialized the mutex, so the pointer is valid.
         if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
             warn(
-                "a robust mutex in the heap would miss the end of its owner: put it into a small \
-                 block, or a static one",
+                "a robust mutex in the heap would not notice when its owner exits: put it into a \
+                 small block, or a static one",
             );
             return libc::ENOTSUP;
         }

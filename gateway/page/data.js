@@ -44,7 +44,8 @@ export class Allocations {
     const range = row => ({ addr: this.addr[row], end: this.addr[row] + this.size[row] })
     const extents = this.#rowsOf(index).map(range)
     const size = extents.reduce((sum, { addr, end }) => sum + end - addr, 0)
-    const [name, owner] = [printable(this.name[index]) || address(extents[0].addr), this.owners[this.owner[index]]]
+    const name = printable(this.name[index]) || address(extents[0].addr)
+    const owner = this.owners[this.owner[index]]
     return { index, ...range(index), size, extents, name, owner, isLeased: this.leased.has(index) }
   }
 
@@ -54,7 +55,8 @@ export class Allocations {
 
   /** Returns the index of the first row that ends after `addr`, by binary search. */
   indexFrom(addr) {
-    let [low, high] = [0, this.length]
+    let low = 0
+    let high = this.length
     while (low < high) {
       const middle = (low + high) >> 1
       if (this.addr[middle] + this.size[middle] > addr) high = middle
@@ -76,7 +78,8 @@ export class Allocations {
   search(text) {
     const word = text.trim().toLowerCase()
     const matches = name => !word || name.toLowerCase().includes(word)
-    const [owners, found] = [this.owners.map(matches), []]
+    const owners = this.owners.map(matches)
+    const found = []
     const addressed = /^(0x[\da-f]+|\d+)$/.test(word) ? this.within(Number(word))?.index : undefined
     for (let index = 0; index < this.length; index++) {
       const rows = this.#rowsOf(index)

@@ -8,7 +8,8 @@
 import { html, put } from './text.js'
 
 /** The height of a full-size, labelled line of the map, and the gap below it, in pixels. */
-const [LINE, LINE_GAP] = [27, 3]
+const LINE = 27
+const LINE_GAP = 3
 const LABEL_HEIGHT = 14
 const FONT = '500 11px system-ui, sans-serif'
 const LETTER_WIDTH = 6.2
@@ -71,7 +72,8 @@ export class MemoryMap {
   /** Returns the server and the address range under the mouse pointer, if any. */
   under({ clientX, clientY }) {
     const box = this.#sheet.getBoundingClientRect()
-    const [x, y] = [clientX - box.left, clientY - box.top]
+    const x = clientX - box.left
+    const y = clientY - box.top
     const line = this.#lines.find(line => y >= line.y && y < line.y + line.height + (line.isWide ? LINE_GAP : 1))
     if (!line) return undefined
     const from = line.from + Math.max(0, x - 1) / line.scale
@@ -110,7 +112,8 @@ export class MemoryMap {
       const margin = isWide ? 8 : 0
       const top = (y += server ? margin : 0)
       for (let line = 0; line < count; line++, y += height + gap) {
-        const [from, to] = [(server + line / count) * k, (server + (line + 1) / count) * k]
+        const from = (server + line / count) * k
+        const to = (server + (line + 1) / count) * k
         this.#lines.push({ server, y, height, isWide, from, to, scale: this.#width / (to - from) })
       }
       this.#height = y - gap
@@ -156,7 +159,8 @@ export class MemoryMap {
   /** Clears a canvas, and returns its 2D context, scaled so that we can draw in CSS pixels. */
   #clear(layer) {
     const canvas = this.#layers[layer]
-    const [width, height] = [this.#width, this.#height].map(length => Math.round(length * devicePixelRatio))
+    const width = Math.round(this.#width * devicePixelRatio)
+    const height = Math.round(this.#height * devicePixelRatio)
     if (canvas.width !== width || canvas.height !== height) Object.assign(canvas, { width, height })
     const pen = canvas.getContext('2d')
     pen.reset()
@@ -176,7 +180,8 @@ export class MemoryMap {
   }
 
   #drawMemory(live, allocations) {
-    const [pen, shades] = [this.#clear(0), this.#shades(allocations)]
+    const pen = this.#clear(0)
+    const shades = this.#shades(allocations)
     this.#lines.forEach((line, row) => {
       pen.drawImage(shades, 0, row, shades.width, 1, 0, line.y, this.#width, line.height)
       for (let index = allocations.indexFrom(line.from); line.isWide && allocations.addr[index] < line.to; index++) {
@@ -260,7 +265,8 @@ export class MemoryMap {
         if (width > 0) pen.fillRect(left, line.y, Math.max(1, width), line.isWide ? 2 : 1)
       }
       const heat = atob(servers[line.server].heat)
-      const [bytes, offset] = [k / heat.length, line.from - line.server * k]
+      const bytes = k / heat.length
+      const offset = line.from - line.server * k
       const edge = slice => Math.round((slice * bytes - offset) * line.scale)
       for (let slice = Math.floor(offset / bytes); slice < heat.length && edge(slice) < this.#width; slice++) {
         const strength = heat.charCodeAt(slice) / 255

@@ -10,7 +10,8 @@ import * as views from './views.js'
  * Delays before the next poll, after a response and after an error. The first can be short, because
  * the gateway holds each request until something changes (long polling).
  */
-const [PAUSE_MS, RETRY_MS] = [100, 1000]
+const PAUSE_MS = 100
+const RETRY_MS = 1000
 
 const $ = id => document.getElementById(id)
 const systemIsDark = matchMedia('(prefers-color-scheme: dark)')
@@ -53,7 +54,8 @@ function render() {
   const { live, allocations, open, place, details } = state
   renderHead()
   if (!live) return
-  const [allocation, hovered] = [selected(), place && allocations.within(place.from, place.to)]
+  const allocation = selected()
+  const hovered = place && allocations.within(place.from, place.to)
   map.draw({ live, allocations, open, selected: allocation, hovered, theme: theme() })
   put($('numbers'), views.numbers(live))
   put($('readout'), views.readout(place, place ? hovered : allocation))

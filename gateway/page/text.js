@@ -75,7 +75,8 @@ export function put(element, content) {
  * This preserves focus, text selection and clicks in progress across updates.
  */
 function patch(parent, wanted) {
-  const [old, fresh] = [[...parent.childNodes], [...wanted.childNodes]]
+  const old = [...parent.childNodes]
+  const fresh = [...wanted.childNodes]
   old.slice(fresh.length).forEach(node => node.remove())
   fresh.forEach((node, index) => {
     const present = old[index]

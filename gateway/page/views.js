@@ -72,7 +72,8 @@ export function allocationList({ live, allocations, found, first }) {
     html`<li><button data-addr="${addr}"><span>${name}</span> <small>${bytes(size)}</small></button></li>`
   const turn = (text, to) =>
     html`<button data-first="${to}" ${(to < 0 || to >= found.length) && html`disabled`}>${text}</button>`
-  const [matches, total] = [found.length, allocations.count].map(number => number.toLocaleString('en'))
+  const matches = found.length.toLocaleString('en')
+  const total = allocations.count.toLocaleString('en')
   let note = matches === total ? `${total} in all, by address.` : `${matches} of ${total} match.`
   if (!allocations.length) note = allocations.revision ? 'None yet: `mcomp alloc 1MiB --name a`' : 'Not known yet.'
   const pages = html`<div class="act">${turn('Previous', first - PAGE_ROWS)}${turn('Next', first + PAGE_ROWS)}</div>`
@@ -110,7 +111,8 @@ function pagerNote({ expired_machines, oldest_store_ms }) {
 
 /** Names the servers that store an address range, as in "servers 2 to 4". */
 function serversOf({ k }, { addr, end }) {
-  const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / k))
+  const first = Math.floor(addr / k)
+  const last = Math.floor((end - 1) / k)
   return first === last ? `server ${first}` : `servers ${first} to ${last}`
 }
 
@@ -182,7 +184,8 @@ export function servers(live) {
   const hasButtons = live.allowed.includes('faults')
   const row = (server, id) => {
     const name = html`<button data-server="${id}" aria-label="Server ${id}">${id}</button>`
-    const [copies, up] = [`${server.whole_copies} of ${live.replicas}`, server.uptime_s !== null && time(server.uptime_s)]
+    const copies = `${server.whole_copies} of ${live.replicas}`
+    const up = server.uptime_s !== null && time(server.uptime_s)
     const values = [name, stateOf(server), copies, roleOf(live, id), server.zone, server.address, up, server.connections]
     if (hasButtons) values.push(faultButtons(live, id))
     return html`<tr class="${server.state !== 'serving' && 'trouble'}">${cells(values)}</tr>`

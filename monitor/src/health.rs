@@ -436,25 +436,23 @@ fn replies(
 /// - that a new snapshot is needed, while memory is lost or being restored and none can be taken.
 fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     let has = |kind: &str| problems.iter().any(|problem| problem.kind == kind);
-    let own: Vec<&str> = ProblemKind::ALL
+    let has_unreachable_server = has(UNREACHABLE);
+    let has_incomplete_server = ProblemKind::ALL
         .iter()
-        .filter(|kind| kind.is_own())
-        .map(|kind| kind.word())
-        .collect();
-    let is_gone_known = has(UNREACHABLE);
-    let is_incomplete_known = own.iter().any(|kind| has(kind));
+        .any(|kind| kind.is_own() && has(kind.word()));
     let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
     let new_snapshot = Remedy::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();
     problems.retain(|problem| {
-        let is_effect = (is_gone_known && problem.kind == ProblemKind::PeerGone.word())
-            || (is_incomplete_known && problem.kind == ProblemKind::PeerIncomplete.word())
+        let is_consequence = (has_unreachable_server
+            && problem.kind == ProblemKind::PeerGone.word())
+            || (has_incomplete_server && problem.kind == ProblemKind::PeerIncomplete.word())
             || (is_closed && problem.remedy == new_snapshot);
         let is_new = !seen
             .iter()
             .any(|(kind, text)| *kind == problem.kind && *text == problem.text);
         seen.push((problem.kind, problem.text.clone()));
-        !is_effect && is_new
+        !is_consequence && is_new
     });
 }
 

@@ -148,23 +148,11 @@ impl Installation {
     /// `server` is the ID of the server or snapshot process that the command is about.
     pub fn command(&self, command: &str, server: u32) -> String {
         let Some(arguments) = command.strip_prefix("mcomp ") else {
-            let is_foreign_process = command.starts_with("kill ") && self.other_user().is_some();
-            let needs_root = command.starts_with("systemctl ") || is_foreign_process;
-            let sudo = if needs_root && own_user() != ROOT {
-                "sudo "
-            } else {
-                ""
-            };
-            return format!("{sudo}{command}");
+            return self.with_sudo_if_needed(command);
         };
-        let is_one_of = |subcommands: &[&str]| {
-            subcommands
-                .iter()
-                .any(|one| format!("{arguments} ").starts_with(&format!("{one} ")))
-        };
-        let is_for_servers =
-            is_one_of(&MACHINE_SUBCOMMANDS) || (is_one_of(&ADMIN_SUBCOMMANDS) && !self.is_admin());
-        if !is_for_servers {
+        let needs_server_setup = has_subcommand(arguments, &MACHINE_SUBCOMMANDS)
+            || (has_subcommand(arguments, &ADMIN_SUBCOMMANDS) && !self.is_admin());
+        if !needs_server_setup {
             return format!("{command} {}", self.flags());
         }
         let command = match self.flags_of_servers(server) {
@@ -177,26 +165,44 @@ impl Installation {
         }
     }
 
+    /// Prefixes a command other than `mcomp` with `sudo`, if it needs root and we aren't root.
+    fn with_sudo_if_needed(&self, command: &str) -> String {
+        let signals_other_user = command.starts_with("kill ") && self.other_user().is_some();
+        let needs_root = command.starts_with("systemctl ") || signals_other_user;
+        if needs_root && own_user() != ROOT {
+            format!("sudo {command}")
+        } else {
+            command.to_owned()
+        }
+    }
+
     /// Determines which supervisor is responsible for starting `process`: `mcomp up`, a systemd
     /// unit, or none.
     pub fn supervision(&self, process: ClusterProcess) -> Supervision {
-        let launch = self.launch_like(process.id());
-        let like_others = || {
-            launch.and_then(|(id, launch)| units::named_like(launch.unit.as_ref()?, *id, process))
-        };
-        let installed = || units::installed(process, &self.file_of_servers(process.id()));
-        let is_here = self.is_here(process.id());
-        if is_here && self.has_up() {
+        if self.is_here(process.id()) && self.has_up() {
             return Supervision::Up;
         }
-        let unit = if !is_here && launch.is_some() {
-            like_others()
-        } else if units::has_systemd() {
-            installed().or_else(like_others)
-        } else {
-            None
-        };
-        unit.map_or(Supervision::None, Supervision::Systemd)
+        self.systemd_unit(process)
+            .map_or(Supervision::None, Supervision::Systemd)
+    }
+
+    /// Finds the systemd unit that runs `process`. For a process on another machine, we go by the
+    /// servers that replied, and search this machine's unit files only if none did.
+    fn systemd_unit(&self, process: ClusterProcess) -> Option<String> {
+        if !self.is_here(process.id()) && !self.launches.is_empty() {
+            return self.guess_unit(process);
+        }
+        if !units::has_systemd() {
+            return None;
+        }
+        units::installed(process, &self.file_of_servers(process.id()))
+            .or_else(|| self.guess_unit(process))
+    }
+
+    /// Guesses the systemd unit of `process` from the unit of a server that replied.
+    fn guess_unit(&self, process: ClusterProcess) -> Option<String> {
+        let (server, launch) = self.launch_like(process.id())?;
+        units::named_like(launch.unit.as_ref()?, *server, process)
     }
 
     /// Returns the ID of the user that runs the servers on this machine, unless that is the current
@@ -339,6 +345,14 @@ impl Installation {
             .unwrap_or_default();
         resolved.into_iter().filter(|address| is_local(*address))
     }
+}
+
+/// Whether the `arguments` of an `mcomp` command start with one of `subcommands`.
+fn has_subcommand(arguments: &str, subcommands: &[&str]) -> bool {
+    subcommands
+        .iter()
+        .filter_map(|subcommand| arguments.strip_prefix(subcommand))
+        .any(|rest| rest.is_empty() || rest.starts_with(' '))
 }
 
 /// Whether any process on this machine listens on one of the addresses in mcomp.cfg. If we can't

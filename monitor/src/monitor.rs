@@ -39,9 +39,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a server's reply to a poll. It is short so that a frozen server shows up as such
 /// within two seconds.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest time that [`Monitor::live`] blocks waiting for a change. We also refresh the mapped
-/// ranges at this interval.
-const FRAME: Duration = Duration::from_secs(1);
+/// The longest time that [`Monitor::live`] blocks waiting for a change.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often we refresh the ranges that programs have mapped.
+const MAPPINGS_INTERVAL: Duration = Duration::from_secs(1);
 /// After listing the allocations, we pause this long per allocation. This limits the cost of long
 /// listings to a few percent of a server's time.
 const PAUSE_PER_ALLOCATION: Duration = Duration::from_micros(100);
@@ -93,7 +94,7 @@ impl Monitor {
         let has_no_news = |results: &mut PollResults| results.version == seen || results.is_stale();
         self.0
             .polled
-            .wait_while_for(&mut results, has_no_news, FRAME);
+            .wait_while_for(&mut results, has_no_news, LONG_POLL_TIMEOUT);
         let mut live = Live::of(&results);
         if !live.health.problems.is_empty() {
             let servers: Vec<_> = results
@@ -232,21 +233,7 @@ impl MonitorContext {
                     self.renew_topology(id);
                 }
             }
-            self.store(|results| {
-                let Some(server) = results.servers.get_mut(id as usize) else {
-                    return false;
-                };
-                let state = server.state_word();
-                let problems = server.problem_kinds();
-                let is_first = server.is_new();
-                server.update(present.cluster().address(id), slices(&present), reply);
-                if !is_first && server.state_word() != state {
-                    results
-                        .history
-                        .add_event(format!("server {id}: {}", server.state_word()));
-                }
-                (state, problems) != (server.state_word(), server.problem_kinds())
-            });
+            self.store(|results| results.record_poll(&present, id, reply));
             thread::sleep(POLL_INTERVAL);
             let rest = History::STEP - POLL_INTERVAL;
             self.viewer_arrived.wait_while_for(
@@ -319,7 +306,7 @@ impl MonitorContext {
                     .mappings,
             );
             self.results.lock().mapped.insert(id, ranges);
-            thread::sleep(FRAME);
+            thread::sleep(MAPPINGS_INTERVAL);
         }
     }
 

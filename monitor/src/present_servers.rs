@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use mcomp_client::meta::ConsensusReport;
 use mcomp_client::{Cluster, Error, Options, ServerStatus};
 use mcomp_config::Config;
 
@@ -83,22 +84,38 @@ impl PresentServers {
     /// [`PresentServers::request_statuses`], which tells us which servers are worth asking.
     pub fn request_topology(&self, servers: &[ProcessStatus<ServerStatus>]) -> Topology {
         let listed = Topology::listed(&self.config);
-        let replying = || servers.iter().filter(|server| server.status.is_ok());
-        let following = replying().filter(|server| server.status.as_ref().is_ok_and(votes));
-        let ask = |server: &ProcessStatus<ServerStatus>| {
-            Some((server.id, self.cluster.consensus(server.id).ok()?))
-        };
-        let Some((asked, report)) = following.chain(replying().take(1)).find_map(ask) else {
+        let Some((server, report)) = self.request_consensus(servers) else {
             return listed;
         };
+        let members = self.cluster.members_known_to(server).ok();
+        listed.with_reports(members.as_ref(), Some(report))
+    }
+
+    /// Fetches the Raft status from the best-informed server that replies, and returns that
+    /// server's ID with it.
+    fn request_consensus(
+        &self,
+        servers: &[ProcessStatus<ServerStatus>],
+    ) -> Option<(u32, ConsensusReport)> {
+        let reachable: Vec<_> = servers
+            .iter()
+            .filter(|server| server.status.is_ok())
+            .collect();
+        let up_to_date = reachable
+            .iter()
+            .filter(|server| server.status.as_ref().is_ok_and(votes));
+        let mut candidates = up_to_date.chain(reachable.first()).map(|server| server.id);
+        let (asked, report) =
+            candidates.find_map(|id| Some((id, self.cluster.consensus(id).ok()?)))?;
         // Prefer the Raft leader's answer, because followers learn of a membership change later.
-        let leader =
-            replying().find(|server| Some(server.id) == report.leader && server.id != asked);
-        let (asked, report) = leader.and_then(ask).unwrap_or((asked, report));
-        listed.with_reports(
-            self.cluster.members_known_to(asked).ok().as_ref(),
-            Some(report),
-        )
+        if let Some(leader) = report.leader
+            && leader != asked
+            && reachable.iter().any(|server| server.id == leader)
+            && let Ok(report) = self.cluster.consensus(leader)
+        {
+            return Some((leader, report));
+        }
+        Some((asked, report))
     }
 
     /// Returns a copy that keeps the current member list, but uses the keys and settings of

@@ -123,6 +123,29 @@ impl PollResults {
         Ok(reply?.0)
     }
 
+    /// Stores the result of polling server `id`, and adds any state change to the history.
+    /// `present` is the member list that the poll used. Returns whether the server's state or its
+    /// problems have changed.
+    pub(crate) fn record_poll(
+        &mut self,
+        present: &PresentServers,
+        id: u32,
+        reply: Result<Activity, Error>,
+    ) -> bool {
+        let Some(server) = self.servers.get_mut(id as usize) else {
+            return false;
+        };
+        let old_state = server.state_name().to_owned();
+        let old_problems = server.problem_kinds();
+        let is_first_poll = server.is_new();
+        server.update(present.cluster().address(id), slices(present), reply);
+        let state = server.state_name();
+        if state != old_state && !is_first_poll {
+            self.history.add_event(format!("server {id}: {state}"));
+        }
+        state != old_state || server.problem_kinds() != old_problems
+    }
+
     pub(crate) fn has_viewer(&self) -> bool {
         self.viewed.is_some_and(|at| at.elapsed() < VIEWER_TIMEOUT)
     }

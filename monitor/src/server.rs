@@ -148,7 +148,9 @@ impl WatchedServer {
             && !self.problem_kinds().iter().any(is_trouble)
     }
 
-    fn state_name(&self) -> &str {
+    /// Like `state`, but without the percentage of a rebuild, so that mere progress doesn't count
+    /// as a state change.
+    pub(crate) fn state_name(&self) -> &str {
         match &self.process.status {
             Ok(status) if status.state != ServerState::Serving => status.state.name(),
             Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
@@ -163,12 +165,6 @@ impl WatchedServer {
             }) => "no reply",
             Err(NoStatus { kind, .. }) => kind,
         }
-    }
-
-    /// Like `state`, but without the percentage of a rebuild, so that mere progress doesn't count
-    /// as a state change.
-    pub(crate) fn state_word(&self) -> String {
-        self.state_name().to_owned()
     }
 
     pub(crate) fn is_rebuilding(&self) -> bool {

@@ -65,7 +65,7 @@ pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, S
         Role::Node,
         timeouts(config),
         &Cancellation::default(),
-        of_any_server,
+        unnamed_server_error,
     )
 }
 
@@ -87,11 +87,11 @@ pub(crate) fn connect_within(
         Role::Node,
         timeouts,
         &Cancellation::default(),
-        of_any_server,
+        unnamed_server_error,
     )
 }
 
-fn of_any_server(error: ConnectError) -> SnapshotError {
+fn unnamed_server_error(error: ConnectError) -> SnapshotError {
     SnapshotError::connect("a server", error)
 }
 

@@ -174,9 +174,11 @@ impl CutCoordinator {
         let candidates: Vec<CopySource> = self
             .servers
             .iter()
-            .map(|server| server.id)
             .zip(prepared)
-            .map(CopySource::of)
+            .map(|(server, prepared)| CopySource {
+                server: server.id,
+                prepared,
+            })
             .collect();
         self.sources = sources(config, &candidates, can_copy)?;
         let start = Instant::now();
@@ -454,12 +456,6 @@ impl CutCoordinator {
             }
         }
         failure.map_or(Ok(replies), Err)
-    }
-}
-
-impl CopySource {
-    fn of((server, prepared): (u32, CutPrepared)) -> CopySource {
-        CopySource { server, prepared }
     }
 }
 

@@ -162,9 +162,9 @@ impl Master {
             };
             let is_leaving = matches!(error.status(), Status::Stopping | Status::Moved);
             let has_changed = || self.current_config().servers() != attempt.config.servers();
-            let is_still_away = restart_began.is_some()
+            let is_still_restarting = restart_began.is_some()
                 && matches!(error.status(), Status::Unavailable | Status::Busy);
-            let is_transient = is_leaving || is_still_away || has_changed();
+            let is_transient = is_leaving || is_still_restarting || has_changed();
             if !is_transient {
                 return Err(error);
             }
@@ -359,10 +359,10 @@ impl SnapshotAttempt<'_> {
         // not build on it.
         let is_elsewhere =
             |made: &MadeSnapshot| entries.iter().all(|entry| entry.name != made.name);
-        let was_away = records
+        let had_stand_in = records
             .and_then(|records| records.newest.as_ref())
             .is_some_and(is_elsewhere);
-        let parent = if was_away && self.request == SnapshotRequest::Scheduled {
+        let parent = if had_stand_in && self.request == SnapshotRequest::Scheduled {
             None
         } else {
             newest_first.find(is_parent)
@@ -378,27 +378,8 @@ impl SnapshotAttempt<'_> {
             + 1;
         let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
-        // With replication, new segments don't imply data loss. After a rolling reboot every
-        // segment is new, but each was rebuilt from the other replicas.
-        let is_rebuilt =
-            |before: &Meta| meta.shares_memory(before) || meta.cluster_id == before.cluster_id;
-        let is_lost = |before: &Meta| {
-            !meta.is_rest_of(before) && (self.config.replicas() == 1 || !is_rebuilt(before))
-        };
-        // Warn if memory was lost since the previous snapshot. This fires only once, because the
-        // next snapshot will have the same segments as this one. We name the newest snapshot of
-        // lost memory that isn't empty, which can be older than the previous one.
-        if let Some((_, before)) = &newest
-            && !meta.replaces(before)
-            && is_lost(before)
-            && let Some(lost) = newest_lost(&entries, &meta)
-        {
-            let path = lost.path.display();
-            tracing::warn!(
-                %path,
-                "memory was lost since this snapshot: a restore of it would discard all later \
-                 writes"
-            );
+        if let Some((_, previous)) = &newest {
+            self.warn_if_memory_lost(&entries, previous, &meta);
         }
         let level = self.config.snapshot().level;
         let collect = |(home, server): (u32, &ServerRecord)| SnapshotCollect {
@@ -432,6 +413,31 @@ impl SnapshotAttempt<'_> {
             }
         }
         Ok((finished, meta))
+    }
+
+    /// Warns if memory was lost between the snapshot `previous` and the new snapshot `meta`. This
+    /// fires only once, because the next snapshot will have the same segments as the new one.
+    fn warn_if_memory_lost(&self, entries: &[SnapshotEntry], previous: &Meta, meta: &Meta) {
+        if meta.replaces(previous) || meta.is_rest_of(previous) {
+            return;
+        }
+        // With replication, new segments don't imply data loss. After a rolling reboot every
+        // segment is new, but each was rebuilt from the other replicas.
+        let is_same_cluster =
+            meta.shares_memory(previous) || meta.cluster_id == previous.cluster_id;
+        if self.config.replicas() > 1 && is_same_cluster {
+            return;
+        }
+        // Name the newest snapshot of lost memory that isn't empty, which can be older than
+        // `previous`.
+        if let Some(lost) = newest_lost(entries, meta) {
+            let path = lost.path.display();
+            tracing::warn!(
+                %path,
+                "memory was lost since this snapshot: a restore of it would discard all later \
+                 writes"
+            );
+        }
     }
 
     fn meta(

@@ -193,7 +193,7 @@ impl Restore {
             memory_bytes: chain.newest().memory_bytes(),
             space_bytes: meta.space_bytes(),
             non_zero_end: chain.non_zero_end()?,
-            allocations: chain.newest().allocations(),
+            allocations: chain.newest().allocation_count(),
             missing: chain
                 .newest()
                 .missing()
@@ -305,13 +305,10 @@ impl Restore {
         check(&statuses)?;
         let is_lost = count_with(&statuses, ProblemKind::MemoryLost) > 0;
         target.begin(&restore)?;
-        let failed_closed = |reason: SnapshotError| SnapshotError::CutOff {
-            reason: reason.to_string(),
-        };
         if is_lost && self.config.replicas() > 1 {
             target
                 .accept_lost_replicas(self.config.snapshot().time_limit)
-                .map_err(failed_closed)?;
+                .map_err(left_closed)?;
         }
         let segments = target.links.iter().map(|link| link.welcome().segment);
         let saved_segments = self
@@ -343,16 +340,13 @@ impl Restore {
             Err(error) if target.is_unchanged => {
                 return Err(target.open_again(target.links.len(), &restore, error));
             }
-            written => written.map_err(failed_closed)?,
+            written => written.map_err(left_closed)?,
         }
         target
             .poison(&restore, self.chain.poison())
-            .map_err(|error| failed_closed(error.into()))?;
-        begin_timeline(&cluster, &self.chain, rollback)
-            .map_err(|error| failed_closed(error.into()))?;
-        let index = reset
-            .commit()
-            .map_err(|error| failed_closed(error.into()))?;
+            .map_err(left_closed)?;
+        begin_timeline(&cluster, &self.chain, rollback).map_err(left_closed)?;
+        let index = reset.commit().map_err(left_closed)?;
         // The servers may have lost their restore epoch along with their memory, while clients
         // still remember it. In that case we pick an epoch above the log index. That is higher than
         // every earlier epoch, because each restore adds entries to the log.
@@ -360,13 +354,21 @@ impl Restore {
         let may_have_lost_epoch = is_lost || (was_restoring && !is_same_memory);
         let restore_epoch = target
             .end(&restore, if may_have_lost_epoch { index } else { 0 })
-            .map_err(|error| failed_closed(error.into()))?;
+            .map_err(left_closed)?;
         let took_us = began.elapsed().as_micros() as u64;
         Ok(Restored {
             memory_bytes: target.done,
             restore_epoch,
             took_us,
         })
+    }
+}
+
+/// Builds the error for a restore that failed after it had become irreversible, so that the memory
+/// stays closed to clients.
+fn left_closed(error: impl Into<SnapshotError>) -> SnapshotError {
+    SnapshotError::CutOff {
+        reason: error.into().to_string(),
     }
 }
 
@@ -573,13 +575,13 @@ impl RestoreTarget {
         let abort = RestoreAbort {
             restore: restore.restore,
         };
-        let mut left_closed = None;
+        let mut first_failure = None;
         for link in &mut self.links[..closed] {
             if let Err(failure) = link.call::<_, ()>(Kind::RestoreAbort, &abort) {
-                left_closed.get_or_insert(failure);
+                first_failure.get_or_insert(failure);
             }
         }
-        match left_closed {
+        match first_failure {
             Some(failure) if !(self.is_unchanged && self.was_open) => SnapshotError::CutOff {
                 reason: format!("{error}; and {failure}"),
             },

@@ -209,7 +209,7 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
     let mut table_check = TableCheck::new(allocations.len() as u64, space_bytes)?;
     let mut bytes = (COUNT_BYTES + CRC_BYTES) as u64;
     for allocation in allocations {
-        table_check.take(allocation)?;
+        table_check.check_next(allocation)?;
         bytes += (ALLOCATION_BYTES + allocation.rest_bytes()) as u64;
     }
     table_check.finish()?;
@@ -246,34 +246,32 @@ pub(super) fn write(
 }
 
 /// Reads and validates the allocation table that occupies `bytes` bytes at file offset `at`. The
-/// raw bytes are passed to `hash`, and each decoded allocation to `take`.
+/// raw bytes are fed to `file_hasher`, if given, and each allocation is passed to `on_allocation`.
 pub(super) fn read(
     source: &SnapshotSource,
     at: u64,
     bytes: u64,
     space_bytes: u64,
-    hash: impl FnMut(&[u8]),
-    take: &mut dyn FnMut(SavedAllocation),
+    file_hasher: Option<&mut blake3::Hasher>,
+    on_allocation: &mut dyn FnMut(SavedAllocation),
 ) -> Result<AllocationTable, FileError> {
-    let hasher = blake3::Hasher::new();
-    let crc = crc32fast::Hasher::new();
     let mut reader = TableReader {
         source,
         at,
         left: bytes,
         part: Vec::new(),
         processed: 0,
-        hash,
-        hasher,
-        crc,
+        file_hasher,
+        table_hasher: blake3::Hasher::new(),
+        crc: crc32fast::Hasher::new(),
     };
     let in_file = |fault: FormatError| fault.read_from(&source.path);
     let count = u64::from_le_bytes(reader.next_array()?);
     let mut table_check = TableCheck::new(count, space_bytes).map_err(in_file)?;
     for _ in 0..count {
         let allocation = reader.next_allocation()?;
-        table_check.take(&allocation).map_err(in_file)?;
-        take(allocation);
+        table_check.check_next(&allocation).map_err(in_file)?;
+        on_allocation(allocation);
     }
     let end = table_check.finish().map_err(in_file)?;
     let mut missing = Vec::new();
@@ -292,7 +290,7 @@ pub(super) fn read(
         count,
         end,
         missing,
-        hash: reader.hasher.finalize(),
+        hash: reader.table_hasher.finalize(),
     })
 }
 
@@ -328,7 +326,7 @@ impl TableCheck {
         })
     }
 
-    fn take(&mut self, allocation: &SavedAllocation) -> Result<(), FormatError> {
+    fn check_next(&mut self, allocation: &SavedAllocation) -> Result<(), FormatError> {
         let SavedAllocation {
             addr,
             size,
@@ -421,19 +419,14 @@ impl SavedAllocation {
     /// Returns `None` if the record is malformed, for example if its lengths don't add up or a
     /// string isn't UTF-8.
     fn parse(head: &AllocationBytes, mut rest: &[u8]) -> Option<SavedAllocation> {
-        let mut text = |len: usize| {
-            let (text, behind) = rest.split_at_checked(len)?;
-            rest = behind;
-            Some(text)
-        };
-        let name = string(text(head.name_bytes.get().into())?)?;
+        let name = string(rest.split_off(..usize::from(head.name_bytes.get()))?)?;
         let mut labels = Vec::new();
         for _ in 0..head.labels {
-            let &[k0, k1, v0, v1] = text(LABEL_HEAD_BYTES)? else {
-                return None;
-            };
-            let key = string(text(u16::from_le_bytes([k0, k1]).into())?)?;
-            labels.push((key, string(text(u16::from_le_bytes([v0, v1]).into())?)?));
+            let lengths = rest.split_off(..LABEL_HEAD_BYTES)?;
+            let [key_bytes, value_bytes] = <[U16; 2]>::read_from_bytes(lengths).ok()?;
+            let key = string(rest.split_off(..usize::from(key_bytes.get()))?)?;
+            let value = string(rest.split_off(..usize::from(value_bytes.get()))?)?;
+            labels.push((key, value));
         }
         let extents = <[[U64; 2]]>::ref_from_bytes(rest).ok()?;
         if head.is_orphan > 1 {
@@ -463,7 +456,7 @@ fn string(bytes: &[u8]) -> Option<String> {
 }
 
 /// A buffered reader for the allocation table, which hashes and checksums the bytes as it goes.
-struct TableReader<'a, H> {
+struct TableReader<'a> {
     source: &'a SnapshotSource,
     /// The file offset of the next read. `left` is the number of bytes from there to the end of the
     /// table.
@@ -472,13 +465,15 @@ struct TableReader<'a, H> {
     part: Vec<u8>,
     /// Number of bytes in the buffer `part` that have already been consumed.
     processed: usize,
-    hash: H,
-    hasher: blake3::Hasher,
+    /// Computes the hash in the file's trailer. `None` when we reread the table of an open file.
+    file_hasher: Option<&'a mut blake3::Hasher>,
+    /// Computes [`AllocationTable::hash`], which covers only the table.
+    table_hasher: blake3::Hasher,
     /// Running CRC of all bytes consumed so far.
     crc: crc32fast::Hasher,
 }
 
-impl<H: FnMut(&[u8])> TableReader<'_, H> {
+impl TableReader<'_> {
     /// Consumes and returns the next `len` bytes of the table. `len` must not exceed
     /// [`PART_BYTES`], because we refill the buffer only once.
     fn next(&mut self, len: usize) -> Result<&[u8], FileError> {
@@ -541,8 +536,10 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
         self.part.resize(before + more as usize, 0);
         let fresh = &mut self.part[before..];
         self.source.read(FilePart::Allocations, self.at, fresh)?;
-        (self.hash)(fresh);
-        self.hasher.update(fresh);
+        if let Some(file_hasher) = &mut self.file_hasher {
+            file_hasher.update(fresh);
+        }
+        self.table_hasher.update(fresh);
         self.at += more;
         self.left -= more;
         Ok(())

@@ -98,7 +98,7 @@ fn an_allocation_table_can_be_written_and_read() {
             .unwrap()
             .path;
         let snapshot = SnapshotFile::open(path).unwrap();
-        assert_eq!(snapshot.allocations(), Some(allocations.len() as u64));
+        assert_eq!(snapshot.allocation_count(), Some(allocations.len() as u64));
         assert_eq!(
             snapshot.allocations_end(),
             allocations

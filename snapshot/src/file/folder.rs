@@ -348,38 +348,27 @@ impl Folder {
 
     fn entry(&self, name: String, opened: &Result<SnapshotFile, FileError>) -> SnapshotEntry {
         let path = self.dir.path_of(&name);
-        let (meta, size_bytes, state) = match opened {
-            Ok(snapshot) => (
-                Some(snapshot.meta().clone()),
-                snapshot.file_bytes(),
-                SnapshotState::Complete,
-            ),
-            Err(error) => {
-                let size_bytes = path.symlink_metadata().map_or(0, |facts| facts.len());
-                (
-                    peek(&self.dir, &name).ok(),
-                    size_bytes,
-                    SnapshotState::Broken(error.to_string()),
-                )
-            }
-        };
-        let allocations = opened.as_ref().ok().and_then(SnapshotFile::allocations);
-        let has_memory = opened
-            .as_ref()
-            .is_ok_and(|snapshot| snapshot.stored_bytes() > 0);
-        let poisoned_blocks = opened
-            .as_ref()
-            .ok()
-            .map(|snapshot| snapshot.poison().blocks());
-        SnapshotEntry {
-            name,
-            path,
-            meta,
-            size_bytes,
-            state,
-            allocations,
-            has_memory,
-            poisoned_blocks,
+        match opened {
+            Ok(snapshot) => SnapshotEntry {
+                meta: Some(snapshot.meta().clone()),
+                size_bytes: snapshot.file_bytes(),
+                state: SnapshotState::Complete,
+                allocations: snapshot.allocation_count(),
+                has_memory: snapshot.stored_bytes() > 0,
+                poisoned_blocks: Some(snapshot.poison().blocks()),
+                name,
+                path,
+            },
+            Err(error) => SnapshotEntry {
+                size_bytes: path.symlink_metadata().map_or(0, |facts| facts.len()),
+                meta: peek(&self.dir, &name).ok(),
+                state: SnapshotState::Broken(error.to_string()),
+                allocations: None,
+                has_memory: false,
+                poisoned_blocks: None,
+                name,
+                path,
+            },
         }
     }
 }

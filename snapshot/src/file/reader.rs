@@ -90,7 +90,7 @@ impl SnapshotFile {
     }
 
     /// Returns the number of allocations in the snapshot, or `None` if it has no allocation table.
-    pub fn allocations(&self) -> Option<u64> {
+    pub fn allocation_count(&self) -> Option<u64> {
         self.allocations
             .as_ref()
             .map(|allocations| allocations.count)
@@ -123,27 +123,19 @@ impl SnapshotFile {
             return Ok(None);
         };
         let mut allocations = Vec::new();
-        let mut take = |allocation| allocations.push(allocation);
         let found = allocation_table::read(
             &self.source,
             known.at,
             known.bytes,
             self.meta.space_bytes(),
-            |_| (),
-            &mut take,
+            None,
+            &mut |allocation| allocations.push(allocation),
         )?;
-        let changed = || {
-            FormatError::new(
-                FilePart::Allocations,
-                "it has changed since the file was opened",
-            )
-            .read_from(self.path())
-        };
-        if found == *known {
-            Ok(Some(allocations))
-        } else {
-            Err(changed())
+        if found != *known {
+            let why = "it has changed since the file was opened";
+            return Err(FormatError::new(FilePart::Allocations, why).read_from(self.path()));
         }
+        Ok(Some(allocations))
     }
 
     /// Returns the poisoned blocks, which were torn or lost when the snapshot was taken. The bytes
@@ -281,34 +273,28 @@ impl SnapshotFile {
     }
 
     fn load(source: SnapshotSource) -> Result<SnapshotFile, FileError> {
-        let in_file = |fault: FormatError| fault.read_from(&source.path);
-        let mut head = source.read_header_bytes()?.to_vec();
-        let parsed =
-            parse_header(head.as_slice().try_into().expect("a whole header")).map_err(in_file)?;
+        let mut hasher = blake3::Hasher::new();
         let FileHeader {
-            mut meta,
+            meta,
             key,
             allocations_bytes,
-        } = parsed;
-        head.resize(HEADER_BYTES + server_section_bytes(meta.n()), 0);
-        source.read(
-            FilePart::Servers,
-            HEADER_BYTES as u64,
-            &mut head[HEADER_BYTES..],
-        )?;
-        parse_servers(&mut meta, &head[HEADER_BYTES..]).map_err(in_file)?;
-        let at = head.len() as u64;
+        } = read_head(&source, &mut hasher)?;
         let space_bytes = meta.space_bytes();
-        let chunks_at = at.saturating_add(allocations_bytes.unwrap_or(0));
+        let allocations_at = (HEADER_BYTES + server_section_bytes(meta.n())) as u64;
+        let chunks_at = allocations_at.saturating_add(allocations_bytes.unwrap_or(0));
         let tail = read_tail(&source, chunks_at, key.is_some())?;
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(&head);
-        let mut hash = |bytes: &[u8]| {
-            hasher.update(bytes);
+
+        let allocations = match allocations_bytes {
+            Some(bytes) => Some(allocation_table::read(
+                &source,
+                allocations_at,
+                bytes,
+                space_bytes,
+                Some(&mut hasher),
+                &mut drop,
+            )?),
+            None => None,
         };
-        let read_allocations =
-            |bytes| allocation_table::read(&source, at, bytes, space_bytes, &mut hash, &mut drop);
-        let allocations = allocations_bytes.map(read_allocations).transpose()?;
         let (table, poison) = read_footer(
             &source,
             hasher,
@@ -318,7 +304,7 @@ impl SnapshotFile {
         )?;
         let order = table
             .tiling(chunks_at, tail.footer_offset)
-            .map_err(in_file)?;
+            .map_err(|fault| fault.read_from(&source.path))?;
         let signature = key.map(|key| Signature { key, mac: tail.mac });
         Ok(SnapshotFile {
             meta,
@@ -395,6 +381,21 @@ pub(super) fn peek(dir: &Dir, name: &str) -> Result<Meta, FileError> {
     let parsed =
         parse_header(&source.read_header_bytes()?).map_err(|fault| fault.read_from(&source.path));
     Ok(parsed?.meta)
+}
+
+/// Reads and validates the header and the per-server records, and feeds their bytes to `hasher`.
+fn read_head(
+    source: &SnapshotSource,
+    hasher: &mut blake3::Hasher,
+) -> Result<FileHeader, FileError> {
+    let in_file = |fault: FormatError| fault.read_from(&source.path);
+    let header_bytes = source.read_header_bytes()?;
+    let mut header = parse_header(&header_bytes).map_err(in_file)?;
+    let mut servers = vec![0; server_section_bytes(header.meta.n())];
+    source.read(FilePart::Servers, HEADER_BYTES as u64, &mut servers)?;
+    parse_servers(&mut header.meta, &servers).map_err(in_file)?;
+    hasher.update(&header_bytes).update(&servers);
+    Ok(header)
 }
 
 fn read_tail(source: &SnapshotSource, head_bytes: u64, is_signed: bool) -> Result<Tail, FileError> {

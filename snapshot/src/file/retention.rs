@@ -8,7 +8,7 @@
 //!   rolled the memory back to a point before it. [`PruneScope::Unreplaced`] waives this rule.
 //! - It is complete, and hasn't been renamed.
 //! - It was created on a schedule, or the [`PruneScope`] includes manual snapshots.
-//! - None of the rules in [`tips`] keeps it, and no file that is kept builds on it.
+//! - None of the rules in [`kept_by_rules`] keeps it, and no file that is kept builds on it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -76,24 +76,17 @@ impl Retention {
                 return Ok(Vec::new());
             };
             let metas = by_cut(entries);
-            let kept = with_ancestors(self.tips(entries, head), &metas);
-            let is_obsolete = |entry: &&SnapshotEntry| {
-                is_named_by_header(entry) && is_among(entry, &kept) == Some(false)
-            };
-            let obsolete: Vec<SnapshotEntry> =
-                entries.iter().rev().filter(is_obsolete).cloned().collect();
+            let kept = with_chains(self.cuts_to_keep(entries, head), &metas);
+            let obsolete = deletable_except(entries, &kept);
             if obsolete.is_empty() {
                 return Ok(obsolete);
             }
             let needed = if self.verifies_all {
                 kept
             } else {
-                with_ancestors(vec![head.cut], &metas)
+                with_chains(vec![head.cut], &metas)
             };
-            let is_next = |entry: &&mut SnapshotEntry| {
-                is_among(entry, &needed) == Some(true) && !verified.contains(&entry.name)
-            };
-            let Some(next) = entries.iter_mut().rev().find(is_next) else {
+            let Some(next) = newest_unverified(entries, &needed, &verified) else {
                 return Ok(obsolete);
             };
             match verify(&next.name) {
@@ -121,7 +114,7 @@ impl Retention {
 
     /// Returns the IDs of the snapshots to keep, given `head`, the newest one. The caller still has
     /// to add the files that they build on.
-    fn tips(&self, entries: &[SnapshotEntry], head: &Meta) -> Vec<Uuid> {
+    fn cuts_to_keep(&self, entries: &[SnapshotEntry], head: &Meta) -> Vec<Uuid> {
         let mut line = Vec::<&SnapshotEntry>::new();
         let mut others = Vec::new();
         for entry in entries.iter().rev() {
@@ -135,15 +128,15 @@ impl Retention {
                 .iter()
                 .filter_map(|later| later.meta.as_ref())
                 .chain(Some(head));
-            let is_replaced =
+            let has_descendant =
                 meta.belongs_to(head.cluster_id) && later.any(|later| later.descends_from(meta));
-            if is_replaced || self.scope == PruneScope::Unreplaced {
+            if has_descendant || self.scope == PruneScope::Unreplaced {
                 line.push(entry);
             } else {
                 others.push(entry);
             }
         }
-        let mut cuts = tips(&line, self.keep.max(1), self.scope);
+        let mut cuts = kept_by_rules(&line, self.keep.max(1), self.scope);
         cuts.extend(cuts_of(&others));
         cuts.push(head.cut);
         cuts
@@ -160,17 +153,17 @@ impl Retention {
 /// - the last snapshot before each loss of memory, up to `keep` of them;
 /// - snapshots that a user renamed, or created manually if `scope` protects those. These don't
 ///   count toward `keep`.
-fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<Uuid> {
+fn kept_by_rules(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<Uuid> {
     let is_managed = |entry: &&SnapshotEntry| {
-        is_named_by_header(entry)
-            && (scope != PruneScope::Scheduled
-                || entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled))
+        let is_scheduled = entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled);
+        let is_in_scope = is_scheduled || scope != PruneScope::Scheduled;
+        is_in_scope && has_standard_name(entry)
     };
     let (managed, manual): (Vec<_>, Vec<_>) = newest_first.iter().copied().partition(is_managed);
-    let mut tips: Vec<Uuid> = Vec::new();
+    let mut kept: Vec<Uuid> = Vec::new();
     for cut in cuts_of(&managed) {
-        if !tips.contains(&cut) && tips.len() < keep {
-            tips.push(cut);
+        if !kept.contains(&cut) && kept.len() < keep {
+            kept.push(cut);
         }
     }
     let newest = |is_wanted: fn(&SnapshotEntry) -> bool| {
@@ -179,20 +172,21 @@ fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<
             .find(|entry| is_wanted(entry))
             .and_then(|entry| Some(entry.meta.as_ref()?.cut))
     };
-    tips.extend(newest(|entry| entry.allocations.is_some()));
-    tips.extend(newest(SnapshotEntry::is_unpoisoned));
-    tips.extend(newest(|entry| {
+    kept.extend(newest(|entry| entry.allocations.is_some()));
+    kept.extend(newest(SnapshotEntry::is_unpoisoned));
+    kept.extend(newest(|entry| {
         entry.is_unpoisoned() && entry.allocations.is_some()
     }));
-    tips.extend(last_of_lost_memory(newest_first, keep));
-    tips.extend(cuts_of(&manual));
-    tips
+    kept.extend(last_of_lost_memory(newest_first, keep));
+    kept.extend(cuts_of(&manual));
+    kept
 }
 
-fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid> {
+/// Returns the snapshot IDs in `snapshots`, plus the IDs of all files that those build on.
+fn with_chains(snapshots: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid> {
     let mut cuts = HashSet::new();
-    for tip in tips {
-        let mut next = Some(tip);
+    for snapshot in snapshots {
+        let mut next = Some(snapshot);
         while let Some(cut) = next
             && cuts.insert(cut)
             && let Some(meta) = metas.get(&cut)
@@ -213,14 +207,14 @@ fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid>
 /// least a week younger.
 fn last_of_lost_memory(newest_first: &[&SnapshotEntry], max: usize) -> Vec<Uuid> {
     let created_us = |entry: &SnapshotEntry| entry.meta.as_ref().map_or(0, |meta| meta.created_us);
-    let is_replaced = |lost: &SnapshotEntry| {
+    let has_expired = |lost: &SnapshotEntry| {
         let is_later = |entry: &&SnapshotEntry| {
             entry.has_memory && created_us(entry) - created_us(lost) >= LOST_MEMORY_US
         };
         newest_first.iter().take(max).all(is_later)
     };
     let lost = last_of_each_memory(None, newest_first).into_iter().skip(1);
-    let lost = lost.filter(|entry| entry.has_memory && !is_replaced(entry));
+    let lost = lost.filter(|entry| entry.has_memory && !has_expired(entry));
     let mut lost = cuts_of(&lost.collect::<Vec<_>>()).collect::<Vec<_>>();
     if lost.len() > max {
         let newest = (max - 1).max(1);
@@ -276,13 +270,38 @@ fn cuts_of(entries: &[&SnapshotEntry]) -> impl Iterator<Item = Uuid> {
         .filter_map(|entry| entry.meta.as_ref().map(|meta| meta.cut))
 }
 
-/// Whether the snapshot's ID is in `cuts`. Returns `None` for a broken snapshot, which we neither
-/// delete nor verify.
-fn is_among(entry: &SnapshotEntry, cuts: &HashSet<Uuid>) -> Option<bool> {
-    entry.complete_meta().map(|meta| cuts.contains(&meta.cut))
+/// Returns the snapshots whose ID isn't in `kept`, newest first. Broken and renamed files are left
+/// out, because we never delete them.
+fn deletable_except(entries: &[SnapshotEntry], kept: &HashSet<Uuid>) -> Vec<SnapshotEntry> {
+    let mut deletable = Vec::new();
+    for entry in entries.iter().rev() {
+        if let Some(meta) = entry.complete_meta()
+            && !kept.contains(&meta.cut)
+            && has_standard_name(entry)
+        {
+            deletable.push(entry.clone());
+        }
+    }
+    deletable
 }
 
-fn is_named_by_header(entry: &SnapshotEntry) -> bool {
+/// Finds the newest complete snapshot whose ID is in `needed`, but whose file name isn't in
+/// `verified` yet.
+fn newest_unverified<'a>(
+    entries: &'a mut [SnapshotEntry],
+    needed: &HashSet<Uuid>,
+    verified: &HashSet<String>,
+) -> Option<&'a mut SnapshotEntry> {
+    entries.iter_mut().rev().find(|entry| {
+        let is_needed = entry
+            .complete_meta()
+            .is_some_and(|meta| needed.contains(&meta.cut));
+        is_needed && !verified.contains(&entry.name)
+    })
+}
+
+/// Whether the file still has the name that it was created with.
+fn has_standard_name(entry: &SnapshotEntry) -> bool {
     entry
         .meta
         .as_ref()

@@ -91,7 +91,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
         allocations
             .as_ref()
             .map(|allocations| allocations.len() as u64),
-        snapshot.allocations()
+        snapshot.allocation_count()
     );
     let table = allocations.map(|allocations| SavedTable {
         allocations,

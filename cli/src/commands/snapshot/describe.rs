@@ -153,12 +153,12 @@ pub(super) fn show_json(
         "reason": chain.as_ref().err().map(ToString::to_string),
         "restore_epoch": meta.restore_epoch,
         "chunks": snapshot.chunks().len(),
-        "allocations": snapshot.allocations(),
-        "names": snapshot.allocations().map(|_| names.keys().collect::<Vec<_>>()),
+        "allocations": snapshot.allocation_count(),
+        "names": snapshot.allocation_count().map(|_| names.keys().collect::<Vec<_>>()),
         "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "poisoned_blocks": snapshot.poison().blocks(),
         "poisoned_ranges": poisoned_json(snapshot),
-        "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),
+        "allocations_end": snapshot.allocation_count().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
         "stored_bytes": snapshot.stored_bytes(),
         "file_bytes": snapshot.file_bytes(),
@@ -182,7 +182,7 @@ fn poisoned_json(snapshot: &SnapshotFile) -> Vec<Value> {
 }
 
 fn allocations(snapshot: &SnapshotFile) -> String {
-    match snapshot.allocations() {
+    match snapshot.allocation_count() {
         None => "unknown: the metadata was unavailable".to_owned(),
         Some(number) => format!(
             "{}, up to {:#x}",

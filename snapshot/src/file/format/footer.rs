@@ -253,31 +253,26 @@ impl Tail {
         let count = totals.count.get();
         let offset = trailer.footer_offset.get();
         let bytes = trailer.footer_bytes.get();
-        let table = count.checked_mul(entry_bytes(is_signed) as u64);
-        let poisoned_range_bytes =
-            table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
-        let poisoned_range_bytes =
-            poisoned_range_bytes.filter(|bytes| bytes.is_multiple_of(POISONED_RANGE_BYTES as u64));
         let end = offset
             .checked_add(bytes)
             .and_then(|end| end.checked_add(TRAILER_BYTES as u64));
-        ensure(
-            poisoned_range_bytes.is_some() && end == Some(file_bytes),
-            FilePart::Footer,
-            || {
-                format!(
+        let poisoned_ranges = match poisoned_range_count(bytes, count, is_signed) {
+            Some(ranges) if end == Some(file_bytes) => ranges,
+            _ => {
+                let why = format!(
                     "{count} chunks and a footer of {bytes} bytes at {offset} do not match the \
                      file size {file_bytes}"
-                )
-            },
-        )?;
-        let [mac, hash] = [totals.mac, trailer.hash].map(blake3::Hash::from_bytes);
+                );
+                return Err(FormatError::new(FilePart::Footer, why));
+            }
+        };
+        let mac = blake3::Hash::from_bytes(totals.mac);
+        let hash = blake3::Hash::from_bytes(trailer.hash);
         let totals = Totals {
             count,
             memory_bytes: totals.memory_bytes.get(),
             stored_bytes: totals.stored_bytes.get(),
         };
-        let poisoned_ranges = poisoned_range_bytes.unwrap_or(0) / POISONED_RANGE_BYTES as u64;
         Ok(Tail {
             totals,
             footer_offset: offset,
@@ -286,6 +281,19 @@ impl Tail {
             hash,
         })
     }
+}
+
+/// Derives the number of poisoned ranges from the size of the footer, in which they take up
+/// whatever the chunk table and the totals leave. Returns `None` if the sizes don't add up.
+fn poisoned_range_count(footer_bytes: u64, chunks: u64, is_signed: bool) -> Option<u64> {
+    let table_bytes = chunks.checked_mul(entry_bytes(is_signed) as u64)?;
+    let list_bytes = footer_bytes
+        .checked_sub(table_bytes)?
+        .checked_sub(TOTALS_BYTES as u64)?;
+    let range_bytes = POISONED_RANGE_BYTES as u64;
+    list_bytes
+        .is_multiple_of(range_bytes)
+        .then_some(list_bytes / range_bytes)
 }
 
 /// Checks that a chunk lies within an address space of `space_bytes` bytes.

@@ -277,7 +277,7 @@ fn of_file(error: &FileError) -> (Exit, &'static str) {
         FileError::Io { .. } => (Exit::LOCAL_IO, "io"),
         FileError::Bad { .. } | FileError::Chain { .. } => (Exit::BAD_DATA, "bad_data"),
         FileError::Poisoned { .. } => (Exit::BAD_DATA, "torn"),
-        FileError::Unproved { .. } => (Exit::NOT_PERMITTED, "denied"),
+        FileError::Unauthenticated { .. } => (Exit::NOT_PERMITTED, "denied"),
         FileError::NotFound { .. } => (Exit::NEGATIVE, "not_found"),
         FileError::Rejected { .. } => (Exit::USAGE, "usage"),
         _ => (Exit::BUG, "bug"),
@@ -466,11 +466,11 @@ mod tests {
             why: "its parent is missing".into(),
         };
         assert_eq!(classified(chain), (65, "bad_data", "fail"));
-        let unproved = FileError::Unproved {
+        let unauthenticated = FileError::Unauthenticated {
             path: "x.mcs".into(),
             why: "it is not signed".into(),
         };
-        assert_eq!(classified(unproved), (77, "denied", "fail"));
+        assert_eq!(classified(unauthenticated), (77, "denied", "fail"));
         assert_eq!(
             classified(ConfigError::NotFound {
                 looked: Vec::new(),

@@ -117,7 +117,7 @@ pub struct Block<'a> {
 
 /// A compare-and-swap of one 16-byte word in a register's block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Exchange {
+pub struct CompareAndSwap {
     /// Index of the word in the block.
     pub at: usize,
     /// The swap succeeds only if the word currently has this value.
@@ -132,11 +132,11 @@ pub struct Exchange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
     /// Marks the register as being written, by making its `turn` counter odd.
-    pub claim: Exchange,
+    pub claim: CompareAndSwap,
     /// Store the new text in the slot that readers aren't using.
-    pub stage: Vec<Exchange>,
+    pub stage: Vec<CompareAndSwap>,
     /// Increments the register's version, which makes the new text visible to readers.
-    pub publish: Exchange,
+    pub publish: CompareAndSwap,
     /// The register's version after this write.
     pub tag: u64,
 }
@@ -189,19 +189,19 @@ impl<'a> Block<'a> {
         }
         let words = (first_word(published.tag)..).zip(words_of(text, claimed.turn));
         Some(WritePlan {
-            claim: Exchange {
+            claim: CompareAndSwap {
                 at: 0,
                 expected: word_at(self.bytes, 0),
                 new: claimed.word(),
             },
             stage: words
-                .map(|(at, new)| Exchange {
+                .map(|(at, new)| CompareAndSwap {
                     at,
                     expected: word_at(self.bytes, at),
                     new,
                 })
                 .collect(),
-            publish: Exchange {
+            publish: CompareAndSwap {
                 at: 0,
                 expected: claimed.word(),
                 new: published.word(),

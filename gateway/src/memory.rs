@@ -79,7 +79,7 @@ fn with_generation(response: HttpResponse, target: &OpenPlace) -> HttpResponse {
 
 /// Narrows `target` to the `len` bytes that start at offset `first`. Fails if they don't fit inside
 /// it.
-fn part(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
+fn narrow(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
     if first.checked_add(len).is_some_and(|end| end <= target.len) {
         return Ok(OpenPlace {
             offset: target.offset + first,
@@ -174,7 +174,7 @@ pub(crate) fn put(
             "PUT does not support Content-Range: use PATCH",
         ));
     }
-    let target = part(open(cluster, place, head)?, 0, body.len() as u64)?;
+    let target = narrow(open(cluster, place, head)?, 0, body.len() as u64)?;
     write(&target, &Condition::of(head), body, timeout)
 }
 
@@ -200,7 +200,7 @@ pub(crate) fn patch(
         );
         return Err(Problem::usage(detail));
     }
-    let target = part(open(cluster, place, head)?, first, len)?;
+    let target = narrow(open(cluster, place, head)?, first, len)?;
     write(&target, &Condition::of(head), body, timeout)
 }
 
@@ -255,7 +255,7 @@ fn write(
     }
     let at = (offset % WORD as u64) as usize;
     if !body.is_empty() && at + body.len() <= WORD {
-        exchange(
+        write_atomically(
             &target.padded_memory()?,
             offset - at as u64,
             at,
@@ -273,7 +273,7 @@ fn write(
 /// Atomically checks `condition` and writes `body`, which starts `at` bytes into the 16-byte word
 /// at `offset`. If another client changes the word concurrently, we check the condition again and
 /// retry the compare-and-swap until `timeout` expires.
-fn exchange(
+fn write_atomically(
     memory: &Cluster,
     offset: u64,
     at: usize,
@@ -362,10 +362,10 @@ mod tests {
             offset: 100,
             len: 10,
         };
-        assert_eq!(part(target.clone(), 2, 8).unwrap().offset, 102);
+        assert_eq!(narrow(target.clone(), 2, 8).unwrap().offset, 102);
         for (first, len) in [(2, 9), (11, 0), (u64::MAX, 2)] {
             assert_eq!(
-                part(target.clone(), first, len).unwrap_err().kind,
+                narrow(target.clone(), first, len).unwrap_err().kind,
                 "out_of_range"
             );
         }

@@ -26,7 +26,7 @@ pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return RequestedRange::Whole;
     }
-    match part(set.trim(), size) {
+    match parse_byte_range(set.trim(), size) {
         Some((first, len)) => RequestedRange::Part(first, len),
         None => RequestedRange::Unsatisfiable,
     }
@@ -34,7 +34,7 @@ pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
 
 /// Parses a byte range of the form `a-b`, `a-` or `-n` into (offset, length), truncated to a
 /// resource of `size` bytes.
-fn part(spec: &str, size: u64) -> Option<(u64, u64)> {
+fn parse_byte_range(spec: &str, size: u64) -> Option<(u64, u64)> {
     let (first, last) = spec.split_once('-')?;
     if first.is_empty() {
         let len = number(last)?.min(size);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{BatchOutcome, Cluster, Error, Outcome};
 
-use crate::layout::{BLOCK, Block, Exchange, TEXT_LEN_MAX, TextRegister, WORD, WritePlan};
+use crate::layout::{BLOCK, Block, CompareAndSwap, TEXT_LEN_MAX, TextRegister, WORD, WritePlan};
 use crate::problem::Problem;
 
 /// How long we wait for another writer's unfinished write to a register. After that, we assume that
@@ -82,20 +82,20 @@ pub(crate) fn write(
 /// outcome, it is therefore safe to treat that like a conflict and retry.
 fn execute(cluster: &Cluster, addr: u64, plan: &WritePlan) -> Result<bool, Error> {
     for step in [slice::from_ref(&plan.claim), &plan.stage] {
-        match exchange_all(cluster, addr, step) {
+        match swap_all(cluster, addr, step) {
             Ok(true) => {}
             Err(error) if error.outcome() == Outcome::Fail => return Err(error),
             _ => return Ok(false),
         }
     }
-    exchange_all(cluster, addr, slice::from_ref(&plan.publish))
+    swap_all(cluster, addr, slice::from_ref(&plan.publish))
 }
 
 /// Sends compare-and-swaps for the block at `addr` as one batch, and returns whether they all
 /// succeeded.
-fn exchange_all(cluster: &Cluster, addr: u64, exchanges: &[Exchange]) -> Result<bool, Error> {
+fn swap_all(cluster: &Cluster, addr: u64, swaps: &[CompareAndSwap]) -> Result<bool, Error> {
     let mut batch = cluster.batch();
-    for Exchange { at, expected, new } in exchanges {
+    for CompareAndSwap { at, expected, new } in swaps {
         batch.compare_exchange_16(addr + (at * WORD) as u64, *expected, *new);
     }
     let mut all = true;

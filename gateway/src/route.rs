@@ -4,7 +4,7 @@
 /// The routing table, as (path template, allowed methods, constructor). A placeholder in braces
 /// matches one path segment, which is percent-decoded and passed to the constructor. HEAD is
 /// allowed wherever GET is.
-const ROUTES: &[(&str, &[&str], Make)] = &[
+const ROUTES: &[(&str, &[&str], RouteConstructor)] = &[
     ("/read/{addr}", &["GET"], Route::Register),
     ("/registers/{addr}", &["GET"], Route::Register),
     ("/write", &["POST"], |_| Route::Write),
@@ -34,7 +34,7 @@ const ROUTES: &[(&str, &[&str], Make)] = &[
     }),
 ];
 
-type Make = fn(String) -> Route;
+type RouteConstructor = fn(String) -> Route;
 
 /// The endpoint that a request is addressed to. A string argument is the percent-decoded parameter
 /// from the URL path.
@@ -86,9 +86,9 @@ pub enum RouteError {
 
 /// Looks up the route for a request's method and path.
 pub fn find(method: &str, path: &str) -> Result<Route, RouteError> {
-    let found = ROUTES
-        .iter()
-        .find_map(|(template, methods, make)| Some((methods, make(matched(template, path)?))));
+    let found = ROUTES.iter().find_map(|(template, methods, make)| {
+        Some((methods, make(match_template(template, path)?)))
+    });
     let (methods, route) = found.ok_or(RouteError::NotFound)?;
     let is_allowed = methods.contains(&method) || (method == "HEAD" && methods.contains(&"GET"));
     if is_allowed {
@@ -113,7 +113,7 @@ fn allowed(methods: &[&str]) -> String {
 
 /// Matches `path` against a path template. On a match, returns the percent-decoded segment that
 /// corresponds to the template's placeholder, or an empty string if there is no placeholder.
-fn matched(template: &str, path: &str) -> Option<String> {
+fn match_template(template: &str, path: &str) -> Option<String> {
     let Some((before, _)) = template.split_once('{') else {
         return (template == path).then(String::new);
     };
@@ -121,12 +121,12 @@ fn matched(template: &str, path: &str) -> Option<String> {
     if part.is_empty() || part.contains('/') {
         None
     } else {
-        decoded(part)
+        percent_decode(part)
     }
 }
 
 /// Percent-decodes `text`. Returns `None` if an escape is malformed or the result is not UTF-8.
-fn decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
@@ -203,7 +203,7 @@ mod tests {
                 methods.map(|method| method.to_uppercase()).collect(),
             )
         };
-        let of_route = |(path, methods, _): &(&str, &[&str], Make)| {
+        let of_route = |(path, methods, _): &(&str, &[&str], RouteConstructor)| {
             (
                 (*path).to_owned(),
                 allowed(methods).split(", ").map(str::to_owned).collect(),

@@ -457,17 +457,17 @@ fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
 }
 
 /// The replicas of one server's share of the address space.
-pub(crate) struct Copies {
+pub(crate) struct Replicas {
     /// The servers that should each store a replica.
     pub(crate) servers: Vec<u32>,
     /// The subset of `servers` that are reachable and have a complete replica.
-    pub(crate) whole: Vec<u32>,
+    pub(crate) complete: Vec<u32>,
 }
 
-impl Copies {
+impl Replicas {
     /// Works out which servers replicate the address range of server `home`, and which of them
     /// currently have a complete replica.
-    pub(crate) fn of(replicas: u32, all: &[ProcessStatus<ServerStatus>], home: u32) -> Copies {
+    pub(crate) fn of(replicas: u32, all: &[ProcessStatus<ServerStatus>], home: u32) -> Replicas {
         let placement = ReplicaPlacement::new(
             ClusterSize {
                 n: all.len() as u32,
@@ -477,20 +477,25 @@ impl Copies {
         );
         let server = |replica| placement.map_or(home, |placement| placement.server(home, replica));
         let servers: Vec<u32> = (0..replicas).map(server).collect();
-        let is_whole = |server: &u32| all[*server as usize].status.as_ref().is_ok_and(has_memory);
-        let whole = servers.iter().copied().filter(is_whole).collect();
-        Copies { servers, whole }
+        let is_whole = |server: &u32| {
+            all[*server as usize]
+                .status
+                .as_ref()
+                .is_ok_and(has_complete_memory)
+        };
+        let complete = servers.iter().copied().filter(is_whole).collect();
+        Replicas { servers, complete }
     }
 
     /// Whether a majority of the replicas is complete, which is required to access the memory.
-    pub(crate) fn are_usable(&self) -> bool {
-        self.whole.len() > self.servers.len() / 2
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.complete.len() > self.servers.len() / 2
     }
 }
 
 /// Whether a server's memory is complete and in service, so that it counts toward the quorum for
 /// its blocks.
-pub(crate) fn has_memory(status: &ServerStatus) -> bool {
+pub(crate) fn has_complete_memory(status: &ServerStatus) -> bool {
     use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
     has_none_of(
         status,
@@ -500,7 +505,7 @@ pub(crate) fn has_memory(status: &ServerStatus) -> bool {
 
 /// Whether a server's Raft node is healthy and up to date, so that it can count toward the metadata
 /// quorum. This doesn't check that the server is a voter.
-pub(crate) fn votes(status: &ServerStatus) -> bool {
+pub(crate) fn can_vote(status: &ServerStatus) -> bool {
     use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
     has_none_of(status, &[Stopping, LogFailed, LogBehind, NoLeader])
 }
@@ -522,34 +527,39 @@ pub fn unavailable(
     servers: &[ProcessStatus<ServerStatus>],
     stopped: &[u32],
 ) -> Vec<String> {
-    let runs = |server: &u32| !stopped.contains(server);
+    let stays_up = |server: &u32| !stopped.contains(server);
     let n = servers.len() as u32;
     let replicas = topology.replicas;
     let mut reasons = Vec::new();
     for home in 0..n {
-        let mut copies = Copies::of(replicas, servers, home);
-        copies.whole.retain(runs);
-        if !copies.are_usable() {
-            let whole = copies.whole.len();
+        let mut copies = Replicas::of(replicas, servers, home);
+        copies.complete.retain(stays_up);
+        if !copies.has_quorum() {
+            let complete = copies.complete.len();
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
                 _ => format!(
-                    "the memory of server {home} has {whole} of {replicas} copies, which is not a \
+                    "the memory of server {home} has {complete} of {replicas} copies, which is not a \
                      majority"
                 ),
             });
         }
     }
     let voters = topology.voters.clone().unwrap_or_else(|| (0..n).collect());
-    let is_fit = |server: &u32| {
+    let is_healthy_voter = |server: &u32| {
         servers
             .get(*server as usize)
-            .is_some_and(|one| one.status.as_ref().is_ok_and(votes))
+            .is_some_and(|one| one.status.as_ref().is_ok_and(can_vote))
     };
-    let fit = voters.iter().copied().filter(runs).filter(is_fit).count();
-    if fit <= voters.len() / 2 {
+    let healthy = voters
+        .iter()
+        .copied()
+        .filter(stays_up)
+        .filter(is_healthy_voter)
+        .count();
+    if healthy <= voters.len() / 2 {
         reasons.push(format!(
-            "the metadata have {fit} of {} voters, which is not a majority",
+            "the metadata have {healthy} of {} voters, which is not a majority",
             voters.len()
         ));
     }

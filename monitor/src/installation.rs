@@ -48,7 +48,7 @@ pub struct Installation {
     launches: Vec<(u32, Launch)>,
     /// Caches whether each server's address belongs to this machine, by server ID. We resolve each
     /// host name only once, because lookups are slow if DNS is down too.
-    are_here: Vec<OnceLock<bool>>,
+    is_local_by_server: Vec<OnceLock<bool>>,
 }
 
 impl Installation {
@@ -58,11 +58,11 @@ impl Installation {
         let launch = |server: &ProcessStatus<ServerStatus>| {
             Some((server.id, server.status.as_ref().ok()?.launch.clone()))
         };
-        let are_here = vec![OnceLock::new(); config.servers().len()];
+        let is_local_by_server = vec![OnceLock::new(); config.servers().len()];
         Installation {
             config: config.clone(),
             launches: servers.iter().filter_map(launch).collect(),
-            are_here,
+            is_local_by_server,
         }
     }
 
@@ -94,7 +94,7 @@ impl Installation {
             None if cause == Cause::NoListener => self.remedy_for_absence(process),
             None => return self.adapt(&Remedy::Doctor.to_string(), process.id()),
         };
-        let place = if self.is_here(process.id()) {
+        let place = if self.is_local_server(process.id()) {
             ""
         } else {
             " on its machine"
@@ -114,7 +114,9 @@ impl Installation {
         match self.supervision(process) {
             // Suggest `mcomp up` only if no process of the cluster is running on this machine. It
             // would take over the running servers, and stop them when it exits.
-            Supervision::None if self.is_here(process.id()) && !has_listener(&self.config) => {
+            Supervision::None
+                if self.is_local_server(process.id()) && !has_listener(&self.config) =>
+            {
                 Remedy::StartOneOrAll(process)
             }
             supervision => Remedy::Start(process, supervision),
@@ -138,7 +140,7 @@ impl Installation {
         let needs_admin = ADMIN_SUBCOMMANDS
             .iter()
             .any(|subcommand| text.contains(&format!("`mcomp {subcommand}")));
-        if needs_admin && !self.is_admin() && !self.is_here(server) {
+        if needs_admin && !self.is_admin() && !self.is_local_server(server) {
             return format!("{adapted}, on the machine of a server");
         }
         adapted
@@ -160,7 +162,7 @@ impl Installation {
             None => command.to_owned(),
         };
         match self.other_user() {
-            Some(user) if self.is_here(server) => as_user(user, &command),
+            Some(user) if self.is_local_server(server) => as_user(user, &command),
             _ => command,
         }
     }
@@ -179,7 +181,7 @@ impl Installation {
     /// Determines which supervisor is responsible for starting `process`: `mcomp up`, a systemd
     /// unit, or none.
     pub fn supervision(&self, process: ClusterProcess) -> Supervision {
-        if self.is_here(process.id()) && self.has_up() {
+        if self.is_local_server(process.id()) && self.is_up_running() {
             return Supervision::Up;
         }
         self.systemd_unit(process)
@@ -189,7 +191,7 @@ impl Installation {
     /// Finds the systemd unit that runs `process`. For a process on another machine, we go by the
     /// servers that replied, and search this machine's unit files only if none did.
     fn systemd_unit(&self, process: ClusterProcess) -> Option<String> {
-        if !self.is_here(process.id()) && !self.launches.is_empty() {
+        if !self.is_local_server(process.id()) && !self.launches.is_empty() {
             return self.guess_unit(process);
         }
         if !units::has_systemd() {
@@ -201,7 +203,7 @@ impl Installation {
 
     /// Guesses the systemd unit of `process` from the unit of a server that replied.
     fn guess_unit(&self, process: ClusterProcess) -> Option<String> {
-        let (server, launch) = self.launch_like(process.id())?;
+        let (server, launch) = self.launch_or_guess(process.id())?;
         units::named_like(launch.unit.as_ref()?, *server, process)
     }
 
@@ -211,7 +213,7 @@ impl Installation {
         let running = self
             .launches
             .iter()
-            .find(|(id, _)| self.is_here(*id))
+            .find(|(id, _)| self.is_local_server(*id))
             .map(|(_, launch)| launch.user);
         let of_segment =
             || (0..self.config.n()).find_map(|id| segment_owner(self.config.name(), id));
@@ -263,10 +265,10 @@ impl Installation {
     /// on its machine.
     fn flags_of_servers(&self, server: u32) -> Option<String> {
         let reported = self
-            .launch_like(server)
+            .launch_or_guess(server)
             .map(|(_, launch)| flags(&launch.config, launch.base_dir.as_deref()));
         let own = self.has_all_keys().then(|| self.flags());
-        if self.is_here(server) {
+        if self.is_local_server(server) {
             own.or(reported)
         } else {
             reported.or(own)
@@ -277,7 +279,7 @@ impl Installation {
         if self.has_all_keys() {
             return self.config.location().0.to_string_lossy().into_owned();
         }
-        match self.launch_like(server) {
+        match self.launch_or_guess(server) {
             Some((_, launch)) => launch.config.clone(),
             None => units::SYSTEM_CONFIG.to_owned(),
         }
@@ -285,7 +287,7 @@ impl Installation {
 
     /// Returns how `server` was started. If it didn't reply, we use another server as the best
     /// guess.
-    fn launch_like(&self, server: u32) -> Option<&(u32, Launch)> {
+    fn launch_or_guess(&self, server: u32) -> Option<&(u32, Launch)> {
         self.launches
             .iter()
             .find(|(id, _)| *id == server)
@@ -294,7 +296,7 @@ impl Installation {
 
     /// Whether `mcomp up` is running for this cluster on this machine, judging by its control
     /// socket.
-    fn has_up(&self) -> bool {
+    fn is_up_running(&self) -> bool {
         let own = format!(
             "mcomp.{}.up.{}",
             self.config.name(),
@@ -307,21 +309,21 @@ impl Installation {
         abstract_names().keys().any(is_of_up)
     }
 
-    fn is_here(&self, server: u32) -> bool {
+    fn is_local_server(&self, server: u32) -> bool {
         let find = || {
             self.local_addresses(ClusterProcess::Server(server))
                 .next()
                 .is_some()
         };
-        self.are_here
+        self.is_local_by_server
             .get(server as usize)
-            .is_some_and(|is_here| *is_here.get_or_init(find))
+            .is_some_and(|is_local_server| *is_local_server.get_or_init(find))
     }
 
     /// Returns the PID of the local process that listens on the address of `process`, if a signal
     /// such as SIGSTOP has stopped it.
     fn frozen_pid(&self, process: ClusterProcess) -> Option<u32> {
-        if !self.is_here(process.id()) {
+        if !self.is_local_server(process.id()) {
             return None;
         }
         let holder = self.local_addresses(process).find_map(holder_of_tcp)?;

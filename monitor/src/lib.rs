@@ -12,7 +12,7 @@
 //!
 //! - All tools agree on whether a cluster is OK, DEGRADED or DOWN, because they all use
 //!   [`ClusterHealth::of`].
-//! - The health covers the cluster's current members ([`PresentServers`]), even if mcomp.cfg is out
+//! - The health covers the cluster's current members ([`CurrentMembers`]), even if mcomp.cfg is out
 //!   of date.
 //! - Nothing in this crate modifies the cluster.
 //!
@@ -27,6 +27,7 @@
 mod age;
 mod backup;
 mod catalog;
+mod current_members;
 mod health;
 mod history;
 mod installation;
@@ -35,7 +36,6 @@ mod mapped;
 mod members;
 mod monitor;
 mod pagers;
-mod present_servers;
 mod process;
 mod recovery;
 mod results;
@@ -47,15 +47,15 @@ mod units;
 
 pub use backup::BackupSummary;
 pub use catalog::{AllocatedRange, Catalog};
+pub use current_members::CurrentMembers;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};
 pub use installation::{Installation, as_user, map_commands};
-pub use live::{Held, Live, LiveServer};
+pub use live::{LiveServer, LiveState, LockOrLease};
 pub use mapped::MappedRange;
 pub use members::MemberSummary;
 pub use monitor::Monitor;
 pub use pagers::PagerSummary;
-pub use present_servers::PresentServers;
 pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
 pub use recovery::rollback_line;
 pub use status::ClusterStatus;

@@ -12,7 +12,7 @@ use mcomp_wire::mapping::PagerReport;
 use serde::{Serialize, Serializer};
 
 use crate::catalog::Catalog;
-use crate::health::{ClusterHealth, Copies, Level, has_memory};
+use crate::health::{ClusterHealth, Level, Replicas, has_complete_memory};
 use crate::history::Rates;
 use crate::mapped::MappedRange;
 use crate::results::PollResults;
@@ -22,7 +22,7 @@ const MAX_ROWS: usize = 60;
 
 /// The state of a cluster at one moment, prepared for display.
 #[derive(Debug, Serialize)]
-pub struct Live {
+pub struct LiveState {
     /// Increases with every change that viewers should see immediately. Pass it to
     /// [`Monitor::live`](crate::Monitor::live) to wait for the next such change.
     pub version: u64,
@@ -54,7 +54,7 @@ pub struct Live {
     pub allocated_bytes: u64,
     /// The locks and leases to display. Both lists are truncated, and we keep the leases that
     /// expire soonest.
-    pub held: Vec<Held>,
+    pub held: Vec<LockOrLease>,
     /// Total number of locks and leases, including those that didn't fit into `held`.
     held_total: usize,
     /// The most recent snapshots, newest first.
@@ -101,7 +101,7 @@ pub struct LiveServer {
 
 /// A lock, semaphore, barrier or lease, formatted as a table row for display.
 #[derive(Debug, Serialize)]
-pub struct Held {
+pub struct LockOrLease {
     /// The name of the lock or leased allocation. An unnamed allocation is shown by its address.
     pub name: String,
     /// Who holds the lock or lease.
@@ -110,9 +110,9 @@ pub struct Held {
     pub state: String,
 }
 
-impl Live {
-    pub(crate) fn of(results: &PollResults) -> Live {
-        let config = results.present.config();
+impl LiveState {
+    pub(crate) fn of(results: &PollResults) -> LiveState {
+        let config = results.members.config();
         let statuses: Vec<_> = results
             .servers
             .iter()
@@ -126,7 +126,8 @@ impl Live {
             config.snapshot().needs_processes(),
         );
         health.add_blockers(config, &snapshotters);
-        let server = |id| LiveServer::of(results, id, Copies::of(config.replicas(), &statuses, id));
+        let server =
+            |id| LiveServer::of(results, id, Replicas::of(config.replicas(), &statuses, id));
         let servers: Vec<_> = (0..config.n()).map(server).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
         snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
@@ -137,13 +138,13 @@ impl Live {
             .locks
             .iter()
             .take(MAX_ROWS)
-            .map(|lock| Held::lock(catalog, lock));
+            .map(|lock| LockOrLease::lock(catalog, lock));
         let leases = catalog
             .leased
             .iter()
             .take(MAX_ROWS)
-            .map(|index| Held::lease(catalog, *index));
-        Live {
+            .map(|index| LockOrLease::lease(catalog, *index));
+        LiveState {
             version: results.version,
             now_ms: Timestamp::now().as_millisecond(),
             cluster: config.name().to_owned(),
@@ -169,12 +170,12 @@ impl Live {
 }
 
 impl LiveServer {
-    fn of(results: &PollResults, id: u32, copies: Copies) -> LiveServer {
+    fn of(results: &PollResults, id: u32, copies: Replicas) -> LiveServer {
         let servers = &results.servers;
         let server = &servers[id as usize];
         let mut heat = vec![0; server.slices];
         for of_copy in copies
-            .whole
+            .complete
             .iter()
             .filter_map(|copy| servers[*copy as usize].heat.get(&id))
         {
@@ -194,13 +195,13 @@ impl LiveServer {
                 .get(id as usize)
                 .cloned()
                 .unwrap_or_default(),
-            has_memory: status.is_some_and(has_memory),
+            has_memory: status.is_some_and(has_complete_memory),
             is_rebuilding: server.is_rebuilding(),
             uptime_s: status.map(|status| status.uptime_ms / 1000),
             connections: status.map(|status| status.connections),
             rates: server.rates,
-            whole_copies: copies.whole.len() as u32,
-            is_usable: copies.are_usable(),
+            whole_copies: copies.complete.len() as u32,
+            is_usable: copies.has_quorum(),
             copies: copies.servers,
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
@@ -211,8 +212,8 @@ impl LiveServer {
     }
 }
 
-impl Held {
-    fn lock(catalog: &Catalog, lock: &LockReport) -> Held {
+impl LockOrLease {
+    fn lock(catalog: &Catalog, lock: &LockReport) -> LockOrLease {
         let holder = match lock.holders.as_slice() {
             [(session, _)] => catalog.owner(Owner::Session(*session)).to_owned(),
             holders => format!("{} holders", holders.len()),
@@ -222,14 +223,14 @@ impl Held {
             0 => "locked".to_owned(),
             waiting => format!("{waiting} waiting"),
         };
-        Held {
+        LockOrLease {
             name: lock.name.clone(),
             holder,
             state,
         }
     }
 
-    fn lease(catalog: &Catalog, index: usize) -> Held {
+    fn lease(catalog: &Catalog, index: usize) -> LockOrLease {
         let allocation = &catalog.allocations[index];
         let state = match catalog.lease_left_s(allocation).unwrap_or(0) {
             seconds @ ..100 => format!("{seconds} s left"),
@@ -239,7 +240,7 @@ impl Held {
             .name
             .clone()
             .unwrap_or_else(|| format!("{:#x}", allocation.addr));
-        Held {
+        LockOrLease {
             name,
             holder: catalog.owner(allocation.owner).to_owned(),
             state,

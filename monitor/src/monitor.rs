@@ -24,12 +24,12 @@ use mcomp_wire::control::SnapshotterStatus;
 use parking_lot::{Condvar, Mutex};
 
 use crate::catalog::Catalog;
-use crate::health::votes;
+use crate::current_members::CurrentMembers;
+use crate::health::can_vote;
 use crate::history::History;
 use crate::installation::Installation;
-use crate::live::Live;
+use crate::live::LiveState;
 use crate::mapped::MappedRange;
-use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::results::{PollResults, slices};
 use crate::server::WatchedServer;
@@ -67,8 +67,8 @@ struct MonitorContext {
 impl Monitor {
     /// Starts the polling threads. The cluster doesn't have to be running yet.
     pub fn start(config: Config) -> Result<Monitor, Error> {
-        let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
-        let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
+        let members = CurrentMembers::listed(&config, POLL_TIMEOUT)?;
+        let results = Mutex::new(PollResults::new(members, Cluster::connect(&config)?));
         let context = Arc::new(MonitorContext {
             results,
             polled: Condvar::new(),
@@ -85,7 +85,7 @@ impl Monitor {
     /// Returns the current state of the cluster. This is a long poll: it waits up to a second for
     /// the state's version to differ from `seen`, and for outdated polling results to be refreshed.
     /// Pass 0 in the first call.
-    pub fn live(&self, seen: u64) -> Live {
+    pub fn live(&self, seen: u64) -> LiveState {
         let mut results = self.0.results.lock();
         if !results.has_viewer() {
             self.0.viewer_arrived.notify_all();
@@ -95,14 +95,14 @@ impl Monitor {
         self.0
             .polled
             .wait_while_for(&mut results, has_no_news, LONG_POLL_TIMEOUT);
-        let mut live = Live::of(&results);
+        let mut live = LiveState::of(&results);
         if !live.health.problems.is_empty() {
             let servers: Vec<_> = results
                 .servers
                 .iter()
                 .map(|server| server.process.clone())
                 .collect();
-            let installation = Installation::new(results.present.config(), &servers);
+            let installation = Installation::new(results.members.config(), &servers);
             drop(results);
             live.health.adapt_remedies(&installation);
         }
@@ -113,14 +113,14 @@ impl Monitor {
     /// as before. The recorded history is kept.
     pub fn reload(&self, config: &Config) -> Result<(), Error> {
         loop {
-            let known = self.0.present();
-            let present = known.reloaded(config, POLL_TIMEOUT)?;
-            let cluster = Cluster::connect(present.config())?;
+            let known = self.0.members();
+            let members = known.reloaded(config, POLL_TIMEOUT)?;
+            let cluster = Cluster::connect(members.config())?;
             let mut results = self.0.results.lock();
             // If a polling thread has replaced the member list in the meantime, our clients were
             // built from a stale list, so we go around again.
-            if Arc::ptr_eq(&results.present, &known) {
-                results.set_present(present);
+            if Arc::ptr_eq(&results.members, &known) {
+                results.set_members(members);
                 results.cluster = cluster;
                 return Ok(());
             }
@@ -166,14 +166,14 @@ impl MonitorContext {
     /// Spawns polling threads for any servers that don't have them yet.
     fn start_polling(self: &Arc<Self>) -> io::Result<()> {
         let mut results = self.results.lock();
-        let new = results.polled_servers..results.present.config().n();
+        let new = results.polled_servers..results.members.config().n();
         results.polled_servers = new.start.max(new.end);
         drop(results);
         for id in new {
             self.spawn(move |context| context.poll_snapshotter(id))?;
             self.spawn(move |context| context.poll_server(id))?;
             // Servers only track mappings in a cluster without replication.
-            if self.present().config().replicas() == 1 {
+            if self.members().config().replicas() == 1 {
                 self.spawn(move |context| context.poll_mappings(id))?;
             }
         }
@@ -188,17 +188,17 @@ impl MonitorContext {
             .map(drop)
     }
 
-    fn present(&self) -> Arc<PresentServers> {
-        Arc::clone(&self.results.lock().present)
+    fn members(&self) -> Arc<CurrentMembers> {
+        Arc::clone(&self.results.lock().members)
     }
 
     /// Blocks until server `id` is a member of the cluster, and returns the member list. This parks
     /// the polling threads of a removed server until it is added again.
-    fn wait_for_server(&self, id: u32) -> Arc<PresentServers> {
+    fn wait_for_server(&self, id: u32) -> Arc<CurrentMembers> {
         let mut results = self.results.lock();
         self.polled
-            .wait_while(&mut results, |results| id >= results.present.config().n());
-        Arc::clone(&results.present)
+            .wait_while(&mut results, |results| id >= results.members.config().n());
+        Arc::clone(&results.members)
     }
 
     fn cluster(&self) -> Cluster {
@@ -222,18 +222,18 @@ impl MonitorContext {
 
     fn poll_server(self: &Arc<Self>, id: u32) {
         loop {
-            let present = self.wait_for_server(id);
-            let reply = request_activity(&present, id);
+            let members = self.wait_for_server(id);
+            let reply = request_activity(&members, id);
             let reply = self.results.lock().check_cluster(id, reply);
             // Refresh the member list before we store the reply. Viewers only wait for the servers
             // that we know about, so they could otherwise be shown a cluster with missing members.
-            if reply.is_ok() && self.is_list_due() {
-                self.renew_list(&present);
-                if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) {
-                    self.renew_topology(id);
+            if reply.is_ok() && self.claim_members_refresh() {
+                self.refresh_members(&members);
+                if reply.as_ref().is_ok_and(|reply| can_vote(&reply.status)) {
+                    self.refresh_topology(id);
                 }
             }
-            self.store(|results| results.record_poll(&present, id, reply));
+            self.store(|results| results.record_poll(&members, id, reply));
             thread::sleep(POLL_INTERVAL);
             let rest = History::STEP - POLL_INTERVAL;
             self.viewer_arrived.wait_while_for(
@@ -246,43 +246,43 @@ impl MonitorContext {
 
     /// Whether the calling thread should refresh the member list now. This returns true at most
     /// once per polling interval across all threads.
-    fn is_list_due(&self) -> bool {
+    fn claim_members_refresh(&self) -> bool {
         let mut results = self.results.lock();
         let is_due = results
-            .present_requested
+            .members_requested
             .is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
         if is_due {
-            results.present_requested = Some(Instant::now());
+            results.members_requested = Some(Instant::now());
         }
         is_due
     }
 
     /// Refreshes the topology: asks `server`, which has just replied to a poll, for the Raft
     /// voters, and reads the zones from the cached member list.
-    fn renew_topology(&self, server: u32) {
-        let present = self.present();
-        let consensus = present.cluster().consensus(server).ok();
+    fn refresh_topology(&self, server: u32) {
+        let members = self.members();
+        let consensus = members.cluster().consensus(server).ok();
         self.store(|results| {
             let before = results.topology.clone();
             results.topology = before
                 .clone()
-                .with_reports(present.cluster().known_members().as_ref(), consensus);
+                .with_reports(members.cluster().known_members().as_ref(), consensus);
             results.topology != before
         });
     }
 
     /// Fetches the current member list, and starts polling any servers that were added. Errors are
     /// ignored, because a later poll will try again.
-    fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>) {
-        let Some(present) = known.renewed() else {
+    fn refresh_members(self: &Arc<Self>, known: &Arc<CurrentMembers>) {
+        let Some(members) = known.refreshed() else {
             return;
         };
         let mut results = self.results.lock();
-        if !Arc::ptr_eq(&results.present, known) {
+        if !Arc::ptr_eq(&results.members, known) {
             // Another thread has replaced the member list in the meantime.
             return;
         }
-        results.set_present(present);
+        results.set_members(members);
         drop(results);
         // Update our second client too. It can be idle for so long that none of the server
         // addresses it knows remain valid.
@@ -316,13 +316,13 @@ impl MonitorContext {
         let mut listed: Option<(Instant, (u32, u64))> = None;
         loop {
             self.wait_for_viewer();
-            let present = self.wait_for_server(id);
-            let Some(address) = &present.config().servers()[id as usize].snapshot else {
+            let members = self.wait_for_server(id);
+            let Some(address) = &members.config().servers()[id as usize].snapshot else {
                 thread::sleep(POLL_INTERVAL);
                 continue;
             };
             let status =
-                mcomp_snapshot::snapshotter_status(present.config(), id).map_err(NoStatus::from);
+                mcomp_snapshot::snapshotter_status(members.config(), id).map_err(NoStatus::from);
             let progress = status.as_ref().ok().map(|status| (status.pid, status.ok));
             let process = ProcessStatus {
                 id,
@@ -338,7 +338,7 @@ impl MonitorContext {
                     .is_none_or(|(at, before)| before != progress || at.elapsed() > LIST_MAX_AGE)
             {
                 listed = Some((Instant::now(), progress));
-                if let Ok(list) = mcomp_snapshot::list(present.config(), id) {
+                if let Ok(list) = mcomp_snapshot::list(members.config(), id) {
                     self.store(|results| {
                         let before = results.snapshots.insert(id, list.clone());
                         before.unwrap_or_default() != list
@@ -400,9 +400,9 @@ fn without_ages(process: ProcessStatus<SnapshotterStatus>) -> Option<Snapshotter
     })
 }
 
-fn request_activity(present: &PresentServers, id: u32) -> Result<(Activity, Option<u64>), Error> {
+fn request_activity(members: &CurrentMembers, id: u32) -> Result<(Activity, Option<u64>), Error> {
     let began = Instant::now();
-    let request = || present.cluster().activity(id, slices(present));
+    let request = || members.cluster().activity(id, slices(members));
     request().or_else(|error| match error {
         // In a replicated cluster, the client gives up connecting to a server after only half of
         // our polling timeout. If it timed out that early, we try once more.

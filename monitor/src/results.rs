@@ -10,9 +10,9 @@ use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
 
 use crate::catalog::Catalog;
+use crate::current_members::CurrentMembers;
 use crate::history::History;
 use crate::mapped::MappedRange;
-use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::server::WatchedServer;
 use crate::status::snapshotters;
@@ -24,7 +24,7 @@ const VIEWER_TIMEOUT: Duration = Duration::from_secs(5);
 const SLICES: u32 = 25_600;
 
 /// The latest results of all polling threads. `servers` has one entry for each cluster member in
-/// `present`.
+/// `members`.
 #[derive(Debug)]
 pub(crate) struct PollResults {
     /// Incremented on every change that viewers should see immediately.
@@ -32,9 +32,9 @@ pub(crate) struct PollResults {
     pub(crate) viewed: Option<Instant>,
     /// The current cluster members, with the client that we use for polling. That client has a
     /// short timeout.
-    pub(crate) present: Arc<PresentServers>,
+    pub(crate) members: Arc<CurrentMembers>,
     /// When we last requested the member list.
-    pub(crate) present_requested: Option<Instant>,
+    pub(crate) members_requested: Option<Instant>,
     /// Number of servers for which we have spawned polling threads. It never decreases, because the
     /// threads of a removed server just wait until that server is added again.
     pub(crate) polled_servers: u32,
@@ -56,13 +56,13 @@ pub(crate) struct PollResults {
 
 impl PollResults {
     /// Creates the initial state, in which no process has replied yet.
-    pub(crate) fn new(present: PresentServers, cluster: Cluster) -> PollResults {
+    pub(crate) fn new(members: CurrentMembers, cluster: Cluster) -> PollResults {
         let mut results = PollResults {
             version: 1,
             viewed: None,
-            topology: Topology::listed(present.config()),
-            present: Arc::new(present),
-            present_requested: None,
+            topology: Topology::listed(members.config()),
+            members: Arc::new(members),
+            members_requested: None,
             polled_servers: 0,
             cluster,
             servers: Vec::new(),
@@ -78,8 +78,8 @@ impl PollResults {
     }
 
     /// Replaces the member list, and drops the results of any servers that were removed.
-    pub(crate) fn set_present(&mut self, present: PresentServers) {
-        let config = present.config();
+    pub(crate) fn set_members(&mut self, members: CurrentMembers) {
+        let config = members.config();
         let has_process = |id: &u32| {
             config
                 .server(*id)
@@ -89,16 +89,16 @@ impl PollResults {
         self.snapshotters.retain(|id, _| has_process(id));
         self.snapshots.retain(|id, _| has_process(id));
         self.mapped.retain(|id, _| *id < config.n());
-        self.present = Arc::new(present);
+        self.members = Arc::new(members);
         self.watch_new_servers();
         self.version += 1;
     }
 
     fn watch_new_servers(&mut self) {
-        for id in self.servers.len() as u32..self.present.config().n() {
-            let address = self.present.cluster().address(id);
+        for id in self.servers.len() as u32..self.members.config().n() {
+            let address = self.members.cluster().address(id);
             self.servers
-                .push(WatchedServer::new(id, address, slices(&self.present)));
+                .push(WatchedServer::new(id, address, slices(&self.members)));
         }
     }
 
@@ -119,16 +119,16 @@ impl PollResults {
             .iter()
             .map(|server| server.cluster_id)
             .collect();
-        self.present.cluster().check_cluster_id(server, &ids)?;
+        self.members.cluster().check_cluster_id(server, &ids)?;
         Ok(reply?.0)
     }
 
     /// Stores the result of polling server `id`, and adds any state change to the history.
-    /// `present` is the member list that the poll used. Returns whether the server's state or its
+    /// `members` is the member list that the poll used. Returns whether the server's state or its
     /// problems have changed.
     pub(crate) fn record_poll(
         &mut self,
-        present: &PresentServers,
+        members: &CurrentMembers,
         id: u32,
         reply: Result<Activity, Error>,
     ) -> bool {
@@ -138,7 +138,7 @@ impl PollResults {
         let old_state = server.state_name().to_owned();
         let old_problems = server.problem_kinds();
         let is_first_poll = server.is_new();
-        server.update(present.cluster().address(id), slices(present), reply);
+        server.update(members.cluster().address(id), slices(members), reply);
         let state = server.state_name();
         if state != old_state && !is_first_poll {
             self.history.add_event(format!("server {id}: {state}"));
@@ -154,7 +154,7 @@ impl PollResults {
     /// yet or a server's last reply is outdated.
     pub(crate) fn is_stale(&self) -> bool {
         let has_all_snapshotters =
-            snapshotters(self.present.config()).all(|(id, _)| self.snapshotters.contains_key(&id));
+            snapshotters(self.members.config()).all(|(id, _)| self.snapshotters.contains_key(&id));
         !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_stale)
     }
 
@@ -171,14 +171,14 @@ impl PollResults {
                 }
             })
         };
-        snapshotters(self.present.config()).map(status).collect()
+        snapshotters(self.members.config()).map(status).collect()
     }
 }
 
 /// Returns the number of slices into which the write heat map divides each server's memory. A slice
 /// is never smaller than a block.
-pub(crate) fn slices(present: &PresentServers) -> u32 {
-    let config = present.config();
+pub(crate) fn slices(members: &CurrentMembers) -> u32 {
+    let config = members.config();
     let share = (SLICES / config.n()).min(GetActivity::MAX_SLICES);
     (config.k() / BLOCK_SIZE).min(share.into()) as u32
 }

@@ -9,9 +9,9 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotterStatus;
 use serde::Serialize;
 
+use crate::current_members::CurrentMembers;
 use crate::health::ClusterHealth;
 use crate::installation::Installation;
-use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
@@ -42,11 +42,11 @@ impl ClusterStatus {
     /// Fetches the status of all processes concurrently. This covers the cluster's current members,
     /// even if mcomp.cfg is out of date.
     pub fn request(config: &Config, cluster: &Cluster) -> ClusterStatus {
-        let mut present = PresentServers::with_client(config, cluster.clone());
-        let known = present.config().clone();
+        let mut members = CurrentMembers::with_client(config, cluster.clone());
+        let known = members.config().clone();
         let (servers, mut replies) = thread::scope(|scope| {
             let snapshotters = scope.spawn(|| request_from_snapshotters(&known));
-            let servers = present.request_statuses();
+            let servers = members.request_statuses();
             (
                 servers,
                 snapshotters
@@ -54,12 +54,12 @@ impl ClusterStatus {
                     .expect("a status request does not panic"),
             )
         });
-        if !snapshotters(&known).eq(snapshotters(present.config())) {
-            replies = request_from_snapshotters(present.config());
+        if !snapshotters(&known).eq(snapshotters(members.config())) {
+            replies = request_from_snapshotters(members.config());
         }
         ClusterStatus::new(
-            present.config(),
-            present.request_topology(&servers),
+            members.config(),
+            members.request_topology(&servers),
             servers,
             replies,
         )

@@ -194,7 +194,7 @@ fn default_keys() -> Result<Option<FileKeys>, SnapshotError> {
 }
 
 fn unchecked(path: &Path, error: &SnapshotError) -> FileError {
-    FileError::Unproved {
+    FileError::Unauthenticated {
         path: path.to_owned(),
         why: format!("its signature cannot be checked: {error}"),
     }
@@ -216,7 +216,7 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
         Outcome::Fail
     };
     let message = match error {
-        SnapshotError::File(FileError::Unproved { path, why }) => format!(
+        SnapshotError::File(FileError::Unauthenticated { path, why }) => format!(
             "{} is not accepted: {why}; use open_snapshot(path, unsigned=True) if you trust its \
              origin",
             path.display()

@@ -251,7 +251,7 @@ impl CollectWork {
         let blocks: Vec<_> = stripe
             .map(|block| self.meta(block).map(|meta| (block, meta)))
             .collect::<Result<_, _>>()?;
-        let poison = self.poison(&blocks);
+        let poison = self.poisoned_ranges(&blocks);
         if !poison.is_empty() && parts.send(CollectedItem::PoisonedBlocks(poison)).is_err() {
             return Ok(false);
         }
@@ -270,7 +270,7 @@ impl CollectWork {
     }
 
     /// Returns the address ranges of the poisoned blocks among `blocks`, merging adjacent ones.
-    fn poison(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
+    fn poisoned_ranges(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
         let mut ranges = Vec::new();
         for group in blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn) {
             let (first, meta) = group[0];
@@ -319,7 +319,7 @@ impl CollectWork {
         copied.keep_from(None);
         let mut chunker = Chunker::new();
         for &(block, meta) in blocks {
-            let wanted = self.take_block(block, meta, chunker.open_at().is_some(), copied)?;
+            let wanted = self.buffer_block(block, meta, chunker.open_at().is_some(), copied)?;
             if let Some(range) = chunker.push(block, wanted)
                 && parts.send(self.encode(range, copied)?).is_err()
             {
@@ -336,7 +336,7 @@ impl CollectWork {
     /// Returns whether a block is non-zero, and so belongs in a full snapshot. Non-zero blocks are
     /// appended to `copied`. So are zero blocks while a chunk is being built, because a chunk can
     /// span short gaps.
-    fn take_block(
+    fn buffer_block(
         &self,
         block: u64,
         meta: BlockMeta,

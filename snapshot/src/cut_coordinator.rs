@@ -477,14 +477,14 @@ fn sources(
                 .iter()
                 .find(|candidate| candidate.server == (home + replica) % n)
         };
-        let present = (0..replicas).filter_map(find);
-        if present.clone().count() as u32 <= replicas / 2 {
+        let participants = (0..replicas).filter_map(find);
+        if participants.clone().count() as u32 <= replicas / 2 {
             return Err(unavailable(
                 home,
                 "a majority of its replicas must respond: start the servers that are down",
             ));
         }
-        let source = present
+        let source = participants
             .clone()
             .find(|candidate| candidate.prepared.is_whole && can_copy(candidate.server));
         source.cloned().ok_or_else(|| {

@@ -113,7 +113,7 @@ impl Dataset {
     /// from [`Dataset::find`] or [`Chain::read_at`].
     pub fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), SnapshotError> {
         let allocation = self.find(name)?;
-        self.with_cache(|cache| self.read_run(allocation, offset, into, cache))
+        self.with_cache(|cache| self.read_range(allocation, offset, into, cache))
     }
 
     /// Reads `len` bytes from each of `offsets` in the named allocation, and stores them back to
@@ -142,18 +142,18 @@ impl Dataset {
             return Err(Error::Usage(message).into());
         }
         let mut order: Vec<usize> = (0..offsets.len()).collect();
-        order.sort_unstable_by_key(|run| offsets[*run]);
+        order.sort_unstable_by_key(|index| offsets[*index]);
         let mut checked = Instant::now();
         self.with_cache(|cache| {
-            for run in order {
+            for index in order {
                 if checked.elapsed() >= CHECK_INTERVAL {
                     check_cancellation(cancellation)?;
                     checked = Instant::now();
                 }
-                self.read_run(
+                self.read_range(
                     allocation,
-                    offsets[run],
-                    &mut into[run * len..][..len],
+                    offsets[index],
+                    &mut into[index * len..][..len],
                     cache,
                 )?;
             }
@@ -177,7 +177,7 @@ impl Dataset {
         }
     }
 
-    fn read_run(
+    fn read_range(
         &self,
         allocation: &Allocation,
         offset: u64,

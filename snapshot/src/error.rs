@@ -171,7 +171,7 @@ pub enum SnapshotError {
         "the restore has failed: {reason}; the memory stays closed until a restore succeeds: \
          run it again"
     )]
-    CutOff {
+    LeftClosed {
         /// Why the restore failed.
         reason: String,
     },
@@ -274,7 +274,7 @@ impl SnapshotError {
             SnapshotError::Rejected { status, .. } => status.word(),
             SnapshotError::Protocol { .. } => "protocol",
             SnapshotError::File(FileError::Io { .. }) => "io",
-            SnapshotError::File(FileError::Unproved { .. }) => "denied",
+            SnapshotError::File(FileError::Unauthenticated { .. }) => "denied",
             SnapshotError::File(FileError::NotFound { .. }) => "not_found",
             SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. }) => "bad_data",
             SnapshotError::File(FileError::Poisoned { .. }) => Status::Torn.word(),
@@ -285,7 +285,7 @@ impl SnapshotError {
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. } => "bad_data",
             SnapshotError::Changed { .. } => Status::Torn.word(),
-            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_) => "unknown",
+            SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
     }
 
@@ -293,7 +293,7 @@ impl SnapshotError {
     pub fn outcome_unknown(&self) -> bool {
         matches!(
             self,
-            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_)
+            SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_)
         )
     }
 
@@ -311,7 +311,7 @@ impl SnapshotError {
             SnapshotError::Rejected { status, .. } => rejected_exit_code(*status),
             SnapshotError::Protocol { .. } => 76,
             SnapshotError::File(FileError::Io { .. }) => 74,
-            SnapshotError::File(FileError::Unproved { .. }) => 77,
+            SnapshotError::File(FileError::Unauthenticated { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
             SnapshotError::File(
                 FileError::Bad { .. } | FileError::Chain { .. } | FileError::Poisoned { .. },
@@ -322,7 +322,7 @@ impl SnapshotError {
             SnapshotError::NewestUnknown { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. } | SnapshotError::Changed { .. } => 65,
-            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_) => 2,
+            SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }
     }
 

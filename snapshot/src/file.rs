@@ -40,12 +40,12 @@ mod export;
 mod fault;
 mod folder;
 mod format;
+mod merge;
 mod out;
 mod random_access;
 mod reader;
 mod receipts;
 mod retention;
-mod runs;
 mod source;
 mod temp;
 mod writer;
@@ -72,25 +72,25 @@ pub(crate) use copy::CopyObserver;
 pub use dir::Dir;
 pub(crate) use dir::PeerFolder;
 #[cfg(test)]
-pub(crate) use entry::arrange;
+pub(crate) use entry::sort_and_inherit;
 pub use entry::{SnapshotEntry, SnapshotState};
 pub use error::{FileError, FilePart};
 pub use folder::{Folder, Pruned};
 pub(crate) use format::chunk::is_zero;
 pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
-pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
+pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_ranges};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
 pub use format::meta::{Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
+pub use merge::{ChunkSlice, MemoryCursor, MemoryRange, RangeContents};
 pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;
 pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
-pub use runs::{ChunkSlice, MemoryRun, RunContents, Runs};
 
 pub use writer::{FinishedSnapshot, SnapshotWriter};
 

@@ -18,7 +18,7 @@ use crate::file::{
 };
 use crate::members::current_config;
 use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
-use crate::peer_folder::{folder_of_peer, own_folder};
+use crate::peer_folder::{folder_of_peer, local_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
 
@@ -93,7 +93,7 @@ impl Latest {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Location<'a> {
     /// The snapshot folder on this machine.
-    Own,
+    Local,
     /// The folder of the snapshot process with this ID, read over the network.
     Process(u32),
     Backup(&'a Path),
@@ -107,7 +107,7 @@ impl<'a> Location<'a> {
             .filter(|(_, server)| server.snapshot.is_some());
         let processes = with_process.map(|(id, _)| Location::Process(id));
         let backup = config.snapshot().backup.as_deref().map(Location::Backup);
-        [Location::Own]
+        [Location::Local]
             .into_iter()
             .chain(processes)
             .chain(backup)
@@ -117,7 +117,7 @@ impl<'a> Location<'a> {
     /// Returns the name to use in messages.
     pub(crate) fn name(self) -> String {
         match self {
-            Location::Own => "the folder of this machine".to_owned(),
+            Location::Local => "the folder of this machine".to_owned(),
             Location::Process(id) => format!("snapshot process {id}"),
             Location::Backup(_) => "the backup".to_owned(),
         }
@@ -127,7 +127,7 @@ impl<'a> Location<'a> {
         match self {
             // Ignore errors, because the user running the command may not be allowed to read the
             // local folder. We also list it through the local snapshot process anyway.
-            Location::Own => Ok(own_folder(config).ok().flatten()),
+            Location::Local => Ok(local_folder(config).ok().flatten()),
             Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
             // A missing backup folder is an error rather than an empty one, because its disk may
             // just be unmounted.
@@ -197,15 +197,15 @@ impl<'a> Search<'a> {
                 let scanned = opened.scan();
                 folder = Some(opened);
                 match scanned {
-                    Ok((entries, unread)) => {
+                    Ok((entries, read_error)) => {
                         listing = entries;
-                        unread
+                        read_error
                     }
                     Err(error) => Some(error),
                 }
             }
         };
-        if matches!(location, Location::Own) && error.is_some() {
+        if matches!(location, Location::Local) && error.is_some() {
             return None;
         }
         listing.retain(|entry| {
@@ -220,7 +220,7 @@ impl<'a> Search<'a> {
         let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
         let may_hide_good_copy = match location {
             Location::Backup(path) => is_in_object_store(path) || listing.is_empty(),
-            Location::Own | Location::Process(_) => false,
+            Location::Local | Location::Process(_) => false,
         };
         let listing_error = error.map(|error| error.to_string());
         self.folders.push(folder);

@@ -31,7 +31,7 @@ use crate::file::{
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::Members;
-use crate::peer_folder::own_folder;
+use crate::peer_folder::local_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
 /// How many times we try the cut (the cluster-wide switch to a new snapshot epoch) before giving
@@ -103,12 +103,15 @@ impl Master {
         stats: &SnapshotStats,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
     ) -> Result<SnapshotCreated, SnapshotError> {
-        let _guard = self.queue.take().ok_or_else(SnapshotError::queue_full)?;
-        stats.began();
+        let _guard = self
+            .queue
+            .wait_for_turn()
+            .ok_or_else(SnapshotError::queue_full)?;
+        stats.record_start();
         let created = self.create_with_retries(request, progress);
         match &created {
             Ok(created) => {
-                stats.published(created);
+                stats.record_success(created);
                 tracing::info!(
                     name = created.name,
                     hold_us = created.hold_us,
@@ -132,7 +135,7 @@ impl Master {
                 }
             }
             Err(error) => {
-                stats.aborted_because(
+                stats.record_failure(
                     &error.to_string(),
                     matches!(error, SnapshotError::File(FileError::Io { .. })),
                 );
@@ -182,10 +185,10 @@ impl Master {
 pub(crate) fn newest_snapshots(
     config: &Config,
 ) -> Result<(Vec<ListedSnapshot>, Option<FileError>), SnapshotError> {
-    let Some(folder) = own_folder(config)? else {
+    let Some(folder) = local_folder(config)? else {
         return Ok((Vec::new(), None));
     };
-    let (entries, unread) = folder.scan()?;
+    let (entries, read_error) = folder.scan()?;
     let listed = |entry: SnapshotEntry| {
         let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
         Some(ListedSnapshot {
@@ -198,7 +201,7 @@ pub(crate) fn newest_snapshots(
         })
     };
     let newest_first = entries.into_iter().rev().filter_map(listed);
-    Ok((newest_first.take(MAX_LISTED).collect(), unread))
+    Ok((newest_first.take(MAX_LISTED).collect(), read_error))
 }
 
 /// One attempt to create a snapshot, with a fixed list of servers.
@@ -409,7 +412,7 @@ impl SnapshotAttempt<'_> {
             if let Some((path, _)) = newest
                 && let Ok(previous) = Chain::open(path)
             {
-                previous.leave_cache();
+                previous.evict_from_page_cache();
             }
         }
         Ok((finished, meta))
@@ -418,7 +421,7 @@ impl SnapshotAttempt<'_> {
     /// Warns if memory was lost between the snapshot `previous` and the new snapshot `meta`. This
     /// fires only once, because the next snapshot will have the same segments as the new one.
     fn warn_if_memory_lost(&self, entries: &[SnapshotEntry], previous: &Meta, meta: &Meta) {
-        if meta.replaces(previous) || meta.is_rest_of(previous) {
+        if meta.supersedes(previous) || meta.has_only_shrunk_since(previous) {
             return;
         }
         // With replication, new segments don't imply data loss. After a rolling reboot every
@@ -481,7 +484,7 @@ impl SnapshotAttempt<'_> {
     ///
     /// The parent must come from the same segments, its chain must have room for another file, and
     /// if the cluster has a secret, the chain must be signed with the current key. Scheduled
-    /// snapshots also limit the chain's size; see [`is_short`].
+    /// snapshots also limit the chain's size; see [`has_small_increments`].
     fn parent(
         &self,
         cut: &CutCoordinator,
@@ -503,7 +506,8 @@ impl SnapshotAttempt<'_> {
         }
         let chain = Chain::open(newest)?;
         let has_too_many_files = chain.files().len() > max_files;
-        let is_too_large = self.request == SnapshotRequest::Scheduled && !is_short(&chain);
+        let is_too_large =
+            self.request == SnapshotRequest::Scheduled && !has_small_increments(&chain);
         if has_too_many_files || is_too_large || !self.is_parent(chain.meta(), cut) {
             return Ok(None);
         }
@@ -619,11 +623,11 @@ fn record(metadata: &Cluster, meta: &Meta) {
 fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
     let current = keys.map(FileKeys::current);
     let keys = current.as_ref();
-    let unproved = chain
+    let unauthenticated = chain
         .files()
         .iter()
-        .find(|file| keys.is_some() && file.mac(keys) != Mac::Fits);
-    if let Some(file) = unproved {
+        .find(|file| keys.is_some() && file.mac(keys) != Mac::Valid);
+    if let Some(file) = unauthenticated {
         let path = file.path().display();
         tracing::warn!(
             %path,
@@ -631,13 +635,13 @@ fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
              the current key"
         );
     }
-    unproved.is_none()
+    unauthenticated.is_none()
 }
 
 /// Whether a chain's incremental files together are smaller than its full file. This keeps a
 /// restore from reading more than about twice the size of a full snapshot. Increments totalling
 /// less than [`MIN_CHAIN_BYTES`] always pass.
-fn is_short(chain: &Chain) -> bool {
+fn has_small_increments(chain: &Chain) -> bool {
     let full_bytes = chain.files().last().map_or(0, SnapshotFile::file_bytes);
     chain.file_bytes() - full_bytes < full_bytes.max(MIN_CHAIN_BYTES)
 }
@@ -689,7 +693,7 @@ mod tests {
                 .unwrap_err()
                 .kind()
         };
-        let first = master.queue.take().expect("the queue is empty");
+        let first = master.queue.wait_for_turn().expect("the queue is empty");
         std::thread::scope(|scope| {
             let waiters: Vec<_> = (0..MAX_WAITING).map(|_| scope.spawn(create)).collect();
             while master.queue.waiting() < MAX_WAITING

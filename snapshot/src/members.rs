@@ -99,14 +99,14 @@ pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
     let Ok(own) = listed.server(id) else {
         return false;
     };
-    let is_present = current
+    let is_member = current
         .server(id)
         .is_ok_and(|entry| entry.address == own.address || entry.snapshot == own.snapshot);
     let is_refused = |address| {
         TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
-    !is_present
+    !is_member
         && own
             .address
             .resolve()

@@ -32,7 +32,7 @@ pub(crate) fn folder_of_peer(config: &Config, id: u32) -> Folder {
 
 /// Opens the local snapshot folder. Returns `None` if it doesn't exist, which is normal before the
 /// first snapshot.
-pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
+pub(crate) fn local_folder(config: &Config) -> Result<Option<Folder>, FileError> {
     match Folder::open(&config.snapshot().dir) {
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
         opened => opened.map(Some),
@@ -41,8 +41,8 @@ pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
 
 /// Handles a SNAPSHOT_NAMES request by encoding the names of the local snapshot files.
 pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
-    let names =
-        own_folder(config).and_then(|folder| folder.as_ref().map_or(Ok(Vec::new()), Folder::names));
+    let names = local_folder(config)
+        .and_then(|folder| folder.as_ref().map_or(Ok(Vec::new()), Folder::names));
     let body = control::encode(&names.map_err(rejection)?);
     if body.len() > limits::MAX_PAYLOAD {
         return Err(Rejection::new(

@@ -210,12 +210,12 @@ impl<'a> PrefixRestore<'a> {
         })
     }
 
-    /// Reads all selected allocations piece by piece, calling `take` with the index into `items`,
+    /// Reads all selected allocations piece by piece, calling `on_part` with the index into `items`,
     /// the offset within the allocation, and the bytes.
     fn for_each_part(
         &self,
         progress: ProgressFn<'_>,
-        mut take: impl FnMut(usize, u64, &[u8]) -> Result<(), Error>,
+        mut on_part: impl FnMut(usize, u64, &[u8]) -> Result<(), Error>,
     ) -> Result<(), SnapshotError> {
         let mut done = 0;
         let total = self.bytes();
@@ -224,7 +224,7 @@ impl<'a> PrefixRestore<'a> {
             for offset in (0..saved.size).step_by(PART_BYTES as usize) {
                 part.resize(PART_BYTES.min(saved.size - offset) as usize, 0);
                 self.dataset.read_at(source, offset, &mut part)?;
-                take(index, offset, &part)?;
+                on_part(index, offset, &part)?;
                 done += part.len() as u64;
                 progress(done, total);
             }

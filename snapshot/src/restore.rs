@@ -35,7 +35,7 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{Chain, FileError, Mac, MemoryRun, PoisonedBlocks, RunContents, Unsigned};
+use crate::file::{Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, Unsigned};
 use crate::members::current_config;
 
 /// How many ranges of memory, of up to 1 MiB each, we read ahead of the one being sent.
@@ -179,7 +179,7 @@ impl Restore {
             chain.reject_poisoned("replicated memory")?;
         }
         let meta = chain.meta();
-        let poisoned_blocks = chain.poison().blocks();
+        let poisoned_blocks = chain.poisoned_blocks().count();
         let newest_unpoisoned = if poisoned_blocks > 0 {
             find_unpoisoned(&chain)
         } else {
@@ -206,7 +206,7 @@ impl Restore {
             target_bytes: config.space(),
             macs,
         };
-        let end = plan.non_zero_end.max(chain.poison().end());
+        let end = plan.non_zero_end.max(chain.poisoned_blocks().end());
         if end > plan.target_bytes {
             return Err(SnapshotError::DoesNotFit {
                 end,
@@ -245,7 +245,7 @@ impl Restore {
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::CutOff`] if the memory was closed to clients and couldn't be reopened.
+    /// [`SnapshotError::LeftClosed`] if the memory was closed to clients and couldn't be reopened.
     /// After any other error the memory is unchanged, although programs' mappings of it may have
     /// been revoked.
     pub fn run(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Restored, SnapshotError> {
@@ -330,20 +330,20 @@ impl Restore {
                 reset
             }
             Err(error) => {
-                return Err(target.open_again(target.links.len(), &restore, error.into()));
+                return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
             }
         };
         if let Err(error) = target.revoke(&cluster, &restore) {
-            return Err(target.open_again(target.links.len(), &restore, error.into()));
+            return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
         }
         match target.write_all(&self.chain, progress) {
             Err(error) if target.is_unchanged => {
-                return Err(target.open_again(target.links.len(), &restore, error));
+                return Err(target.abort_and_reopen(target.links.len(), &restore, error));
             }
             written => written.map_err(left_closed)?,
         }
         target
-            .poison(&restore, self.chain.poison())
+            .poison(&restore, self.chain.poisoned_blocks())
             .map_err(left_closed)?;
         begin_timeline(&cluster, &self.chain, rollback).map_err(left_closed)?;
         let index = reset.commit().map_err(left_closed)?;
@@ -367,7 +367,7 @@ impl Restore {
 /// Builds the error for a restore that failed after it had become irreversible, so that the memory
 /// stays closed to clients.
 fn left_closed(error: impl Into<SnapshotError>) -> SnapshotError {
-    SnapshotError::CutOff {
+    SnapshotError::LeftClosed {
         reason: error.into().to_string(),
     }
 }
@@ -518,7 +518,7 @@ impl RestoreTarget {
     fn begin(&mut self, restore: &RestoreBegin) -> Result<(), SnapshotError> {
         for closed in 0..self.links.len() {
             if let Err(error) = self.links[closed].call::<_, ()>(Kind::RestoreBegin, restore) {
-                return Err(self.open_again(closed, restore, error.into()));
+                return Err(self.abort_and_reopen(closed, restore, error.into()));
             }
         }
         Ok(())
@@ -544,7 +544,7 @@ impl RestoreTarget {
     /// Poisons the blocks that are poisoned in the snapshot, so that reading them fails. Their
     /// saved bytes must already have been written.
     fn poison(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
-        for range in poison.runs() {
+        for range in poison.ranges() {
             let range = self.space.check(range.start, range.end - range.start)?;
             for part in range.pieces(self.space.k()) {
                 let on_server = self.space.check(part.addr, part.len)?;
@@ -566,7 +566,7 @@ impl RestoreTarget {
     ///
     /// A server that misses the request still reopens unmodified memory when our connection closes
     /// or when it restarts.
-    fn open_again(
+    fn abort_and_reopen(
         &mut self,
         closed: usize,
         restore: &RestoreBegin,
@@ -582,7 +582,7 @@ impl RestoreTarget {
             }
         }
         match first_failure {
-            Some(failure) if !(self.is_unchanged && self.was_open) => SnapshotError::CutOff {
+            Some(failure) if !(self.is_unchanged && self.was_open) => SnapshotError::LeftClosed {
                 reason: format!("{error}; and {failure}"),
             },
             _ => error,
@@ -596,15 +596,15 @@ impl RestoreTarget {
         chain: &Chain,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let runs = || {
-            let mut runs = chain.runs();
-            std::iter::from_fn(move || runs.next_run().transpose())
+        let ranges = || {
+            let mut cursor = chain.cursor();
+            std::iter::from_fn(move || cursor.next_range().transpose())
         };
         std::thread::scope(|scope| {
             let (ready, read) = sync_channel(AHEAD);
             let ahead = move || {
-                for run in runs() {
-                    if ready.send(run).is_err() {
+                for range in ranges() {
+                    if ready.send(range).is_err() {
                         break;
                     }
                 }
@@ -613,24 +613,24 @@ impl RestoreTarget {
                 .name("restore-read".into())
                 .spawn_scoped(scope, ahead)
             {
-                Ok(_) => self.write_runs(read, progress),
-                Err(_) => self.write_runs(runs(), progress),
+                Ok(_) => self.write_ranges(read, progress),
+                Err(_) => self.write_ranges(ranges(), progress),
             }
         })
     }
 
-    fn write_runs(
+    fn write_ranges(
         &mut self,
-        runs: impl IntoIterator<Item = Result<MemoryRun, FileError>>,
+        ranges: impl IntoIterator<Item = Result<MemoryRange, FileError>>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let total = self.space.size();
-        for run in runs {
-            let run = run?;
-            self.zero_until(run.address.min(total))?;
-            match run.contents {
-                RunContents::Zero(_) => {}
-                RunContents::Data(bytes) => {
+        for range in ranges {
+            let range = range?;
+            self.zero_until(range.address.min(total))?;
+            match range.contents {
+                RangeContents::Zero(_) => {}
+                RangeContents::Data(bytes) => {
                     // [`Restore::prepare`] has checked that any bytes beyond the cluster's address
                     // space are zero, so we can drop them.
                     let fitting = bytes.len().min((total - self.done) as usize);

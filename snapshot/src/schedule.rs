@@ -121,8 +121,8 @@ impl Schedule {
         }
         let has_just_changed =
             changed.is_some_and(|at| at.elapsed().is_ok_and(|since| since < MTIME_GRANULARITY));
-        let (snapshots, unread) = newest_snapshots(&self.config)?;
-        let unreadable = unread.map(|error| error.to_string());
+        let (snapshots, read_error) = newest_snapshots(&self.config)?;
+        let unreadable = read_error.map(|error| error.to_string());
         let listing = Listing {
             snapshots: snapshots.into(),
             unreadable,

@@ -259,7 +259,7 @@ impl PeerConnection {
                 format!("{max} copies of this segment are in progress: try again later"),
             )
         };
-        let _permit = service.copies.take().ok_or_else(too_many)?;
+        let _permit = service.copies.try_acquire().ok_or_else(too_many)?;
         let aborted = |error: crate::collect::CollectError| {
             Rejection::new(Status::CutAborted, error.to_string())
         };

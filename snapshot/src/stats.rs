@@ -36,11 +36,11 @@ pub(crate) struct SnapshotCounts {
 }
 
 impl SnapshotStats {
-    pub(crate) fn began(&self) {
+    pub(crate) fn record_start(&self) {
         self.counts.lock().is_running = true;
     }
 
-    pub(crate) fn published(&self, created: &SnapshotCreated) {
+    pub(crate) fn record_success(&self, created: &SnapshotCreated) {
         let mut counts = self.counts.lock();
         counts.ok += 1;
         created.name.clone_into(&mut counts.last);
@@ -49,7 +49,7 @@ impl SnapshotStats {
         counts.last_error.clear();
     }
 
-    pub(crate) fn aborted_because(&self, reason: &str, is_disk_error: bool) {
+    pub(crate) fn record_failure(&self, reason: &str, is_disk_error: bool) {
         let mut counts = self.counts.lock();
         counts.aborted += 1;
         counts.is_running = false;
@@ -92,7 +92,7 @@ pub(crate) struct QueueGuard<'a>(&'a SnapshotQueue);
 impl SnapshotQueue {
     /// Waits for the caller's turn. Returns `None` immediately if [`MAX_WAITING`] requests are
     /// already waiting.
-    pub(crate) fn take(&self) -> Option<QueueGuard<'_>> {
+    pub(crate) fn wait_for_turn(&self) -> Option<QueueGuard<'_>> {
         let mut tickets = self.tickets.lock();
         if tickets.issued - tickets.done > MAX_WAITING {
             return None;
@@ -139,7 +139,7 @@ impl CopyLimiter {
     }
 
     /// Acquires a permit, or returns `None` if none is available.
-    pub(crate) fn take(&self) -> Option<CopyPermit<'_>> {
+    pub(crate) fn try_acquire(&self) -> Option<CopyPermit<'_>> {
         let result = self
             .free
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
@@ -164,16 +164,16 @@ mod tests {
         let queue = SnapshotQueue::default();
         let order = Mutex::new(Vec::new());
         std::thread::scope(|scope| {
-            let mut first = queue.take();
+            let mut first = queue.wait_for_turn();
             let other = scope.spawn(|| {
-                let _taken = queue.take();
+                let _taken = queue.wait_for_turn();
                 order.lock().push("other");
             });
             while queue.waiting() == 0 && !other.is_finished() {
                 std::thread::yield_now();
             }
             drop(first.take());
-            first = queue.take();
+            first = queue.wait_for_turn();
             order.lock().push("again");
             drop(first);
             other.join().unwrap();
@@ -184,27 +184,27 @@ mod tests {
     #[test]
     fn the_queue_has_a_limit() {
         let queue = SnapshotQueue::default();
-        let first = queue.take().expect("the queue is empty");
+        let first = queue.wait_for_turn().expect("the queue is empty");
         std::thread::scope(|scope| {
             let waiters: Vec<_> = (0..MAX_WAITING)
-                .map(|_| scope.spawn(|| queue.take().is_some()))
+                .map(|_| scope.spawn(|| queue.wait_for_turn().is_some()))
                 .collect();
             while queue.waiting() < MAX_WAITING
                 && !waiters.iter().any(|waiter| waiter.is_finished())
             {
                 std::thread::yield_now();
             }
-            assert!(queue.take().is_none());
+            assert!(queue.wait_for_turn().is_none());
             drop(first);
             assert!(waiters.into_iter().all(|waiter| waiter.join().unwrap()));
         });
-        assert!(queue.take().is_some());
+        assert!(queue.wait_for_turn().is_some());
     }
 
     #[test]
     fn a_long_reason_is_truncated() {
         let stats = SnapshotStats::default();
-        stats.aborted_because(&"x".repeat(limits::MAX_CONTROL), false);
+        stats.record_failure(&"x".repeat(limits::MAX_CONTROL), false);
         assert_eq!(stats.counts().last_error.len(), limits::MAX_MESSAGE);
     }
 }

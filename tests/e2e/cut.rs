@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mcomp_client::Cluster as Client;
 use mcomp_config::Config;
-use mcomp_snapshot::file::{Chain, Folder, PruneScope, RunContents};
+use mcomp_snapshot::file::{Chain, Folder, PruneScope, RangeContents};
 use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
@@ -108,10 +108,10 @@ fn newest_count(client: &Client, of: usize) -> u64 {
 fn image(path: &Path) -> Vec<u8> {
     let writers = Chain::open(path).expect("a published snapshot opens");
     let mut image = vec![0; SERVERS * K as usize];
-    let mut runs = writers.runs();
-    while let Some(run) = runs.next_run().expect("a published snapshot reads") {
-        if let RunContents::Data(bytes) = run.contents {
-            image[run.address as usize..][..bytes.len()].copy_from_slice(&bytes);
+    let mut cursor = writers.cursor();
+    while let Some(range) = cursor.next_range().expect("a published snapshot reads") {
+        if let RangeContents::Data(bytes) = range.contents {
+            image[range.address as usize..][..bytes.len()].copy_from_slice(&bytes);
         }
     }
     image

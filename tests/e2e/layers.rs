@@ -239,7 +239,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "monitor",
         "age catalog history mapped process sockets units | backup installation pagers recovery \
-         topology | members | health server | present_servers | status | results | live | monitor",
+         topology | members | health server | current_members | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
 use mcomp_config::{format_duration, format_size};
-use mcomp_monitor::{ClusterHealth, Installation, PresentServers, Topology};
+use mcomp_monitor::{ClusterHealth, CurrentMembers, Installation, Topology};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use mcomp_wire::printable;
 use serde_json::{Map, Value, json};
@@ -129,7 +129,7 @@ pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
 /// the metadata, so it would otherwise suggest that the allocations are intact.
 fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let config = globals.config()?;
-    let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
+    let servers = CurrentMembers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
     let mut health = ClusterHealth::of(&Topology::listed(&config), &servers, &[], false);
     health
         .problems

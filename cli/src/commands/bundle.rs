@@ -15,7 +15,7 @@ use anyhow::Context;
 use mcomp_config::{
     CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry,
 };
-use mcomp_monitor::PresentServers;
+use mcomp_monitor::CurrentMembers;
 use mcomp_net::auth::Keyring;
 use mcomp_net::bundle::Bundle;
 use mcomp_wire::{Role, shell_word};
@@ -59,7 +59,7 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
         );
         CliError::new(Exit::CONFIG, "config", text)
     })?;
-    let draft = present_draft(&config, PresentServers::find(&config)?.config());
+    let draft = present_draft(&config, CurrentMembers::find(&config)?.config());
     check(&draft, config.path())?;
     let known = names(&draft);
     if let Some(unknown) = args.names.iter().find(|name| !known.contains(name)) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_monitor::{ClusterStatus, Level, NoStatus, PresentServers, rollback_line, unavailable};
+use mcomp_monitor::{ClusterStatus, CurrentMembers, Level, NoStatus, rollback_line, unavailable};
 use mcomp_wire::members::MemberState;
 use mcomp_wire::printable;
 use serde_json::json;
@@ -192,7 +192,7 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     let _ = std::thread::Builder::new()
         .name("linger".into())
         .spawn(move || {
-            let Ok(mut present) = PresentServers::listed(&config, STATUS_TIMEOUT) else {
+            let Ok(mut present) = CurrentMembers::listed(&config, STATUS_TIMEOUT) else {
                 return;
             };
             loop {

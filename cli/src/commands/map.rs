@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use mcomp_client::meta::Allocation;
 use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, PagerReport, Role};
 use mcomp_config::format_size;
-use mcomp_monitor::PresentServers;
+use mcomp_monitor::CurrentMembers;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -59,7 +59,7 @@ impl Survey {
     /// `missing`, unless none replies at all, which is an error.
     fn take(globals: &Globals) -> anyhow::Result<Survey> {
         let config = globals.config()?;
-        let mut present = PresentServers::listed(&config, config.client().timeout)?;
+        let mut present = CurrentMembers::listed(&config, config.client().timeout)?;
         let servers = present.request_statuses();
         let cluster = present.cluster();
         let mut survey = Survey {

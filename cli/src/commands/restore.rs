@@ -339,7 +339,7 @@ mod tests {
             newest_unpoisoned: None,
             allocations_end: 0x2000,
             target_bytes: 2 * k_bytes,
-            macs: vec![Mac::Fits; 2],
+            macs: vec![Mac::Valid; 2],
         }
     }
 

@@ -327,7 +327,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             "cut": chain.meta().cut,
             "files": files,
             "file_bytes": file_bytes,
-            "poisoned_blocks": chain.poison().blocks(),
+            "poisoned_blocks": chain.poisoned_blocks().count(),
             "signed": mac.is_signed(),
             "mac": mac.word(),
         }))?;
@@ -339,7 +339,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             BinaryBytes(file_bytes)
         ))?;
     }
-    if let Some(poisoned) = poisoned_text(chain.poison().blocks()) {
+    if let Some(poisoned) = poisoned_text(chain.poisoned_blocks().count()) {
         globals.note(format_args!("the snapshot has {poisoned}"));
     }
     Ok(Exit::DONE)

@@ -9,7 +9,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_monitor::{Live, Monitor};
+use mcomp_monitor::{LiveState, Monitor};
 use rustix::process::{Signal, kill_current_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -27,7 +27,7 @@ use screen::Screen;
 const MEASURING: Duration = Duration::from_secs(1);
 
 enum TopEvent {
-    Frame(Box<Live>),
+    Frame(Box<LiveState>),
     Scroll(isize),
     Suspend,
     Quit,
@@ -41,7 +41,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         watch(&monitor, live)?;
         return Ok(Exit::DONE);
     }
-    let awaits_catalog = |live: &Live| monitor.catalog().revision == 0 && !live.is_catalog_old;
+    let awaits_catalog = |live: &LiveState| monitor.catalog().revision == 0 && !live.is_catalog_old;
     while began.elapsed() < MEASURING || awaits_catalog(&live) {
         live = monitor.live(live.version);
     }
@@ -55,7 +55,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 }
 
 /// Runs the interactive view, redrawing on every update until the user quits or a signal arrives.
-fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
+fn watch(monitor: &Monitor, mut live: LiveState) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
     let mut terminal = take_terminal()?;

@@ -2,7 +2,7 @@
 //! remaining short commands are plain aliases for `mcomp` subcommands.
 
 use mcomp_client::{Cluster, Error, OpenPlace, ServerStatus};
-use mcomp_monitor::{NoStatus, PresentServers, ProcessStatus, UNREACHABLE};
+use mcomp_monitor::{CurrentMembers, NoStatus, ProcessStatus, UNREACHABLE};
 use serde_json::{Value, json};
 
 use crate::commands::{read, write};
@@ -108,7 +108,7 @@ struct ServerRow {
 
 fn net(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let mut present = PresentServers::listed(&config, config.client().timeout)?;
+    let mut present = CurrentMembers::listed(&config, config.client().timeout)?;
     let statuses = present.request_statuses();
     let servers: Vec<ServerRow> = statuses
         .into_iter()

@@ -10,7 +10,7 @@ fn parse(bytes: &[u8; BLOCK]) -> TextRegister {
 }
 
 /// Executes an exchange as a server does. Returns whether it succeeded.
-fn exchange(bytes: &mut [u8; BLOCK], exchange: &Exchange) -> bool {
+fn exchange(bytes: &mut [u8; BLOCK], exchange: &CompareAndSwap) -> bool {
     let succeeds = word_at(bytes, exchange.at) == exchange.expected;
     if succeeds {
         bytes[exchange.at * WORD..][..WORD].copy_from_slice(&exchange.new.to_le_bytes());
@@ -131,13 +131,13 @@ enum Writer {
     /// succeed.
     Writing {
         plan: WritePlan,
-        left: Vec<Exchange>,
+        left: Vec<CompareAndSwap>,
         succeeds: bool,
     },
 }
 
 /// All exchanges of a plan, with the staged words in random order.
-fn steps(plan: &WritePlan, random: &mut fastrand::Rng) -> Vec<Exchange> {
+fn steps(plan: &WritePlan, random: &mut fastrand::Rng) -> Vec<CompareAndSwap> {
     let mut stage = plan.stage.clone();
     random.shuffle(&mut stage);
     [&[plan.claim], &stage[..], &[plan.publish]].concat()

@@ -411,10 +411,10 @@ impl Copier {
     /// Looks for an unreadable file in the backup and records its error for the status. Returns
     /// whether it found one.
     fn find_unreadable(&self, backup: &Folder) -> bool {
-        let Ok((_, unread)) = backup.scan() else {
+        let Ok((_, read_error)) = backup.scan() else {
             return false;
         };
-        let unreadable = unread
+        let unreadable = read_error
             .filter(|error| !is_in_outage(error))
             .map(|error| error.to_string());
         self.with_state(|state| state.unreadable.clone_from(&unreadable));
@@ -615,7 +615,7 @@ fn mount_point(folder: &Path) -> Option<PathBuf> {
         .find(|path| !is_missing(path))?
         .canonicalize()
         .ok()?;
-    let device = |path: &Path| path.metadata().map(|facts| facts.dev()).ok();
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     existing
         .ancestors()
         .take_while(|path| device(path) == device(&existing))

@@ -85,7 +85,7 @@ pub(super) fn sync_data(file: &File) -> io::Result<()> {
 
 /// Asks the kernel to evict a file from the page cache. This is only a hint, and some file systems
 /// ignore it.
-pub(super) fn leave_cache(file: &File) {
+pub(super) fn evict_from_page_cache(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
 }
 

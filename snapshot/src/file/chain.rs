@@ -16,8 +16,8 @@ use uuid::Uuid;
 use super::dir::parent_of;
 use super::error::{FilePart, FormatError, io_error};
 use super::format::name::SUFFIX;
+use super::merge::{MemoryCursor, non_zero_end};
 use super::reader::peek;
-use super::runs::{Runs, non_zero_end};
 use super::{
     Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn, SnapshotFile, Unsigned,
 };
@@ -58,7 +58,7 @@ impl Chain {
     ///
     /// See [`Chain::open`].
     pub fn of(snapshot: SnapshotFile) -> Result<Chain, FileError> {
-        let poison = snapshot.poison().clone();
+        let poison = snapshot.poisoned_blocks().clone();
         if snapshot.meta().is_full() {
             return Ok(Chain {
                 files: vec![snapshot],
@@ -94,7 +94,7 @@ impl Chain {
             })?;
         }
         Ok(Chain {
-            poison: files[0].poison().clone(),
+            poison: files[0].poisoned_blocks().clone(),
             files,
         })
     }
@@ -111,7 +111,7 @@ impl Chain {
     }
 
     /// Returns the poisoned blocks, whose true contents were unknown when the snapshot was taken.
-    pub fn poison(&self) -> &PoisonedBlocks {
+    pub fn poisoned_blocks(&self) -> &PoisonedBlocks {
         &self.poison
     }
 
@@ -136,13 +136,13 @@ impl Chain {
         target: &'static str,
     ) -> Result<(), FileError> {
         let poison = self.poison.within(range);
-        let Some(first) = poison.runs().first() else {
+        let Some(first) = poison.ranges().first() else {
             return Ok(());
         };
         let path = self.newest().path().to_owned();
         Err(FileError::Poisoned {
             path,
-            blocks: poison.blocks(),
+            blocks: poison.count(),
             first: first.start,
             target,
         })
@@ -179,9 +179,9 @@ impl Chain {
 
     /// Evicts the chain's files from the page cache. This is useful once a new full snapshot has
     /// superseded them.
-    pub fn leave_cache(&self) {
+    pub fn evict_from_page_cache(&self) {
         for file in &self.files {
-            file.leave_cache();
+            file.evict_from_page_cache();
         }
     }
 
@@ -190,7 +190,7 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// Returns [`FileError::Bad`] if a MAC is wrong. Returns [`FileError::Unproved`] if a file is
+    /// Returns [`FileError::Bad`] if a MAC is wrong. Returns [`FileError::Unauthenticated`] if a file is
     /// unsigned or signed with an unknown key, unless `unsigned` is [`Unsigned::Accept`].
     pub fn authenticate(
         &self,
@@ -224,9 +224,9 @@ impl Chain {
     /// is zero.
     ///
     /// The cursor buffers about 1 MiB per file. It doesn't check for [poisoned
-    /// blocks](Chain::poison), and returns their saved bytes like any others.
-    pub fn runs(&self) -> Runs<'_> {
-        Runs::of(&self.files)
+    /// blocks](Chain::poisoned_blocks), and returns their saved bytes like any others.
+    pub fn cursor(&self) -> MemoryCursor<'_> {
+        MemoryCursor::of(&self.files)
     }
 
     /// Returns the address just past the last nonzero byte, or 0 if the memory is all zeros. The
@@ -340,17 +340,17 @@ pub(crate) fn authenticate(
         Mac::Wrong => {
             Err(FormatError::new(FilePart::Footer, Mac::Wrong.to_string()).read_from(file.path()))
         }
-        mac if mac == Mac::Fits || keys.is_none() || unsigned == Unsigned::Accept => Ok(mac),
-        mac => Err(FileError::Unproved {
+        mac if mac == Mac::Valid || keys.is_none() || unsigned == Unsigned::Accept => Ok(mac),
+        mac => Err(FileError::Unauthenticated {
             path: file.path().to_owned(),
-            why: unproved(mac, keys).to_owned(),
+            why: rejection_reason(mac, keys).to_owned(),
         }),
     }
 }
 
 /// Explains why we reject a file that is unsigned or signed with an unknown key, in a cluster that
 /// has a secret.
-fn unproved(mac: Mac, keys: Option<&FileKeys>) -> &'static str {
+fn rejection_reason(mac: Mac, keys: Option<&FileKeys>) -> &'static str {
     match mac {
         Mac::None => "it is not signed, but the cluster has a secret",
         _ if keys.is_some_and(FileKeys::is_empty) => {

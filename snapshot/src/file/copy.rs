@@ -109,7 +109,7 @@ impl SnapshotFile {
         }
         // Evict the copy from the page cache, so that we compare what actually reached the disk or
         // file server.
-        copy.leave_cache();
+        copy.evict_from_page_cache();
         let mut ours = Vec::new();
         let mut theirs = Vec::new();
         for (offset, len) in steps(self.file_bytes()) {
@@ -124,7 +124,7 @@ impl SnapshotFile {
                 return Ok(false);
             }
         }
-        copy.leave_cache();
+        copy.evict_from_page_cache();
         Ok(true)
     }
 }

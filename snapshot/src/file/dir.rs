@@ -199,19 +199,19 @@ impl Dir {
         }
         match calls::open(self.fd()?, name, flags | OFlags::NOFOLLOW) {
             Ok(fd) => Ok(File::from(fd)),
-            Err(Errno::LOOP) => Err(not_a_file(&path, A_LINK)),
-            Err(Errno::NXIO) => Err(not_a_file(&path, NO_FILE)),
+            Err(Errno::LOOP) => Err(not_a_file(&path, IS_SYMLINK)),
+            Err(Errno::NXIO) => Err(not_a_file(&path, IS_SOCKET_OR_DEVICE)),
             Err(errno) => Err(io_error(doing, &path)(errno)),
         }
     }
 }
 
 /// The error message for a symlink that has a snapshot's name.
-pub(super) const A_LINK: &str =
+pub(super) const IS_SYMLINK: &str =
     "it is a link, and links are not followed here: use the path of its target";
 
 /// The error message for a path that fails to open with `ENXIO`.
-pub(super) const NO_FILE: &str = "it is a socket or a device";
+pub(super) const IS_SOCKET_OR_DEVICE: &str = "it is a socket or a device";
 
 /// Builds the error for a path that can't be a snapshot because it isn't a regular file.
 pub(super) fn not_a_file(path: &Path, why: &str) -> FileError {

@@ -64,7 +64,7 @@ impl SnapshotEntry {
 /// Within one machine's folder, we sort by the snapshots' sequence numbers. A backup mixes files
 /// from several machines, whose sequence numbers aren't comparable, so there we sort by cluster ID
 /// and then by position in the Raft log.
-pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
+pub(crate) fn sort_and_inherit(entries: &mut [SnapshotEntry], is_backup: bool) {
     let order = |meta: &Meta| {
         let primary = if is_backup {
             meta.cluster_id
@@ -74,7 +74,7 @@ pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
         (primary, meta.order())
     };
     entries.sort_by_cached_key(|entry| (entry.meta.as_ref().map(order), entry.name.clone()));
-    mark_without_ancestors(entries);
+    mark_broken_chains(entries);
     let mut with_memory = HashSet::new();
     for entry in entries {
         let Some(meta) = &entry.meta else { continue };
@@ -89,7 +89,7 @@ pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
 
 /// Marks an incremental snapshot as broken if any file that it builds on is missing, is broken, or
 /// doesn't match its child.
-pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
+pub(super) fn mark_broken_chains(entries: &mut [SnapshotEntry]) {
     let valid = by_cut(entries);
     let reasons: Vec<Option<String>> = entries
         .iter()
@@ -97,7 +97,7 @@ pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
             entry
                 .meta
                 .as_ref()
-                .and_then(|meta| missing_ancestor(meta, &valid))
+                .and_then(|meta| chain_defect(meta, &valid))
         })
         .collect();
     for (entry, reason) in entries.iter_mut().zip(reasons) {
@@ -109,7 +109,7 @@ pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
 
 /// Follows a snapshot's parents through `valid`. Returns `None` if they lead to a full snapshot,
 /// and otherwise a message that says why they don't.
-fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> {
+fn chain_defect(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> {
     let mut child = meta;
     // Apply the same length limit as when opening a chain. Cycles are impossible anyway, because a
     // parent's epoch is always lower than its child's.

@@ -2,7 +2,7 @@
 //!
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
-//! - [`FileError::Unproved`]: decide whether to trust the file.
+//! - [`FileError::Unauthenticated`]: decide whether to trust the file.
 //! - [`FileError::Poisoned`]: use another snapshot, or accept stale bytes.
 //! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
@@ -50,7 +50,7 @@ pub enum FileError {
     /// The cluster has a secret, but the file is unsigned or signed with an unknown key. It might
     /// still be genuine.
     #[error("{path} is not accepted: {why}; use --unsigned if you trust its origin")]
-    Unproved {
+    Unauthenticated {
         /// Path of the file that we couldn't authenticate.
         path: PathBuf,
         /// Why we couldn't authenticate the file.

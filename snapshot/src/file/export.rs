@@ -18,7 +18,7 @@ use rustix::fs::{CWD, OFlags};
 use super::dir::parent_of;
 use super::error::io_error;
 use super::format::chunk::is_zero;
-use super::runs::RunContents;
+use super::merge::RangeContents;
 use super::temp::{Publish, TempFile};
 use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};
 
@@ -46,7 +46,7 @@ impl Chain {
         let path = path.as_ref();
         check_not_planted(path).map_err(io_error("export to", path))?;
         match path.metadata() {
-            Ok(facts) if !facts.is_file() => {
+            Ok(metadata) if !metadata.is_file() => {
                 let out = calls::open(CWD, path, OFlags::WRONLY).map_err(io_error("open", path))?;
                 self.export_stream(&mut File::from(out), path, progress)
             }
@@ -75,15 +75,15 @@ impl Chain {
         self.reject_poisoned(IMAGE)?;
         let total = self.meta().space_bytes();
         let mut at = 0;
-        let mut runs = self.runs();
-        while let Some(run) = runs.next_run()? {
-            write_zeros(out, run.address - at, path)?;
-            at = run.end();
-            match run.contents {
-                RunContents::Data(bytes) => {
+        let mut cursor = self.cursor();
+        while let Some(range) = cursor.next_range()? {
+            write_zeros(out, range.address - at, path)?;
+            at = range.end();
+            match range.contents {
+                RangeContents::Data(bytes) => {
                     out.write_all(&bytes).map_err(io_error("write", path))?
                 }
-                RunContents::Zero(bytes) => write_zeros(out, bytes, path)?,
+                RangeContents::Zero(bytes) => write_zeros(out, bytes, path)?,
             }
             progress(at, total);
         }
@@ -114,12 +114,12 @@ impl Chain {
     ) -> Result<(), FileError> {
         let total = self.meta().space_bytes();
         calls::set_len(file, total).map_err(io_error("extend", path))?;
-        let mut runs = self.runs();
-        while let Some(run) = runs.next_run()? {
-            if let RunContents::Data(bytes) = &run.contents {
-                write_non_zero(file, run.address, bytes).map_err(io_error("write", path))?;
+        let mut cursor = self.cursor();
+        while let Some(range) = cursor.next_range()? {
+            if let RangeContents::Data(bytes) = &range.contents {
+                write_non_zero(file, range.address, bytes).map_err(io_error("write", path))?;
             }
-            progress(run.end(), total);
+            progress(range.end(), total);
         }
         progress(total, total);
         Ok(())

@@ -68,7 +68,7 @@ pub(super) fn write(
 ) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     let blocks = 0..memory.len() as u64 / BLOCK_BYTES;
-    let mut ranges: Vec<BlockRange> = chunk_runs(blocks.filter(|block| wanted(*block))).collect();
+    let mut ranges: Vec<BlockRange> = chunk_ranges(blocks.filter(|block| wanted(*block))).collect();
     // Chunks can come in any order.
     ranges.reverse();
     for range in ranges {

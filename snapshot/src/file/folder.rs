@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
-use super::dir::{A_LINK, not_a_file, parent_of};
-use super::entry::arrange;
+use super::dir::{IS_SYMLINK, not_a_file, parent_of};
+use super::entry::sort_and_inherit;
 use super::reader::peek;
 use super::source::SnapshotSource;
 use super::{
@@ -155,7 +155,9 @@ impl Folder {
                 return Ok(in_folder);
             }
             match in_folder.symlink_metadata() {
-                Ok(facts) if facts.is_symlink() => return Err(not_a_file(&in_folder, A_LINK)),
+                Ok(metadata) if metadata.is_symlink() => {
+                    return Err(not_a_file(&in_folder, IS_SYMLINK));
+                }
                 Ok(_) => return Ok(in_folder),
                 Err(_) => {}
             }
@@ -248,8 +250,8 @@ impl Folder {
         keys: Option<&FileKeys>,
         progress: ProgressFn<'_>,
     ) -> Result<Pruned, FileError> {
-        let (mut entries, unread) = self.scan()?;
-        if let Some(error) = unread {
+        let (mut entries, read_error) = self.scan()?;
+        if let Some(error) = read_error {
             return Err(error);
         }
         entries.retain(|entry| {
@@ -316,7 +318,7 @@ impl Folder {
     /// but still can't be found counts as unreadable.
     pub(crate) fn scan(&self) -> Result<(Vec<SnapshotEntry>, Option<FileError>), FileError> {
         let mut entries = Vec::new();
-        let mut unread = None;
+        let mut read_error = None;
         let mut listed = HashSet::new();
         let mut gone = HashSet::new();
         for listing in 1..=MAX_LISTINGS {
@@ -335,15 +337,15 @@ impl Folder {
                 listed.insert(name.clone());
                 entries.push(self.entry(name, &opened));
                 if let Err(error @ FileError::Io { .. }) = opened {
-                    unread.get_or_insert(error);
+                    read_error.get_or_insert(error);
                 }
             }
             if gone.len() == gone_before {
                 break;
             }
         }
-        arrange(&mut entries, self.is_backup);
-        Ok((entries, unread))
+        sort_and_inherit(&mut entries, self.is_backup);
+        Ok((entries, read_error))
     }
 
     fn entry(&self, name: String, opened: &Result<SnapshotFile, FileError>) -> SnapshotEntry {
@@ -355,12 +357,12 @@ impl Folder {
                 state: SnapshotState::Complete,
                 allocations: snapshot.allocation_count(),
                 has_memory: snapshot.stored_bytes() > 0,
-                poisoned_blocks: Some(snapshot.poison().blocks()),
+                poisoned_blocks: Some(snapshot.poisoned_blocks().count()),
                 name,
                 path,
             },
             Err(error) => SnapshotEntry {
-                size_bytes: path.symlink_metadata().map_or(0, |facts| facts.len()),
+                size_bytes: path.symlink_metadata().map_or(0, |metadata| metadata.len()),
                 meta: peek(&self.dir, &name).ok(),
                 state: SnapshotState::Broken(error.to_string()),
                 allocations: None,

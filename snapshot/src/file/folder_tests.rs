@@ -147,7 +147,7 @@ fn a_snapshot_without_chunks_has_no_memory() {
         .unwrap();
     let chain = Chain::open(&finished.path).unwrap();
     assert_eq!((finished.chunks, chain.non_zero_end().unwrap()), (0, 0));
-    assert_eq!(chain.runs().next_run().unwrap(), None);
+    assert_eq!(chain.cursor().next_range().unwrap(), None);
 }
 
 #[test]

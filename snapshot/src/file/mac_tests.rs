@@ -93,7 +93,7 @@ fn fix_checksums(file: &mut [u8]) {
 fn no_byte_can_be_changed_without_the_key() {
     let folder = tempfile::tempdir().unwrap();
     let path = small(&Dir::open(folder.path()).unwrap()).path;
-    assert_eq!(verify_signed(&path).unwrap(), Mac::Fits);
+    assert_eq!(verify_signed(&path).unwrap(), Mac::Valid);
     let original = std::fs::read(&path).unwrap();
     let mut unchanged = original.clone();
     fix_checksums(&mut unchanged);
@@ -137,7 +137,7 @@ fn a_chunk_replaced_after_the_mac_check_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = small(&Dir::open(folder.path()).unwrap()).path;
     let snapshot = SnapshotFile::open(&path).unwrap();
-    assert_eq!(snapshot.mac(Some(&keys(&[OLD_KEY]))), Mac::Fits);
+    assert_eq!(snapshot.mac(Some(&keys(&[OLD_KEY]))), Mac::Valid);
     let i = snapshot
         .chunks()
         .iter()
@@ -171,12 +171,18 @@ fn a_key_is_accepted_while_it_is_in_the_secret() {
     let plain = SnapshotFile::open(fixture::write_chunks(&dir, &full(3, 8), &[]).path).unwrap();
     let results =
         |nodes: &[&str]| [&old, &new, &plain].map(|snapshot| snapshot.mac(Some(&keys(nodes))));
-    assert_eq!(results(&[OLD_KEY]), [Mac::Fits, Mac::UnknownKey, Mac::None]);
+    assert_eq!(
+        results(&[OLD_KEY]),
+        [Mac::Valid, Mac::UnknownKey, Mac::None]
+    );
     assert_eq!(
         results(&[NEW_KEY, OLD_KEY]),
-        [Mac::Fits, Mac::Fits, Mac::None]
+        [Mac::Valid, Mac::Valid, Mac::None]
     );
-    assert_eq!(results(&[NEW_KEY]), [Mac::UnknownKey, Mac::Fits, Mac::None]);
+    assert_eq!(
+        results(&[NEW_KEY]),
+        [Mac::UnknownKey, Mac::Valid, Mac::None]
+    );
     assert_eq!(results(&[]), [Mac::UnknownKey, Mac::UnknownKey, Mac::None]);
     assert_eq!(
         [&old, &new, &plain].map(|snapshot| snapshot.mac(None)),
@@ -209,13 +215,13 @@ fn a_chain_is_accepted_only_if_all_its_files_are() {
         .authenticate(Some(&known), Unsigned::Reject)
         .unwrap_err();
     assert!(
-        matches!(&error, FileError::Unproved { path, .. } if path == chain.files()[1].path()),
+        matches!(&error, FileError::Unauthenticated { path, .. } if path == chain.files()[1].path()),
         "{error}"
     );
     assert!(error.to_string().contains("--unsigned"), "{error}");
     assert_eq!(
         chain.authenticate(Some(&known), Unsigned::Accept).unwrap(),
-        [Mac::Fits, Mac::None]
+        [Mac::Valid, Mac::None]
     );
     assert_eq!(
         chain.authenticate(None, Unsigned::Reject).unwrap(),

@@ -58,15 +58,15 @@ fn check(path: &std::path::Path, memory: &[u8], out: &std::path::Path) {
 
     let mut rebuilt = vec![0; memory.len()];
     let mut at = 0;
-    let mut runs = chain.runs();
-    while let Some(run) = runs.next_run().unwrap() {
-        assert!(run.address >= at, "runs must ascend");
-        at = run.end();
-        if let RunContents::Data(bytes) = run.contents {
-            rebuilt[run.address as usize..at as usize].copy_from_slice(&bytes);
+    let mut cursor = chain.cursor();
+    while let Some(range) = cursor.next_range().unwrap() {
+        assert!(range.address >= at, "ranges must ascend");
+        at = range.end();
+        if let RangeContents::Data(bytes) = range.contents {
+            rebuilt[range.address as usize..at as usize].copy_from_slice(&bytes);
         }
     }
-    assert!(rebuilt == memory, "the runs are not the memory");
+    assert!(rebuilt == memory, "the ranges are not the memory");
 
     let mut random = fastrand::Rng::with_seed(chain.file_bytes());
     for longest in [1, 100, 5000, 100_000, memory.len()] {
@@ -151,14 +151,14 @@ fn an_image_is_sparse_where_the_memory_is_zero() {
         .unwrap()
         .export(&image, &mut |_, _| ())
         .unwrap();
-    let facts = image.metadata().unwrap();
-    assert_eq!(facts.len(), meta.space_bytes());
+    let metadata = image.metadata().unwrap();
+    assert_eq!(metadata.len(), meta.space_bytes());
     assert!(
-        facts.blocks() * 512 <= 64 << 10,
+        metadata.blocks() * 512 <= 64 << 10,
         "{} bytes are allocated",
-        facts.blocks() * 512
+        metadata.blocks() * 512
     );
-    assert_eq!(facts.mode() & 0o777, 0o600);
+    assert_eq!(metadata.mode() & 0o777, 0o600);
 }
 
 #[test]

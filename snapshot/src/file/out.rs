@@ -102,13 +102,13 @@ impl SnapshotOutput {
 
     fn wait_for_sync(&mut self) -> Result<(), FileError> {
         self.background_sync
-            .end()
+            .join()
             .map_err(io_error("sync", &self.temp.path()))
     }
 }
 
 impl BackgroundSync {
-    fn end(&mut self) -> io::Result<()> {
+    fn join(&mut self) -> io::Result<()> {
         match self.0.take() {
             Some(thread) => thread.join().expect("syncing does not panic"),
             None => Ok(()),
@@ -120,6 +120,6 @@ impl Drop for BackgroundSync {
     fn drop(&mut self) {
         // A sync error no longer matters here. We are either discarding the file, or have already
         // checked the result before publishing it.
-        let _ = self.end();
+        let _ = self.join();
     }
 }

@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 use super::fixture::{full, incremental, verify};
 use super::*;
 
-/// Writes a snapshot with ones in its first block. `blocks` are the poisoned runs, as first and
+/// Writes a snapshot with ones in its first block. `blocks` are the poisoned ranges, as first and
 /// last block.
 fn write(dir: &Dir, meta: &Meta, blocks: &[(u64, u64)]) -> PathBuf {
-    let runs: Vec<_> = blocks
+    let ranges: Vec<_> = blocks
         .iter()
         .map(|(first, last)| first * BLOCK_BYTES..(last + 1) * BLOCK_BYTES)
         .collect();
-    try_write(dir, meta, &runs).unwrap().path
+    try_write(dir, meta, &ranges).unwrap().path
 }
 
-fn try_write(dir: &Dir, meta: &Meta, runs: &[Range<u64>]) -> Result<FinishedSnapshot, FileError> {
+fn try_write(dir: &Dir, meta: &Meta, ranges: &[Range<u64>]) -> Result<FinishedSnapshot, FileError> {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     writer
         .append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap())
         .unwrap();
-    writer.poison(runs);
+    writer.poison(ranges);
     writer.finish()
 }
 
@@ -36,8 +36,14 @@ fn marks_are_sorted_and_joined_before_the_totals() {
     let (_scratch, folder) = scratch();
     let path = write(folder.dir(), &full(1, 8), &[(8, 15), (0, 0), (7, 7)]);
     let file = SnapshotFile::open(&path).unwrap();
-    assert_eq!(file.poison().runs(), [0..0x1000, 0x7000..0x10000]);
-    assert_eq!((file.poison().blocks(), file.poison().end()), (10, 0x10000));
+    assert_eq!(
+        file.poisoned_blocks().ranges(),
+        [0..0x1000, 0x7000..0x10000]
+    );
+    assert_eq!(
+        (file.poisoned_blocks().count(), file.poisoned_blocks().end()),
+        (10, 0x10000)
+    );
     let bytes = std::fs::read(&path).unwrap();
     let (poison, tail) = bytes[bytes.len() - 32 - 112..].split_at(32);
     assert_eq!(

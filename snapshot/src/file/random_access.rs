@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use super::error::{FilePart, ensure};
 use super::format::chunk::{Codec, Decoded};
-use super::runs::MergePlan;
+use super::merge::MergePlan;
 use super::{Chain, FileError, SnapshotFile};
 
 /// Caches the most recently decoded chunk of each file in a snapshot chain. A cache must only be

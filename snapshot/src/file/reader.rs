@@ -140,7 +140,7 @@ impl SnapshotFile {
 
     /// Returns the poisoned blocks, which were torn or lost when the snapshot was taken. The bytes
     /// that are saved for them can't be trusted.
-    pub fn poison(&self) -> &PoisonedBlocks {
+    pub fn poisoned_blocks(&self) -> &PoisonedBlocks {
         &self.poison
     }
 
@@ -155,8 +155,8 @@ impl SnapshotFile {
     }
 
     /// Asks the kernel to evict the file from the page cache.
-    pub(super) fn leave_cache(&self) {
-        self.source.leave_cache();
+    pub(super) fn evict_from_page_cache(&self) {
+        self.source.evict_from_page_cache();
     }
 
     /// Returns the total uncompressed size of the file's chunks, in bytes.
@@ -458,7 +458,7 @@ struct FooterReader<'a> {
 }
 
 impl FooterReader<'_> {
-    /// Reads `count` fixed-size entries in batches, and passes each one to `take` for validation.
+    /// Reads `count` fixed-size entries in batches, and passes each one to `on_entry` for validation.
     /// We stop at the first invalid entry, so a forged count can't make us allocate much memory,
     /// even in a huge sparse file.
     fn read(
@@ -466,7 +466,7 @@ impl FooterReader<'_> {
         part: FilePart,
         mut count: u64,
         entry_bytes: usize,
-        mut take: impl FnMut(&[u8]) -> Result<(), FormatError>,
+        mut on_entry: impl FnMut(&[u8]) -> Result<(), FormatError>,
     ) -> Result<(), FileError> {
         let mut bytes = Vec::new();
         while count > 0 {
@@ -475,7 +475,7 @@ impl FooterReader<'_> {
             self.source.read(part, self.offset, &mut bytes)?;
             self.hasher.update(&bytes);
             for entry in bytes.chunks_exact(entry_bytes) {
-                take(entry).map_err(|fault| fault.read_from(&self.source.path))?;
+                on_entry(entry).map_err(|fault| fault.read_from(&self.source.path))?;
             }
             self.offset += bytes.len() as u64;
             count -= entries;

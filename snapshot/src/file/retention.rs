@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 
 use uuid::Uuid;
 
-use super::entry::{by_cut, mark_without_ancestors};
+use super::entry::{by_cut, mark_broken_chains};
 use super::{FileError, Meta, SnapshotEntry, SnapshotState};
 
 /// How long we protect the last snapshot from before a loss of memory: one week, in microseconds.
@@ -96,7 +96,7 @@ impl Retention {
                 Err(error @ FileError::Io { .. }) => return Err(error),
                 Err(error) => {
                     next.state = SnapshotState::Broken(error.to_string());
-                    mark_without_ancestors(entries);
+                    mark_broken_chains(entries);
                 }
             }
         }
@@ -256,7 +256,7 @@ fn last_of_each_memory<'a>(
             .into_iter()
             .chain(last.iter().filter_map(|later| later.meta.as_ref()));
         if let Some(meta) = &entry.meta
-            && !later.any(|later| later.replaces(meta))
+            && !later.any(|later| later.supersedes(meta))
         {
             last.push(entry);
         }

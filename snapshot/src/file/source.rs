@@ -10,7 +10,7 @@ use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
-use super::dir::{NO_FILE, PeerFolder, not_a_file};
+use super::dir::{IS_SOCKET_OR_DEVICE, PeerFolder, not_a_file};
 use super::error::{FilePart, FormatError, ensure, io_error};
 use super::format::bytes::HEADER_BYTES;
 use super::{Dir, FileError, calls};
@@ -48,7 +48,7 @@ impl SnapshotSource {
         }
         match calls::open(CWD, path, OFlags::RDONLY | OFlags::NONBLOCK) {
             Ok(file) => SnapshotSource::of(File::from(file), path.to_owned()),
-            Err(Errno::NXIO) => Err(not_a_file(path, NO_FILE)),
+            Err(Errno::NXIO) => Err(not_a_file(path, IS_SOCKET_OR_DEVICE)),
             Err(errno) => Err(io_error("open", path)(errno)),
         }
     }
@@ -83,13 +83,13 @@ impl SnapshotSource {
     }
 
     fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
-        let facts = file.metadata().map_err(io_error("look at", &path))?;
-        ensure(facts.is_file(), FilePart::File, || NOT_REGULAR.into())
+        let metadata = file.metadata().map_err(io_error("look at", &path))?;
+        ensure(metadata.is_file(), FilePart::File, || NOT_REGULAR.into())
             .map_err(|f| f.read_from(&path))?;
         Ok(SnapshotSource {
             contents: Contents::File(file.into()),
             path,
-            file_bytes: facts.len(),
+            file_bytes: metadata.len(),
         })
     }
 
@@ -129,9 +129,9 @@ impl SnapshotSource {
     }
 
     /// Asks the kernel to evict the file from the page cache, if it is a local file.
-    pub(super) fn leave_cache(&self) {
+    pub(super) fn evict_from_page_cache(&self) {
         if let Contents::File(file) = &self.contents {
-            calls::leave_cache(file);
+            calls::evict_from_page_cache(file);
         }
     }
 }

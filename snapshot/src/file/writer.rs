@@ -235,7 +235,7 @@ impl SnapshotWriter {
             memory_bytes: totals.memory_bytes,
             stored_bytes: totals.stored_bytes,
             chunks: totals.count,
-            poisoned_blocks: poison.blocks(),
+            poisoned_blocks: poison.count(),
         })
     }
 

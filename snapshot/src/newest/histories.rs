@@ -16,7 +16,7 @@ use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
 
 use super::*;
 use crate::file::{
-    FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, arrange,
+    FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, sort_and_inherit,
 };
 
 const HISTORIES: u64 = 1000;
@@ -36,7 +36,7 @@ const YEAR_US: i64 = 365 * 24 * 3600 * 1_000_000;
 /// A wrong version of the product. Each one changes what the rules are told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutant {
-    SilenceIsEmptiness,
+    NoReplyMeansEmpty,
     OrderByClock,
     NoRecordOfTheNewest,
     StoreNeverLies,
@@ -46,7 +46,7 @@ enum Mutant {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    Silent,
+    Unresponsive,
     /// The store leaves out the files whose bit is set, by their serial number.
     Omits(u64),
     /// The store sends wrong bytes for the chunks of these files.
@@ -75,7 +75,7 @@ struct Snapshot {
 struct Tally {
     restores: u64,
     waits: u64,
-    doubts: u64,
+    uncertain_choices: u64,
     removals: u64,
 }
 
@@ -150,7 +150,7 @@ impl World<'_> {
                 self.random.u64(..)
             };
             let of_store = [
-                Fault::Silent,
+                Fault::Unresponsive,
                 Fault::Omits(files),
                 Fault::Garbles(files),
                 Fault::GarblesHeaders(files),
@@ -158,10 +158,10 @@ impl World<'_> {
             let new = if place == STORE {
                 of_store[self.random.usize(0..4)]
             } else {
-                Fault::Silent
+                Fault::Unresponsive
             };
             let begins = may_begin && self.random.u32(0..if place == STORE { 3 } else { 10 }) == 0;
-            let max_polls = if new == Fault::Silent {
+            let max_polls = if new == Fault::Unresponsive {
                 MAX_OUTAGE_POLLS
             } else {
                 MAX_LIE_POLLS
@@ -277,7 +277,7 @@ impl World<'_> {
     /// Copies a chain, unless the store is down or a file is damaged.
     fn copy(&mut self, process: usize, newest: usize) -> Verdict {
         let chain: Vec<usize> = self.chain(newest).collect();
-        if self.fault(STORE) == Some(Fault::Silent)
+        if self.fault(STORE) == Some(Fault::Unresponsive)
             || !chain.iter().all(|serial| self.has_valid(process, *serial))
         {
             return Ok(());
@@ -363,8 +363,8 @@ impl World<'_> {
         self.previous = None;
         let newest = self.newest_complete();
         let mut confirmation = ConfirmationTimer::default();
-        let doubt_polls = CONFIRMATION_TIME.div_duration_f64(POLL) as u32;
-        for poll in 0..=FAULTY_POLLS + MAX_OUTAGE_POLLS + doubt_polls {
+        let confirmation_polls = CONFIRMATION_TIME.div_duration_f64(POLL) as u32;
+        for poll in 0..=FAULTY_POLLS + MAX_OUTAGE_POLLS + confirmation_polls {
             self.change_faults(poll < FAULTY_POLLS);
             let chosen = self
                 .survey()
@@ -383,7 +383,7 @@ impl World<'_> {
                 Ok(Choice {
                     uncertainty: Some(_),
                     ..
-                }) => self.tally.doubts += 1,
+                }) => self.tally.uncertain_choices += 1,
                 // The operator accepts the loss.
                 Err(NoChoice::Nothing) if newest.is_none() => return Ok(()),
                 Err(_) if !is_quiet => self.tally.waits += 1,
@@ -419,15 +419,15 @@ impl World<'_> {
 impl World<'_> {
     fn survey(&self) -> Survey {
         let place = |place| {
-            let is_silent = self.fault(place) == Some(Fault::Silent);
+            let is_unresponsive = self.fault(place) == Some(Fault::Unresponsive);
             Place {
                 name: format!("place {place}"),
-                listing: if is_silent {
+                listing: if is_unresponsive {
                     Vec::new()
                 } else {
                     self.list(place)
                 },
-                listing_error: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness))
+                listing_error: (is_unresponsive && self.mutant != Some(Mutant::NoReplyMeansEmpty))
                     .then(|| "down".to_owned()),
                 may_omit: place == STORE,
                 may_hide_good_copy: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
@@ -465,7 +465,7 @@ impl World<'_> {
             }
         };
         let mut entries: Vec<SnapshotEntry> = self.places[place].iter().filter_map(entry).collect();
-        arrange(&mut entries, place == STORE);
+        sort_and_inherit(&mut entries, place == STORE);
         entries
     }
 
@@ -477,7 +477,7 @@ impl World<'_> {
             why: String::new(),
         };
         match self.fault(place) {
-            Some(Fault::Silent) if place == STORE => Err(FileError::Io {
+            Some(Fault::Unresponsive) if place == STORE => Err(FileError::Io {
                 doing: "read",
                 path: name.into(),
                 source: io::ErrorKind::TimedOut.into(),
@@ -558,11 +558,11 @@ fn the_memory_comes_back_from_the_newest_snapshot() {
     let Tally {
         restores,
         waits,
-        doubts,
+        uncertain_choices,
         removals,
     } = tally;
     assert!(
-        [restores, waits, doubts, removals]
+        [restores, waits, uncertain_choices, removals]
             .iter()
             .all(|count| *count > histories / 20),
         "{tally:?}"
@@ -573,7 +573,7 @@ fn the_memory_comes_back_from_the_newest_snapshot() {
 fn wrong_versions_are_detected() {
     use Mutant::*;
     for mutant in [
-        SilenceIsEmptiness,
+        NoReplyMeansEmpty,
         OrderByClock,
         NoRecordOfTheNewest,
         StoreNeverLies,

@@ -8,12 +8,12 @@ use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 /// Maximum nesting depth of elements. A bucket listing needs four levels.
 const MAX_DEPTH: usize = 8;
 
-/// Parses a document, calling `take` at the end of each element with its path (the element names
+/// Parses a document, calling `on_element` at the end of each element with its path (the element names
 /// from the root down) and its text.
 ///
 /// Returns the root element's name, or `None` if the document is malformed or truncated. In that
-/// case the caller must discard whatever `take` received.
-pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Option<&str> {
+/// case the caller must discard whatever `on_element` received.
+pub(super) fn visit(body: &[u8], mut on_element: impl FnMut(&[&str], String)) -> Option<&str> {
     // A store can send leading whitespace to keep the connection alive during a slow operation.
     let document = str::from_utf8(body).ok()?.trim_start();
     let mut path = Vec::new();
@@ -36,7 +36,7 @@ pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Optio
                 return None;
             }
             Token::ElementEnd { .. } => {
-                take(&path, std::mem::take(&mut text));
+                on_element(&path, std::mem::take(&mut text));
                 root = path.pop();
             }
             Token::Text { text: escaped } => unescape(escaped.as_str(), &mut text)?,
@@ -52,12 +52,12 @@ pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Optio
 /// child. Returns `None` unless the document is well-formed and its root element is `root`.
 pub(super) fn field(body: &[u8], root: &str, name: &str) -> Option<String> {
     let mut found = String::new();
-    let take = |path: &[&str], text| {
+    let on_element = |path: &[&str], text| {
         if path == [root, name] {
             found = text;
         }
     };
-    (visit(body, take)? == root).then_some(found)
+    (visit(body, on_element)? == root).then_some(found)
 }
 
 pub(super) fn escape(text: &str) -> String {

@@ -62,7 +62,7 @@ fn parallel_copies_of_a_segment_are_limited() {
         Err(RequestFailure::Rejected(error)) => error.status,
         _ => panic!("there is no segment to copy"),
     };
-    let taken: Vec<_> = std::iter::from_fn(|| service.copies.take()).collect();
+    let taken: Vec<_> = std::iter::from_fn(|| service.copies.try_acquire()).collect();
     assert_eq!((taken.len(), collect()), (max_copies(1), Status::Busy));
     drop(taken);
     for _ in 0..=max_copies(1) {

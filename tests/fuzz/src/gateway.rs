@@ -1,7 +1,7 @@
 //! Untrusted input of `mcomp gateway`: request heads, ranges, paths, and blocks that may be
 //! registers.
 
-use mcomp_gateway::layout::{BLOCK, Block, Exchange, TEXT_LEN_MAX, WORD, WritePlan};
+use mcomp_gateway::layout::{BLOCK, Block, CompareAndSwap, TEXT_LEN_MAX, WORD, WritePlan};
 use mcomp_gateway::range::{self, RequestedRange};
 use mcomp_gateway::request_head::RequestHead;
 use mcomp_gateway::route;
@@ -91,7 +91,7 @@ pub fn gateway_register(data: &[u8]) {
         before.is_none_or(|before| before + 1 == tag),
         "{before:?} and then {tag}, claimed: {is_claimed}"
     );
-    for Exchange { at, expected, new } in [&[claim], &stage[..], &[publish]].concat() {
+    for CompareAndSwap { at, expected, new } in [&[claim], &stage[..], &[publish]].concat() {
         let word = &mut bytes[at * WORD..][..WORD];
         assert_eq!(word, expected.to_le_bytes(), "there is one writer");
         word.copy_from_slice(&new.to_le_bytes());

@@ -6,7 +6,7 @@ use std::path::Path;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac,
-    Meta, MissingAllocation, Parent, RunContents, SavedAllocation, SavedTable, ServerRecord,
+    Meta, MissingAllocation, Parent, RangeContents, SavedAllocation, SavedTable, ServerRecord,
     SnapshotFile, SnapshotWriter,
 };
 use tempfile::TempDir;
@@ -81,7 +81,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
     chunks.sort_unstable_by_key(|chunk| chunk.offset);
     let dir = Dir::open(folder).expect("a scratch folder");
     let mac = snapshot.mac(Some(&keys()));
-    if !matches!(mac, Mac::None | Mac::Fits) {
+    if !matches!(mac, Mac::None | Mac::Valid) {
         return;
     }
     let allocations = snapshot
@@ -107,7 +107,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
             .append(&encoded.expect("a shape that was accepted"))
             .expect("a chunk that was accepted");
     }
-    writer.poison(snapshot.poison().runs());
+    writer.poison(snapshot.poisoned_blocks().ranges());
     let finished = writer.finish().expect("a table that was accepted");
     assert!(
         fs::read(finished.path).expect("what was written") == bytes,
@@ -152,29 +152,29 @@ fn check_chain(chain: &Chain) {
         .is_ok();
     let space = chain.meta().space_bytes();
     let mut model = (space <= MODEL_BYTES_MAX && is_sound).then(|| overlaid(chain, space as usize));
-    let (mut at, mut non_zero_end, mut runs) = (0, 0, chain.runs());
+    let (mut at, mut non_zero_end, mut cursor) = (0, 0, chain.cursor());
     loop {
-        let run = match runs.next_run() {
-            Ok(Some(run)) => run,
+        let range = match cursor.next_range() {
+            Ok(Some(range)) => range,
             Ok(None) => break,
             Err(error) => return assert!(!is_sound, "{error}"),
         };
-        assert!(run.address >= at && run.end() > run.address && run.end() <= space);
-        at = run.end();
-        if let RunContents::Data(bytes) = &run.contents
+        assert!(range.address >= at && range.end() > range.address && range.end() <= space);
+        at = range.end();
+        if let RangeContents::Data(bytes) = &range.contents
             && let Some(last) = bytes.iter().rposition(|byte| *byte != 0)
         {
-            non_zero_end = run.address + last as u64 + 1;
+            non_zero_end = range.address + last as u64 + 1;
         }
         if let Some(model) = &mut model {
-            take(model, run.address as usize, &run.contents);
+            take(model, range.address as usize, &range.contents);
         }
     }
     if is_sound {
         assert_eq!(chain.non_zero_end().ok(), Some(non_zero_end));
         assert!(
             model.is_none_or(|model| model.iter().all(|byte| *byte == 0)),
-            "recorded, and in no run"
+            "recorded, and in no range"
         );
     }
 }
@@ -192,20 +192,20 @@ fn overlaid(chain: &Chain, space: usize) -> Vec<u8> {
     memory
 }
 
-/// Compares a run with the model and clears it there, so that missing runs are found at the end.
-fn take(model: &mut [u8], at: usize, contents: &RunContents) {
+/// Compares a range with the model and clears it there, so that missing ranges are found at the end.
+fn take(model: &mut [u8], at: usize, contents: &RangeContents) {
     match contents {
-        RunContents::Data(bytes) => {
+        RangeContents::Data(bytes) => {
             let part = &mut model[at..at + bytes.len()];
-            assert!(*part == **bytes, "the run at {at} differs from the files");
+            assert!(*part == **bytes, "the range at {at} differs from the files");
             part.fill(0);
         }
-        RunContents::Zero(bytes) => {
+        RangeContents::Zero(bytes) => {
             assert!(
                 model[at..at + *bytes as usize]
                     .iter()
                     .all(|byte| *byte == 0),
-                "the run at {at} is not zero"
+                "the range at {at} is not zero"
             );
         }
     }

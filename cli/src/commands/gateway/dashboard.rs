@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use mcomp_config::Config;
 use mcomp_gateway::{Action, ActionError, Dashboard};
-use mcomp_monitor::{Live, Monitor};
+use mcomp_monitor::{LiveState, Monitor};
 use serde::Serialize;
 use serde_json::json;
 
@@ -28,7 +28,7 @@ pub(super) struct ClusterDashboard {
 #[derive(Serialize)]
 struct LiveWithButtons<'a> {
     #[serde(flatten)]
-    live: Live,
+    live: LiveState,
     allowed: &'a [Buttons],
 }
 

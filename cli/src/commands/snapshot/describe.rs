@@ -104,7 +104,7 @@ pub(super) fn show_text(
     if let Some(missing) = missing_text(snapshot.missing(), snapshot.missing().len()) {
         facts.push(("missing", missing));
     }
-    if let Some(poisoned) = poisoned_text(snapshot.poison().blocks()) {
+    if let Some(poisoned) = poisoned_text(snapshot.poisoned_blocks().count()) {
         facts.push(("poisoned", poisoned));
     }
     if let Some(parent) = meta.parent {
@@ -156,7 +156,7 @@ pub(super) fn show_json(
         "allocations": snapshot.allocation_count(),
         "names": snapshot.allocation_count().map(|_| names.keys().collect::<Vec<_>>()),
         "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "poisoned_blocks": snapshot.poison().blocks(),
+        "poisoned_blocks": snapshot.poisoned_blocks().count(),
         "poisoned_ranges": poisoned_json(snapshot),
         "allocations_end": snapshot.allocation_count().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
@@ -174,8 +174,8 @@ pub(super) fn show_json(
 
 fn poisoned_json(snapshot: &SnapshotFile) -> Vec<Value> {
     snapshot
-        .poison()
-        .runs()
+        .poisoned_blocks()
+        .ranges()
         .iter()
         .map(|range| json!({ "addr": range.start, "len": range.end - range.start }))
         .collect()
@@ -235,7 +235,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
         "file_bytes": entry.size_bytes,
         "poisoned_blocks": entry.poisoned_blocks,
         "signed": mac.map(Mac::is_signed),
-        "mac": mac.map(Mac::word),
+        "mac": mac.map(Mac::name),
         "state": state,
         "reason": reason,
     });
@@ -246,7 +246,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
 /// Formats the result of a signature check for the SIGNED column.
 fn signed(mac: Mac) -> &'static str {
     match mac {
-        Mac::Fits => "yes",
+        Mac::Valid => "yes",
         Mac::Wrong => "WRONG",
         Mac::UnknownKey => "unknown key",
         Mac::NotChecked => "not checked",

@@ -90,7 +90,7 @@ pub(crate) fn weakest(macs: &[Mac]) -> Mac {
     order
         .into_iter()
         .find(|mac| macs.contains(mac))
-        .unwrap_or(Mac::Fits)
+        .unwrap_or(Mac::Valid)
 }
 
 #[cfg(test)]
@@ -99,8 +99,11 @@ mod tests {
 
     #[test]
     fn chain_is_as_good_as_its_weakest_file() {
-        assert_eq!(weakest(&[Mac::Fits, Mac::Fits]), Mac::Fits);
-        assert_eq!(weakest(&[Mac::Fits, Mac::NotChecked, Mac::None]), Mac::None);
+        assert_eq!(weakest(&[Mac::Valid, Mac::Valid]), Mac::Valid);
+        assert_eq!(
+            weakest(&[Mac::Valid, Mac::NotChecked, Mac::None]),
+            Mac::None
+        );
         assert_eq!(weakest(&[Mac::UnknownKey, Mac::Wrong]), Mac::Wrong);
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
 
 use mcomp_config::format_size;
-use mcomp_monitor::{Catalog, History, Level, Live, LiveServer, Monitor, Rates};
+use mcomp_monitor::{Catalog, History, Level, LiveServer, LiveState, Monitor, Rates};
 
 use super::line::{Line, Style, columns, sparkline};
 
@@ -27,7 +27,7 @@ const SNAPSHOTS_WIDTH: usize = 27;
 
 /// The data for drawing one frame of `mcomp top`.
 pub(super) struct Screen<'a> {
-    live: &'a Live,
+    live: &'a LiveState,
     catalog: Arc<Catalog>,
     history: History,
     /// The scroll position: the index of the first server shown in the table.
@@ -35,7 +35,7 @@ pub(super) struct Screen<'a> {
 }
 
 impl<'a> Screen<'a> {
-    pub(super) fn new(monitor: &Monitor, live: &'a Live, first: usize) -> Screen<'a> {
+    pub(super) fn new(monitor: &Monitor, live: &'a LiveState, first: usize) -> Screen<'a> {
         Screen {
             live,
             catalog: monitor.catalog(),
@@ -70,7 +70,7 @@ impl<'a> Screen<'a> {
     }
 
     fn head(&self) -> Vec<Line> {
-        let Live {
+        let LiveState {
             cluster,
             health,
             summary,

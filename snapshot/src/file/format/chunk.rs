@@ -187,12 +187,12 @@ pub(crate) fn check_shape(
     codec: Codec,
 ) -> Result<(), FormatError> {
     check_range(address, length)?;
-    let right = match codec {
+    let is_valid = match codec {
         Codec::Raw => stored == length,
         Codec::Zstd => (1..length).contains(&stored),
         Codec::Zero => stored == 0,
     };
-    ensure(right, FilePart::Chunk(address), || {
+    ensure(is_valid, FilePart::Chunk(address), || {
         format!("{stored} stored bytes for {length} bytes of memory as {codec:?}")
     })
 }

@@ -111,7 +111,7 @@ impl Chunker {
 
 /// Groups the indices of the blocks that must be stored into chunks. Like [`Chunker::push`], the
 /// iterator panics unless the indices are strictly ascending.
-pub fn chunk_runs(wanted: impl IntoIterator<Item = u64>) -> impl Iterator<Item = BlockRange> {
+pub fn chunk_ranges(wanted: impl IntoIterator<Item = u64>) -> impl Iterator<Item = BlockRange> {
     let mut blocks = wanted.into_iter();
     let mut chunker = Some(Chunker::new());
     std::iter::from_fn(move || {
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     fn ranges(wanted: &[u64]) -> Vec<(u64, u64)> {
-        chunk_runs(wanted.iter().copied())
+        chunk_ranges(wanted.iter().copied())
             .map(|r| (r.first, r.blocks))
             .collect()
     }
@@ -189,7 +189,7 @@ mod tests {
 
             let wanted: Vec<u64> =
                 (0..flags.len()).filter(|b| flags[*b]).map(|b| b as u64).collect();
-            prop_assert_eq!(&found, &chunk_runs(wanted.iter().copied()).collect::<Vec<_>>());
+            prop_assert_eq!(&found, &chunk_ranges(wanted.iter().copied()).collect::<Vec<_>>());
             for range in &found {
                 let end = range.first + range.blocks;
                 prop_assert!(range.blocks >= 1 && range.blocks <= MAX_CHUNK_BLOCKS);

@@ -42,7 +42,7 @@ pub struct FileKeys(Vec<Key>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mac {
     /// The file is signed with one of our keys, and its MAC is valid.
-    Fits,
+    Valid,
     /// The file claims to be signed with one of our keys, but its MAC is invalid.
     Wrong,
     /// The file is signed with a key that we don't have.
@@ -110,9 +110,9 @@ impl FileKeys {
 
 impl Mac {
     /// Returns a stable, machine-readable name for this result.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
-            Mac::Fits => "fits",
+            Mac::Valid => "fits",
             Mac::Wrong => "wrong",
             Mac::UnknownKey => "unknown_key",
             Mac::NotChecked => "not_checked",
@@ -142,7 +142,7 @@ impl Mac {
         match keys.named(&signature.key, meta) {
             None => Mac::UnknownKey,
             // `blake3::Hash` compares in constant time.
-            Some(signer) if signer.mac(hash) == signature.mac => Mac::Fits,
+            Some(signer) if signer.mac(hash) == signature.mac => Mac::Valid,
             Some(_) => Mac::Wrong,
         }
     }
@@ -151,7 +151,7 @@ impl Mac {
 impl fmt::Display for Mac {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Mac::Fits => "signed, its MAC is correct",
+            Mac::Valid => "signed, its MAC is correct",
             Mac::Wrong => "its MAC is wrong: it was changed without the key",
             Mac::UnknownKey => "signed with a key that is not known here",
             Mac::NotChecked => "signed, not checked: no secret here",

@@ -151,7 +151,7 @@ impl Meta {
     /// Whether this snapshot supersedes `older` for the purpose of disaster recovery. That is the
     /// case if none of the shared memory segments in `older` has been lost since, or if the cluster
     /// has been restored from a snapshot in the meantime.
-    pub fn replaces(&self, older: &Meta) -> bool {
+    pub fn supersedes(&self, older: &Meta) -> bool {
         let still_exists =
             |server: &ServerRecord| self.servers.iter().any(|own| own.segment == server.segment);
         // Work out what the restore epoch would be if there had been no restore. Newly created
@@ -167,7 +167,7 @@ impl Meta {
 
     /// Whether the cluster has merely shrunk since the snapshot `older`: it now has fewer servers,
     /// but each remaining server still has the same shared memory segment.
-    pub fn is_rest_of(&self, older: &Meta) -> bool {
+    pub fn has_only_shrunk_since(&self, older: &Meta) -> bool {
         let is_kept = |(own, old): (&ServerRecord, &ServerRecord)| own.segment == old.segment;
         self.cluster_id == older.cluster_id
             && self.n() < older.n()
@@ -343,12 +343,12 @@ impl Meta {
     fn check_server(&self, id: usize, server: &ServerRecord) -> Result<(), FormatError> {
         let from = server.change_from_epoch;
         let cut = server.cut_epoch;
-        let right = if self.is_full() {
+        let is_valid = if self.is_full() {
             from == 0
         } else {
             from <= cut
         };
-        ensure(right, FilePart::Servers, || {
+        ensure(is_valid, FilePart::Servers, || {
             format!("server {id} has changes from epoch {from} to its cut epoch {cut}")
         })
     }

@@ -24,12 +24,12 @@ pub struct PoisonedBlocks {
 
 impl PoisonedBlocks {
     /// Returns the address ranges of the poisoned blocks, in ascending order.
-    pub fn runs(&self) -> &[Range<u64>] {
+    pub fn ranges(&self) -> &[Range<u64>] {
         &self.ranges
     }
 
     /// Returns the number of poisoned blocks.
-    pub fn blocks(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.ranges
             .iter()
             .map(|range| (range.end - range.start) / BLOCK_BYTES)

@@ -1,6 +1,6 @@
 //! Merges a full snapshot and the incremental snapshots on top of it into one view of the memory.
 //!
-//! `MergePlan` works out from the chunk tables alone which file provides each byte. [`Runs`]
+//! `MergePlan` works out from the chunk tables alone which file provides each byte. [`MemoryCursor`]
 //! follows that plan in address order, and decodes each chunk only once. It holds one decoded chunk
 //! of at most 1 MiB per file, plus a few spare buffers. Addresses that no file contains are zero,
 //! and are skipped.
@@ -17,16 +17,16 @@ const MAX_SPARE: usize = 4;
 
 /// A contiguous range of a snapshot's memory, with its contents.
 #[derive(Debug, PartialEq, Eq)]
-pub struct MemoryRun {
+pub struct MemoryRange {
     /// Start address of the range.
     pub address: u64,
     /// The bytes in the range.
-    pub contents: RunContents,
+    pub contents: RangeContents,
 }
 
 /// The contents of a range of a snapshot's memory.
 #[derive(Debug, PartialEq, Eq)]
-pub enum RunContents {
+pub enum RangeContents {
     /// Bytes from a decompressed chunk.
     Data(ChunkSlice),
     /// This many zero bytes.
@@ -62,12 +62,12 @@ impl PartialEq for ChunkSlice {
 
 impl Eq for ChunkSlice {}
 
-impl MemoryRun {
+impl MemoryRange {
     /// Returns the address just past the end of the range.
     pub fn end(&self) -> u64 {
         match &self.contents {
-            RunContents::Data(bytes) => self.address + bytes.len() as u64,
-            RunContents::Zero(bytes) => self.address + bytes,
+            RangeContents::Data(bytes) => self.address + bytes.len() as u64,
+            RangeContents::Zero(bytes) => self.address + bytes,
         }
     }
 }
@@ -75,7 +75,7 @@ impl MemoryRun {
 /// A cursor that yields a snapshot's memory as non-overlapping ranges in address order, merging
 /// incremental snapshots with their parents.
 #[derive(Debug)]
-pub struct Runs<'a> {
+pub struct MemoryCursor<'a> {
     files: &'a [SnapshotFile],
     plan: MergePlan<'a>,
     /// The most recently decoded chunk of each file, with its index in that file's chunk table.
@@ -85,11 +85,11 @@ pub struct Runs<'a> {
     spare: Vec<Arc<Decoded>>,
 }
 
-impl<'a> Runs<'a> {
+impl<'a> MemoryCursor<'a> {
     /// Creates a cursor over the merged memory of a chain's `files`, which must be ordered newest
     /// first.
-    pub(super) fn of(files: &'a [SnapshotFile]) -> Runs<'a> {
-        Runs {
+    pub(super) fn of(files: &'a [SnapshotFile]) -> MemoryCursor<'a> {
+        MemoryCursor {
             files,
             plan: MergePlan::of(files),
             decoded: files.iter().map(|_| None).collect(),
@@ -102,14 +102,14 @@ impl<'a> Runs<'a> {
     /// # Errors
     ///
     /// Returns [`FileError::Bad`] if a chunk is damaged, and [`FileError::Io`] if it can't be read.
-    pub fn next_run(&mut self) -> Result<Option<MemoryRun>, FileError> {
+    pub fn next_range(&mut self) -> Result<Option<MemoryRange>, FileError> {
         let Some(part) = self.plan.next() else {
             return Ok(None);
         };
         let entry = &self.files[part.file].chunks()[part.chunk];
         if entry.codec == Codec::Zero {
-            let contents = RunContents::Zero(part.end - part.address);
-            return Ok(Some(MemoryRun {
+            let contents = RangeContents::Zero(part.end - part.address);
+            return Ok(Some(MemoryRange {
                 address: part.address,
                 contents,
             }));
@@ -130,9 +130,9 @@ impl<'a> Runs<'a> {
             }
         };
         self.decoded[part.file] = Some((part.chunk, Arc::clone(&chunk)));
-        Ok(Some(MemoryRun {
+        Ok(Some(MemoryRange {
             address: part.address,
-            contents: RunContents::Data(ChunkSlice {
+            contents: RangeContents::Data(ChunkSlice {
                 chunk,
                 range: part.within(entry),
             }),

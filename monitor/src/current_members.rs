@@ -10,41 +10,41 @@ use mcomp_client::meta::ConsensusReport;
 use mcomp_client::{Cluster, Error, Options, ServerStatus};
 use mcomp_config::Config;
 
-use crate::health::votes;
+use crate::health::can_vote;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
 /// A client for a cluster, together with a copy of the configuration that lists the cluster's
 /// current members instead of the servers in mcomp.cfg.
 #[derive(Clone, Debug)]
-pub struct PresentServers {
+pub struct CurrentMembers {
     /// The configuration exactly as it was read from mcomp.cfg.
     listed: Config,
     config: Config,
     cluster: Cluster,
 }
 
-impl PresentServers {
+impl CurrentMembers {
     /// Asks the servers in mcomp.cfg for the current member list. If none of them replies, we fall
     /// back to the servers in mcomp.cfg.
-    pub fn find(config: &Config) -> Result<PresentServers, Error> {
-        let listed = PresentServers::listed(config, config.client().timeout)?;
-        Ok(listed.renewed().unwrap_or(listed))
+    pub fn find(config: &Config) -> Result<CurrentMembers, Error> {
+        let listed = CurrentMembers::listed(config, config.client().timeout)?;
+        Ok(listed.refreshed().unwrap_or(listed))
     }
 
     /// Starts out with the servers in mcomp.cfg, without contacting them. `timeout` applies to each
     /// later request.
-    pub fn listed(config: &Config, timeout: Duration) -> Result<PresentServers, Error> {
+    pub fn listed(config: &Config, timeout: Duration) -> Result<CurrentMembers, Error> {
         let cluster = Cluster::with_options(Options {
             timeout,
             ..Options::from_config(config)
         })?;
-        Ok(PresentServers::with_client(config, cluster))
+        Ok(CurrentMembers::with_client(config, cluster))
     }
 
     /// Starts out with the member list that an existing client already knows.
-    pub(crate) fn with_client(config: &Config, cluster: Cluster) -> PresentServers {
-        PresentServers {
+    pub(crate) fn with_client(config: &Config, cluster: Cluster) -> CurrentMembers {
+        CurrentMembers {
             listed: config.clone(),
             config: cluster.config_with_servers(config),
             cluster,
@@ -81,7 +81,7 @@ impl PresentServers {
     }
 
     /// Fetches the servers' zones and the Raft voters. `servers` is the result of
-    /// [`PresentServers::request_statuses`], which tells us which servers are worth asking.
+    /// [`CurrentMembers::request_statuses`], which tells us which servers are worth asking.
     pub fn request_topology(&self, servers: &[ProcessStatus<ServerStatus>]) -> Topology {
         let listed = Topology::listed(&self.config);
         let Some((server, report)) = self.request_consensus(servers) else {
@@ -103,7 +103,7 @@ impl PresentServers {
             .collect();
         let up_to_date = reachable
             .iter()
-            .filter(|server| server.status.as_ref().is_ok_and(votes));
+            .filter(|server| server.status.as_ref().is_ok_and(can_vote));
         let mut candidates = up_to_date.chain(reachable.first()).map(|server| server.id);
         let (asked, report) =
             candidates.find_map(|id| Some((id, self.cluster.consensus(id).ok()?)))?;
@@ -124,9 +124,9 @@ impl PresentServers {
         &self,
         listed: &Config,
         timeout: Duration,
-    ) -> Result<PresentServers, Error> {
-        let reloaded = PresentServers::listed(&listed.with_servers_of(&self.config), timeout)?;
-        Ok(PresentServers {
+    ) -> Result<CurrentMembers, Error> {
+        let reloaded = CurrentMembers::listed(&listed.with_servers_of(&self.config), timeout)?;
+        Ok(CurrentMembers {
             listed: listed.clone(),
             ..reloaded
         })
@@ -134,10 +134,10 @@ impl PresentServers {
 
     /// Fetches the member list, and returns an updated copy of `self` if the list has changed.
     /// Returns `None` if it is unchanged or the request fails.
-    pub(crate) fn renewed(&self) -> Option<PresentServers> {
+    pub(crate) fn refreshed(&self) -> Option<CurrentMembers> {
         self.cluster.renew_servers().ok()?;
         let config = self.cluster.config_with_servers(&self.listed);
-        (config.servers() != self.config.servers()).then(|| PresentServers {
+        (config.servers() != self.config.servers()).then(|| CurrentMembers {
             config,
             ..self.clone()
         })

@@ -135,7 +135,7 @@ impl Dataset {
         let allocation = self.find(name)?;
         if offsets.len().checked_mul(len) != Some(into.len()) {
             let message = format!(
-                "{} runs of {len} bytes do not fill a buffer of {}",
+                "{} ranges of {len} bytes do not fill a buffer of {}",
                 offsets.len(),
                 into.len()
             );

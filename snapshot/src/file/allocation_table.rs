@@ -281,7 +281,7 @@ pub(super) fn read(
     let expected = reader.crc.clone().finalize().to_le_bytes();
     let found: [u8; CRC_BYTES] = reader.next_array()?;
     ensure(found == expected, FilePart::Allocations, || {
-        format!("its CRC is {found:02x?}, its bytes have {expected:02x?}")
+        format!("CRC mismatch: stored {found:02x?}, computed {expected:02x?}")
     })
     .map_err(in_file)?;
     Ok(AllocationTable {

@@ -346,7 +346,10 @@ impl SnapshotFile {
             stored,
         );
         ensure(crc == entry.crc, part, || {
-            format!("its CRC is {:#010x}, its bytes have {crc:#010x}", entry.crc)
+            format!(
+                "CRC mismatch: stored {:#010x}, computed {crc:#010x}",
+                entry.crc
+            )
         })?;
         let found = entry.digest.map(|_| digest(header.as_bytes(), stored));
         ensure(found == entry.digest, part, || {
@@ -486,7 +489,7 @@ impl FooterReader<'_> {
 
 fn check_sums(table: &ChunkTable, tail: &Tail, hash: blake3::Hash) -> Result<(), FormatError> {
     ensure(tail.hash == hash, FilePart::Footer, || {
-        format!("its hash is {}, its bytes have {hash}", tail.hash)
+        format!("hash mismatch: stored {}, computed {hash}", tail.hash)
     })?;
     let totals = table.totals();
     ensure(totals == tail.totals, FilePart::Footer, || {

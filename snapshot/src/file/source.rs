@@ -83,7 +83,7 @@ impl SnapshotSource {
     }
 
     fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
-        let metadata = file.metadata().map_err(io_error("look at", &path))?;
+        let metadata = file.metadata().map_err(io_error("stat", &path))?;
         ensure(metadata.is_file(), FilePart::File, || NOT_REGULAR.into())
             .map_err(|f| f.read_from(&path))?;
         Ok(SnapshotSource {
@@ -113,7 +113,7 @@ impl SnapshotSource {
         match read {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                 let why = format!(
-                    "the file ends before the {} bytes at offset {offset} do",
+                    "the file is too short to contain {} bytes at offset {offset}",
                     buffer.len()
                 );
                 Err(FormatError::new(part, why).read_from(&self.path))

@@ -106,8 +106,7 @@ impl TempFile {
             Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(true),
             result => result.map_err(io_error("lock", &self.path()))?,
         }
-        let stat =
-            rustix::fs::fstat(self.file.as_fd()).map_err(io_error("look at", &self.path()))?;
+        let stat = rustix::fs::fstat(self.file.as_fd()).map_err(io_error("stat", &self.path()))?;
         Ok(stat.st_nlink > 0)
     }
 }

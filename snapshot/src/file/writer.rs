@@ -245,7 +245,7 @@ impl SnapshotWriter {
         let ended = || {
             FormatError::new(
                 FilePart::File,
-                "an earlier error has ended its writer: start a new snapshot",
+                "it was discarded after an earlier error: start a new snapshot",
             )
             .into_rejection()
         };

@@ -71,7 +71,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
     let crc = crc32fast::hash(&bytes[..HEADER_BYTES - CRC_BYTES]);
     ensure(header.crc.get() == crc, FilePart::Header, || {
         format!(
-            "its CRC is {:#010x}, its bytes have {crc:#010x}",
+            "CRC mismatch: stored {:#010x}, computed {crc:#010x}",
             header.crc.get()
         )
     })?;
@@ -133,7 +133,7 @@ pub(crate) fn parse_servers(meta: &mut Meta, section: &[u8]) -> Result<(), Forma
     let (records, crc_bytes) = section.split_at(section.len() - CRC_BYTES);
     let crc = crc32fast::hash(records).to_le_bytes();
     ensure(crc_bytes == crc, FilePart::Servers, || {
-        format!("its CRC is {crc_bytes:02x?}, its bytes have {crc:02x?}")
+        format!("CRC mismatch: stored {crc_bytes:02x?}, computed {crc:02x?}")
     })?;
     for (server, record) in meta
         .servers

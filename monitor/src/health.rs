@@ -539,8 +539,8 @@ pub fn unavailable(
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
                 _ => format!(
-                    "the memory of server {home} has {complete} of {replicas} copies, which is not a \
-                     majority"
+                    "the memory of server {home} has {complete} of {replicas} copies, which is \
+                     not a majority"
                 ),
             });
         }

@@ -307,7 +307,7 @@ fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
             "allocations_end": plan.allocations_end,
             "target_bytes": plan.target_bytes,
             "signed": origin::weakest(&plan.macs).is_signed(),
-            "mac": origin::weakest(&plan.macs).word(),
+            "mac": origin::weakest(&plan.macs).name(),
         },
         "bytes": restored.map(|restored| restored.memory_bytes),
         "restore_epoch": restored.map(|restored| restored.restore_epoch),

@@ -329,7 +329,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             "file_bytes": file_bytes,
             "poisoned_blocks": chain.poisoned_blocks().count(),
             "signed": mac.is_signed(),
-            "mac": mac.word(),
+            "mac": mac.name(),
         }))?;
     } else {
         output::line(format_args!(

@@ -110,7 +110,10 @@ fn an_allocation_table_can_be_written_and_read() {
     }
     let without = SnapshotFile::open(write(&dir, full(4, 8), None).unwrap().path).unwrap();
     assert_eq!(
-        (without.allocations(), without.allocation_table().unwrap()),
+        (
+            without.allocation_count(),
+            without.allocation_table().unwrap()
+        ),
         (None, None)
     );
 }

@@ -215,7 +215,10 @@ fn a_chain_is_accepted_only_if_all_its_files_are() {
         .authenticate(Some(&known), Unsigned::Reject)
         .unwrap_err();
     assert!(
-        matches!(&error, FileError::Unauthenticated { path, .. } if path == chain.files()[1].path()),
+        matches!(
+            &error,
+            FileError::Unauthenticated { path, .. } if path == chain.files()[1].path()
+        ),
         "{error}"
     );
     assert!(error.to_string().contains("--unsigned"), "{error}");

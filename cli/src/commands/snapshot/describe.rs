@@ -165,7 +165,7 @@ pub(super) fn show_json(
         "ratio": ratio(snapshot),
         "servers": servers_json(meta),
         "signed": snapshot.mac(keys).is_signed(),
-        "mac": snapshot.mac(keys).word(),
+        "mac": snapshot.mac(keys).name(),
         "chain": chain.as_ref().map_or_else(|_| Vec::new(), |chain| chain_json(chain, keys)),
     });
     extend(&mut value, rest);
@@ -293,7 +293,7 @@ fn chain_json(chain: &Chain, keys: Option<&FileKeys>) -> Vec<Value> {
             "cut": file.meta().cut,
             "file_bytes": file.file_bytes(),
             "signed": file.mac(keys).is_signed(),
-            "mac": file.mac(keys).word(),
+            "mac": file.mac(keys).name(),
         })
     });
     files.collect()

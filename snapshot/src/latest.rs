@@ -234,7 +234,7 @@ impl<'a> Search<'a> {
         listing_error
     }
 
-    /// Chooses the newest of the listed snapshots whose files, including its ancestors, pass
+    /// Chooses the newest of the listed snapshots whose whole chain of files passes
     /// verification.
     pub(crate) fn choose(
         &self,

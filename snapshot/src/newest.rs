@@ -14,7 +14,7 @@
 //! # Rules
 //!
 //! - Snapshots are ordered by their position in their cluster's metadata log.
-//! - A snapshot is usable if it and each of its ancestors has an intact copy somewhere. Poisoned
+//! - A snapshot is usable if every file in its chain has an intact copy somewhere. Poisoned
 //!   blocks don't disqualify it.
 //! - We fall back to an older snapshot only if the newer one is damaged or missing. Any other error
 //!   fails the choice, unless the operator has asked us to skip unavailable files.
@@ -78,7 +78,7 @@ pub(crate) struct Survey {
 /// The chosen snapshot.
 #[derive(Debug)]
 pub(crate) struct Choice<F> {
-    /// The verified files of the snapshot and its ancestors, newest first.
+    /// The verified files of the snapshot's chain, newest first.
     pub(crate) files: Vec<F>,
     pub(crate) meta: Meta,
     /// The names of newer snapshots that we skipped because they are damaged or missing.
@@ -280,7 +280,7 @@ impl Survey {
     }
 }
 
-/// Finds an intact copy of each snapshot file, caching the results so that shared ancestors are
+/// Finds an intact copy of each snapshot file, caching the results so that shared parents are
 /// verified only once.
 struct Copies<'a, F, V> {
     survey: &'a Survey,
@@ -291,7 +291,7 @@ struct Copies<'a, F, V> {
 }
 
 impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V> {
-    /// Returns the verified files of the snapshot with this cut ID and of its ancestors, newest
+    /// Returns the verified files in the chain of the snapshot with this cut ID, newest
     /// first. Returns `None` if any of them has no intact copy.
     fn chain_of(&mut self, cut: Uuid) -> Result<Option<Vec<F>>, FileError> {
         let mut cuts = Vec::new();

@@ -210,8 +210,8 @@ impl<'a> PrefixRestore<'a> {
         })
     }
 
-    /// Reads all selected allocations piece by piece, calling `on_part` with the index into `items`,
-    /// the offset within the allocation, and the bytes.
+    /// Reads all selected allocations piece by piece, calling `on_part` with the index into
+    /// `items`, the offset within the allocation, and the bytes.
     fn for_each_part(
         &self,
         progress: ProgressFn<'_>,

@@ -1,7 +1,7 @@
 //! Writes a snapshot back into a cluster's memory. The cluster can have a different number or size
 //! of servers, as long as the data fits.
 //!
-//! 1. Verify the snapshot and all its ancestors, and check that the data fits. Nothing has changed
+//! 1. Verify every file in the snapshot's chain, and check that the data fits. Nothing has changed
 //!    yet.
 //! 2. Connect to all servers, and then have each of them close its memory to other clients. If some
 //!    memory has lost a majority of its replicas, tell the servers to stop waiting for those
@@ -119,9 +119,9 @@ pub struct Restored {
 }
 
 impl Restore {
-    /// Opens the snapshot at `path` and its ancestors, verifies every byte, and checks that the
-    /// data fits into the cluster described by `config`. If the cluster has a secret, every file
-    /// must be signed with it.
+    /// Opens the snapshot at `path` and the files it builds on, verifies every byte, and checks
+    /// that the data fits into the cluster described by `config`. If the cluster has a secret,
+    /// every file must be signed with it.
     ///
     /// This works without any running server. `progress` receives the number of bytes read so far
     /// and the total.

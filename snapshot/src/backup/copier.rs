@@ -29,7 +29,7 @@ use crate::s3::{Backoff, is_in_object_store, is_outage};
 
 /// Time between rounds when nothing is failing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How often we read back the backup copies of the newest snapshot and its ancestors.
+/// How often we read back the backup copies of the newest snapshot's chain.
 const REREAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum backoff after a failure that is not an outage, and so probably needs an operator.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -350,9 +350,9 @@ impl Copier {
             .filter(|newest| backup.has(&newest.name).unwrap_or(false))
     }
 
-    /// Ensures that the backup has verified copies of a snapshot and all its ancestors. We copy
-    /// parents first, so that each copy is restorable as soon as it exists. Returns true if the
-    /// snapshot had no verified copy before.
+    /// Ensures that the backup has verified copies of a snapshot and the files it builds on. We
+    /// copy parents first, so that each copy is restorable as soon as it exists. Returns true if
+    /// the snapshot had no verified copy before.
     fn copy_chain(&self, original: &Original, backup: &Dir) -> Result<bool, FileError> {
         // Open all files up front, so that they stay readable even if the master prunes them
         // meanwhile.
@@ -362,7 +362,7 @@ impl Copier {
             copier: self,
             chain: &chain,
         };
-        // For a new manual snapshot, we read back the copies of all its ancestors too. That would
+        // For a new manual snapshot, we read back the copies of its whole chain. That would
         // be too expensive to do for every small scheduled snapshot.
         if is_new && !original.meta.is_scheduled && !self.failures.contains_key(&original.name) {
             for file in chain.files() {
@@ -535,7 +535,7 @@ impl Copier {
     }
 }
 
-/// Tracks progress and keeps the receipts up to date while a snapshot and its ancestors are copied.
+/// Tracks progress and keeps the receipts up to date while a snapshot's chain is copied.
 struct ChainCopy<'a> {
     copier: &'a Copier,
     chain: &'a Chain,

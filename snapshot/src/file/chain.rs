@@ -190,8 +190,8 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// Returns [`FileError::Bad`] if a MAC is wrong. Returns [`FileError::Unauthenticated`] if a file is
-    /// unsigned or signed with an unknown key, unless `unsigned` is [`Unsigned::Accept`].
+    /// Returns [`FileError::Bad`] if a MAC is wrong. Returns [`FileError::Unauthenticated`] if a
+    /// file is unsigned or signed with an unknown key, unless `unsigned` is [`Unsigned::Accept`].
     pub fn authenticate(
         &self,
         keys: Option<&FileKeys>,

@@ -1,9 +1,9 @@
 //! Merges a full snapshot and the incremental snapshots on top of it into one view of the memory.
 //!
-//! `MergePlan` works out from the chunk tables alone which file provides each byte. [`MemoryCursor`]
-//! follows that plan in address order, and decodes each chunk only once. It holds one decoded chunk
-//! of at most 1 MiB per file, plus a few spare buffers. Addresses that no file contains are zero,
-//! and are skipped.
+//! `MergePlan` works out from the chunk tables alone which file provides each byte.
+//! [`MemoryCursor`] follows that plan in address order, and decodes each chunk only once. It holds
+//! one decoded chunk of at most 1 MiB per file, plus a few spare buffers. Addresses that no file
+//! contains are zero, and are skipped.
 
 use std::fmt;
 use std::ops::{Deref, Range};

@@ -461,9 +461,9 @@ struct FooterReader<'a> {
 }
 
 impl FooterReader<'_> {
-    /// Reads `count` fixed-size entries in batches, and passes each one to `on_entry` for validation.
-    /// We stop at the first invalid entry, so a forged count can't make us allocate much memory,
-    /// even in a huge sparse file.
+    /// Reads `count` fixed-size entries in batches, and passes each one to `on_entry` for
+    /// validation. We stop at the first invalid entry, so a forged count can't make us allocate
+    /// much memory, even in a huge sparse file.
     fn read(
         &mut self,
         part: FilePart,

@@ -8,8 +8,8 @@ use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 /// Maximum nesting depth of elements. A bucket listing needs four levels.
 const MAX_DEPTH: usize = 8;
 
-/// Parses a document, calling `on_element` at the end of each element with its path (the element names
-/// from the root down) and its text.
+/// Parses a document, calling `on_element` at the end of each element with its path (the element
+/// names from the root down) and its text.
 ///
 /// Returns the root element's name, or `None` if the document is malformed or truncated. In that
 /// case the caller must discard whatever `on_element` received.

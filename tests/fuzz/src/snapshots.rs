@@ -192,7 +192,7 @@ fn overlaid(chain: &Chain, space: usize) -> Vec<u8> {
     memory
 }
 
-/// Compares a range with the model and clears it there, so that missing ranges are found at the end.
+/// Compares a range with the model and clears it there, so that missing ranges show up at the end.
 fn take(model: &mut [u8], at: usize, contents: &RangeContents) {
     match contents {
         RangeContents::Data(bytes) => {

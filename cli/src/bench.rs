@@ -82,7 +82,7 @@ fn measure(
     options: &Options,
     stop: &AtomicBool,
 ) -> anyhow::Result<Vec<MeasuredRun>> {
-    let mut bar = progress::share(globals);
+    let mut bar = progress::fraction_bar(globals);
     let mut random = Rng::with_seed(plan.seed);
     let total = plan.shapes.len();
     let mut runs = Vec::new();

@@ -25,18 +25,18 @@ use signal_hook::low_level::emulate_default_handler;
 use crate::exit::{CliError, Exit};
 use crate::flags::DemoArgs;
 use crate::globals::Globals;
-use crate::up::{Events, end_with, signal_name};
+use crate::up::{Events, exit_with_parent, signal_name};
 use cluster::DemoContext;
 use leftovers::RemovedLeftovers;
 use report::DemoReport;
-use scratch::Scratch;
+use scratch::DemoFolder;
 use steps::DemoSteps;
 
 /// Runs the demo or, with `--program`, one of the child programs that the demo starts.
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     if let Some(program) = args.program {
         if let Some(parent) = args.parent.die_with {
-            end_with(parent)?;
+            exit_with_parent(parent)?;
         }
         return programs::run_one(&globals.config()?, program.into());
     }
@@ -62,7 +62,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
 /// Runs all demo steps, and then removes everything that they created.
 fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
     print_removed(globals, &leftovers::remove(&std::env::temp_dir()));
-    let scratch = Scratch::create()?;
+    let scratch = DemoFolder::create()?;
     let context = DemoContext::new(&scratch, events)?;
     let mut report = DemoReport::new(globals.json);
     let result = DemoSteps::new(&context).and_then(|steps| steps.run(&mut report));

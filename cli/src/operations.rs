@@ -356,8 +356,8 @@ impl SpaceReply {
             free,
             retained,
             largest_free,
-            internal_fragmentation: share(allocated - requested, allocated),
-            external_fragmentation: share(free - largest_free, free),
+            internal_fragmentation: fraction(allocated - requested, allocated),
+            external_fragmentation: fraction(free - largest_free, free),
             allocations: report.allocations,
             leases: report.leases,
             sessions: report.sessions,
@@ -371,7 +371,7 @@ impl SpaceReply {
 }
 
 /// Returns `part / whole`, or 0 if `whole` is 0.
-fn share(part: u64, whole: u64) -> f64 {
+fn fraction(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         0.0
     } else {

@@ -94,7 +94,7 @@ impl Repl<'_> {
             let outcome = self.execute(&line);
             let was_suppressed = command.end();
             if was_suppressed {
-                editor.drop_waiting(session.cluster())?;
+                editor.discard_pending_input(session.cluster())?;
             }
             match outcome {
                 LineOutcome::End => break,
@@ -206,7 +206,7 @@ impl Repl<'_> {
 
 fn text_of(line: Line<'_>) -> Result<String, CliError> {
     match line {
-        Line::Whole(bytes) => String::from_utf8(bytes.to_vec()).map_err(|_| {
+        Line::Complete(bytes) => String::from_utf8(bytes.to_vec()).map_err(|_| {
             CliError::usage("the line is not UTF-8: use `write ADDR --hex` or a file")
         }),
         Line::TooLong => Err(CliError::usage(format!(

@@ -32,7 +32,7 @@ mod server_line;
 mod supervisor;
 mod wait_ready;
 
-pub(crate) use child::{LaunchError, Messages, Role, end_with, signal_name, wait_for_exit};
+pub(crate) use child::{LaunchError, Messages, Role, exit_with_parent, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
 pub(crate) use embedded::run_servers;
 pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};

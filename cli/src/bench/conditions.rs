@@ -31,7 +31,7 @@ pub(super) enum Transport {
 
 /// The transport that each kind of request uses to reach one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct Path {
+pub(super) struct ServerRoute {
     pub(super) server: u32,
     pub(super) reads: Transport,
     pub(super) writes: Transport,
@@ -41,7 +41,7 @@ pub(super) struct Path {
 }
 
 impl Transport {
-    fn word(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Transport::Segment => "segment",
             Transport::Unix => "unix",
@@ -58,10 +58,10 @@ pub(super) fn paths(
     config: &Config,
     options: &Options,
     plan: &BenchPlan,
-) -> Result<Vec<Path>, Error> {
+) -> Result<Vec<ServerRoute>, Error> {
     let cluster = &Cluster::with_options(options.clone())?;
-    let replies: Vec<(Path, Result<(), Error>)> = thread::scope(|scope| {
-        let find = |server| scope.spawn(move || path_to(config, options, cluster, plan, server));
+    let replies: Vec<(ServerRoute, Result<(), Error>)> = thread::scope(|scope| {
+        let find = |server| scope.spawn(move || route_to(config, options, cluster, plan, server));
         let threads: Vec<_> = plan.servers(cluster.space()).map(find).collect();
         threads
             .into_iter()
@@ -79,13 +79,13 @@ pub(super) fn paths(
     Ok(paths)
 }
 
-fn path_to(
+fn route_to(
     config: &Config,
     options: &Options,
     cluster: &Cluster,
     plan: &BenchPlan,
     server: u32,
-) -> (Path, Result<(), Error>) {
+) -> (ServerRoute, Result<(), Error>) {
     let first = plan.addr.max(u64::from(server) * cluster.space().k());
     let reply = cluster.checksum(first, 1).map(drop);
     let socket = match reply {
@@ -97,7 +97,7 @@ fn path_to(
     };
     let has_segment = reply.is_ok() && cluster.is_local(server).unwrap_or(false);
     (
-        Path {
+        ServerRoute {
             server,
             reads: if has_segment {
                 Transport::Segment
@@ -116,14 +116,15 @@ fn path_to(
 pub(super) fn check_local(
     config: &Config,
     options: &Options,
-    paths: &[Path],
+    paths: &[ServerRoute],
 ) -> anyhow::Result<()> {
     if !options.segment {
         let text = "--local reads segments, which --remote or client.segment in the configuration \
                     turns off";
         return Err(CliError::usage(text).into());
     }
-    let Some(Path { server, .. }) = paths.iter().find(|path| path.reads != Transport::Segment)
+    let Some(ServerRoute { server, .. }) =
+        paths.iter().find(|path| path.reads != Transport::Segment)
     else {
         return Ok(());
     };
@@ -145,7 +146,7 @@ fn is_on_this_machine(config: &Config, server: u32) -> bool {
 
 /// Describes the transports that the planned runs use, such as "unix" or "reads segment, batches
 /// unix".
-pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
+pub(super) fn paths_text(paths: &[ServerRoute], plan: &BenchPlan) -> String {
     let mut kinds = Vec::new();
     let has_single_requests = plan.shapes.iter().any(|shape| shape.depth == 1);
     if has_single_requests && plan.reads_percent > 0 {
@@ -173,12 +174,12 @@ pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
 
 /// Describes the transport for one kind of request, such as "segment" or "segment to servers 0-1
 /// and tcp to server 2".
-fn transports_text(paths: &[Path], transport: impl Fn(&Path) -> Transport) -> String {
+fn transports_text(paths: &[ServerRoute], transport: impl Fn(&ServerRoute) -> Transport) -> String {
     let mut transports: Vec<Transport> = paths.iter().map(&transport).collect();
     transports.sort_unstable();
     transports.dedup();
     if let [only] = transports[..] {
-        return only.word().to_owned();
+        return only.name().to_owned();
     }
     let part = |one: &Transport| {
         let servers: Vec<u32> = paths
@@ -187,7 +188,7 @@ fn transports_text(paths: &[Path], transport: impl Fn(&Path) -> Transport) -> St
             .map(|path| path.server)
             .collect();
         let plural = if servers.len() == 1 { "" } else { "s" };
-        format!("{} to server{plural} {}", one.word(), ranges(&servers))
+        format!("{} to server{plural} {}", one.name(), ranges(&servers))
     };
     transports
         .iter()
@@ -231,7 +232,7 @@ pub(super) fn ranges(numbers: &[u32]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::{Amount, RunShape};
+    use super::super::plan::{RunLength, RunShape};
     use super::*;
 
     #[test]
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn different_paths_name_their_servers() {
-        let path = |server, reads| Path {
+        let path = |server, reads| ServerRoute {
             server,
             reads,
             writes: Transport::Tcp,
@@ -268,7 +269,7 @@ mod tests {
         };
         let plan = |depths: &[u32], reads_percent| BenchPlan {
             shapes: depths.iter().map(|depth| shape(*depth)).collect(),
-            amount: Amount::Count(1),
+            length: RunLength::Count(1),
             warm_up: Duration::ZERO,
             reads_percent,
             fence: None,

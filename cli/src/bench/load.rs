@@ -10,7 +10,7 @@ use fastrand::Rng;
 use mcomp_client::{Cluster, Options};
 
 use super::measurements::Measurements;
-use super::plan::{Amount, BenchPlan, RunShape};
+use super::plan::{BenchPlan, RunLength, RunShape};
 use super::worker::{Progress, RequestCounter, Task, Worker};
 use crate::exit::{CliError, Exit};
 
@@ -65,12 +65,12 @@ pub(super) fn run(
 /// requests are divided evenly among the threads.
 fn task(plan: &BenchPlan, shape: RunShape, index: u64, started: Instant) -> Result<Task, CliError> {
     let threads = u64::from(shape.connections);
-    let (time, count) = match plan.amount {
-        Amount::Time(time) => (Some(time), u64::MAX),
-        Amount::Count(count) => (None, count / threads + u64::from(index < count % threads)),
+    let (time, count) = match plan.length {
+        RunLength::Time(time) => (Some(time), u64::MAX),
+        RunLength::Count(count) => (None, count / threads + u64::from(index < count % threads)),
     };
     Ok(Task {
-        places: plan.places(&shape)?,
+        addresses: plan.addresses(&shape)?,
         size_bytes: shape.size_bytes as usize,
         depth: shape.depth,
         reads_percent: plan.reads_percent,
@@ -121,12 +121,12 @@ fn collect(results: &Receiver<Measurements>, mut tick: impl FnMut()) -> Measurem
 }
 
 fn fraction_done(plan: &BenchPlan, started: Instant, done: &[RequestCounter]) -> f64 {
-    let (now, total) = match plan.amount {
-        Amount::Time(time) => (
+    let (now, total) = match plan.length {
+        RunLength::Time(time) => (
             started.elapsed().as_secs_f64(),
             (plan.warm_up + time).as_secs_f64(),
         ),
-        Amount::Count(count) => {
+        RunLength::Count(count) => {
             let done: u64 = done.iter().map(|done| done.0.load(Ordering::Relaxed)).sum();
             (done as f64, count as f64)
         }

@@ -71,7 +71,7 @@ impl Measurements {
     }
 
     /// Records successful reads and writes, each with the latency `took`.
-    pub(super) fn succeed(&mut self, reads: u64, writes: u64, took: Duration) {
+    pub(super) fn record_success(&mut self, reads: u64, writes: u64, took: Duration) {
         if reads + writes == 0 {
             return;
         }
@@ -85,7 +85,7 @@ impl Measurements {
     }
 
     /// Records a failed request.
-    pub(super) fn fail(&mut self, error: Error) {
+    pub(super) fn record_failure(&mut self, error: Error) {
         let of_kind = self
             .errors
             .entry(error.kind())
@@ -165,11 +165,11 @@ mod tests {
     fn measurements_are_merged() {
         let mut a = Measurements::default();
         let mut b = Measurements::default();
-        a.succeed(3, 1, Duration::from_micros(10));
-        b.succeed(0, 1, Duration::from_micros(1000));
-        b.fail(error(1));
-        a.fail(error(2));
-        a.fail(Error::Usage("never".into()));
+        a.record_success(3, 1, Duration::from_micros(10));
+        b.record_success(0, 1, Duration::from_micros(1000));
+        b.record_failure(error(1));
+        a.record_failure(error(2));
+        a.record_failure(Error::Usage("never".into()));
         let now = Instant::now();
         let later = now + Duration::from_secs(2);
         a.span = Some((now + Duration::from_secs(1), later));
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn warm_up_leaves_only_its_number_of_requests() {
         let mut measurements = Measurements::default();
-        measurements.succeed(2, 1, Duration::from_secs(1));
-        measurements.fail(error(0));
+        measurements.record_success(2, 1, Duration::from_secs(1));
+        measurements.record_failure(error(0));
         measurements.end_warm_up();
         assert_eq!(
             (
@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn latencies_are_limited_to_the_bounds() {
         let mut measurements = Measurements::default();
-        measurements.succeed(1, 0, Duration::MAX);
-        measurements.succeed(1, 0, Duration::ZERO);
+        measurements.record_success(1, 0, Duration::MAX);
+        measurements.record_success(1, 0, Duration::ZERO);
         assert_eq!(measurements.latencies_ns.len(), 2);
     }
 }

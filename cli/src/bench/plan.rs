@@ -15,14 +15,14 @@ use crate::flags::BenchArgs;
 const TIME: Duration = Duration::from_secs(3);
 
 /// Limit on the memory that one run needs for request buffers, across all its connections.
-const HELD_BYTES_MAX: u64 = 1 << 30;
+const BUFFER_BYTES_MAX: u64 = 1 << 30;
 
 /// The runs of a benchmark, and the settings that they share.
 #[derive(Clone, Debug)]
 pub(super) struct BenchPlan {
     /// The parameters of each run, in execution order. Never empty.
     pub(super) shapes: Vec<RunShape>,
-    pub(super) amount: Amount,
+    pub(super) length: RunLength,
     pub(super) warm_up: Duration,
     /// Percentage of the requests that are reads. The rest are writes.
     pub(super) reads_percent: u8,
@@ -45,7 +45,7 @@ pub(super) struct RunShape {
 
 /// How long each benchmark run lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Amount {
+pub(super) enum RunLength {
     Time(Duration),
     /// The total number of requests, across all threads.
     Count(u64),
@@ -55,7 +55,7 @@ pub(super) enum Amount {
 ///
 /// These are `first + i * size_bytes` for every `i` below `count`. `count` is never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Places {
+pub(super) struct AlignedAddresses {
     first: u64,
     count: u64,
     size_bytes: u64,
@@ -73,9 +73,9 @@ impl BenchPlan {
         space.check(addr, len).map_err(Error::from)?;
         let plan = BenchPlan {
             shapes: shapes(args),
-            amount: args
+            length: args
                 .count
-                .map_or(Amount::Time(args.time.unwrap_or(TIME)), Amount::Count),
+                .map_or(RunLength::Time(args.time.unwrap_or(TIME)), RunLength::Count),
             warm_up: args.warm_up,
             reads_percent: args.reads,
             fence: if args.reads < 100 { fence } else { None },
@@ -88,17 +88,17 @@ impl BenchPlan {
                 .unwrap_or_else(|| u64::from(fastrand::u32(..))),
         };
         for shape in &plan.shapes {
-            plan.places(shape)?;
-            shape.check_held()?;
+            plan.addresses(shape)?;
+            shape.check_buffer_size()?;
         }
         Ok(plan)
     }
 
     /// Returns the addresses that a run's requests can use. Fails if the benchmarked range is too
     /// small for one aligned request.
-    pub(super) fn places(&self, shape: &RunShape) -> Result<Places, CliError> {
+    pub(super) fn addresses(&self, shape: &RunShape) -> Result<AlignedAddresses, CliError> {
         let BenchPlan { addr, len, .. } = *self;
-        Places::new(addr, len, shape.size_bytes).ok_or_else(|| {
+        AlignedAddresses::new(addr, len, shape.size_bytes).ok_or_else(|| {
             let size = format_size(shape.size_bytes);
             CliError::usage(format!(
                 "the {len} bytes from address {addr} contain no aligned range of {size}: choose a \
@@ -164,33 +164,33 @@ fn shapes(args: &BenchArgs) -> Vec<RunShape> {
 }
 
 impl RunShape {
-    fn check_held(self) -> Result<(), CliError> {
+    fn check_buffer_size(self) -> Result<(), CliError> {
         let RunShape {
             size_bytes,
             depth,
             connections,
         } = self;
         let each = size_bytes.saturating_mul(depth.into());
-        if each.saturating_mul(connections.into()) <= HELD_BYTES_MAX {
+        if each.saturating_mul(connections.into()) <= BUFFER_BYTES_MAX {
             return Ok(());
         }
         let text = format!(
             "{connections} connections with {depth} requests of {} each need more than {} of \
              buffers: choose a smaller --size, --depth or --connections",
             format_size(size_bytes),
-            format_size(HELD_BYTES_MAX)
+            format_size(BUFFER_BYTES_MAX)
         );
         Err(CliError::new(Exit::USAGE, "too_large", text))
     }
 }
 
-impl Places {
+impl AlignedAddresses {
     /// Finds the slots of `size_bytes` that are aligned to their size and lie entirely inside the
     /// range. Returns `None` if there is no such slot.
-    fn new(addr: u64, len: u64, size_bytes: u64) -> Option<Places> {
+    fn new(addr: u64, len: u64, size_bytes: u64) -> Option<AlignedAddresses> {
         let first = addr.checked_next_multiple_of(size_bytes)?;
         let count = (addr + len).saturating_sub(first) / size_bytes;
-        (count > 0).then_some(Places {
+        (count > 0).then_some(AlignedAddresses {
             first,
             count,
             size_bytes,
@@ -236,8 +236,8 @@ mod tests {
             .collect();
         assert_eq!(shapes, [(8, 1, 3), (8, 2, 3), (16, 1, 3), (16, 2, 3)]);
         assert_eq!(
-            (plan.amount, plan.addr, plan.len),
-            (Amount::Count(5), 0, 3 << 20)
+            (plan.length, plan.addr, plan.len),
+            (RunLength::Count(5), 0, 3 << 20)
         );
         let depths = |line| {
             super::shapes(&args(line))
@@ -332,9 +332,9 @@ mod tests {
             (7, 100, 3),
             (5, 1, 1),
         ] {
-            let places = Places::new(addr, len, size).unwrap();
+            let addresses = AlignedAddresses::new(addr, len, size).unwrap();
             for _ in 0..100 {
-                let at = places.draw(&mut random);
+                let at = addresses.draw(&mut random);
                 assert!(
                     at.is_multiple_of(size) && at >= addr && at + size <= addr + len,
                     "{at} in {addr} + {len}"
@@ -349,7 +349,7 @@ mod tests {
             (u64::MAX - 1, 1, 4096),
         ] {
             assert_eq!(
-                Places::new(addr, len, size),
+                AlignedAddresses::new(addr, len, size),
                 None,
                 "{addr} + {len} of {size}"
             );

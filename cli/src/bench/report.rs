@@ -9,10 +9,10 @@ use mcomp_config::{Config, format_duration, format_size};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::conditions::{Path, clock, cores, paths_text, ranges};
+use super::conditions::{ServerRoute, clock, cores, paths_text, ranges};
 use super::load::MeasuredRun;
 use super::measurements::{ErrorCount, Measurements};
-use super::plan::{Amount, BenchPlan, RunShape};
+use super::plan::{BenchPlan, RunLength, RunShape};
 use crate::exit::ErrorReport;
 use crate::output;
 
@@ -36,7 +36,7 @@ const HEADERS: [&str; 12] = [
 pub(super) struct BenchReport<'a> {
     pub(super) config: &'a Config,
     pub(super) plan: &'a BenchPlan,
-    pub(super) paths: Vec<Path>,
+    pub(super) paths: Vec<ServerRoute>,
     pub(super) runs: Vec<MeasuredRun>,
     /// Whether a signal stopped the measurement early.
     pub(super) interrupted: bool,
@@ -66,9 +66,9 @@ impl BenchReport<'_> {
             runs,
             interrupted,
         } = self;
-        let (time, count) = match plan.amount {
-            Amount::Time(time) => (Some(us(time)), None),
-            Amount::Count(count) => (None, Some(count)),
+        let (time, count) = match plan.length {
+            RunLength::Time(time) => (Some(us(time)), None),
+            RunLength::Count(count) => (None, Some(count)),
         };
         let mut reply = json!({
             "outcome": "ok",
@@ -104,12 +104,12 @@ impl BenchReport<'_> {
             paths,
             ..
         } = self;
-        let amount = match plan.amount {
-            Amount::Time(time) => format_duration(time),
-            Amount::Count(count) => format!("{} operations", HumanCount(count)),
+        let length = match plan.length {
+            RunLength::Time(time) => format_duration(time),
+            RunLength::Count(count) => format!("{} operations", HumanCount(count)),
         };
         format!(
-            "cluster {}, {} x {}; path: {}; cores: {}; clock: {:.3} us; warm-up {}, then {amount} \
+            "cluster {}, {} x {}; path: {}; cores: {}; clock: {:.3} us; warm-up {}, then {length} \
              a run",
             config.name(),
             config.n(),

@@ -13,12 +13,12 @@ use mcomp_client::meta::Fence;
 use mcomp_client::{BatchOutcome, Cluster, Error};
 
 use super::measurements::Measurements;
-use super::plan::Places;
+use super::plan::AlignedAddresses;
 
 /// Describes the requests that one worker thread sends, and when it stops.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Task {
-    pub(super) places: Places,
+    pub(super) addresses: AlignedAddresses,
     pub(super) size_bytes: usize,
     pub(super) depth: u32,
     pub(super) reads_percent: u8,
@@ -108,9 +108,9 @@ impl<'a> Worker<'a> {
         let deadline = self.task.time.map(|time| began + time);
         let mut now = began;
         let mut left = self.task.count;
-        let goes_on =
+        let has_work =
             |now: Instant, left: u64| left > 0 && deadline.is_none_or(|deadline| now < deadline);
-        while goes_on(now, left) && !self.is_stopped() {
+        while has_work(now, left) && !self.is_stopped() {
             let number = left.min(self.task.depth.into());
             now = self.send(number as u32);
             left -= number;
@@ -122,7 +122,7 @@ impl<'a> Worker<'a> {
         // A thread that sent no request reports no time span, which would otherwise distort the
         // merged duration of the run.
         self.measurements.span = (now > began).then_some((began, now));
-        self.measurements.is_complete = !goes_on(now, left);
+        self.measurements.is_complete = !has_work(now, left);
     }
 
     fn is_stopped(&self) -> bool {
@@ -140,8 +140,8 @@ impl<'a> Worker<'a> {
     }
 
     fn send_one(&mut self) -> Instant {
-        let addr = self.task.places.draw(&mut self.random);
-        let reads = self.next_reads();
+        let addr = self.task.addresses.draw(&mut self.random);
+        let reads = self.next_is_read();
         let began = Instant::now();
         let result = if reads {
             self.cluster.read_at(addr, &mut self.buffer)
@@ -150,17 +150,23 @@ impl<'a> Worker<'a> {
         };
         let ended = Instant::now();
         match result {
-            Ok(()) => self
-                .measurements
-                .succeed(reads.into(), (!reads).into(), ended - began),
-            Err(error) => self.fail(error),
+            Ok(()) => {
+                self.measurements
+                    .record_success(reads.into(), (!reads).into(), ended - began)
+            }
+            Err(error) => self.record_failure(error),
         }
         ended
     }
 
     fn send_batch(&mut self, number: u32) -> Instant {
         let requests: Vec<(u64, bool)> = (0..number)
-            .map(|_| (self.task.places.draw(&mut self.random), self.next_reads()))
+            .map(|_| {
+                (
+                    self.task.addresses.draw(&mut self.random),
+                    self.next_is_read(),
+                )
+            })
             .collect();
         let began = Instant::now();
         let mut batch = self.fenced.batch();
@@ -179,25 +185,26 @@ impl<'a> Worker<'a> {
             match result {
                 Ok(BatchOutcome::Bytes(_)) => reads += 1,
                 Ok(_) => writes += 1,
-                Err(error) => self.fail(error),
+                Err(error) => self.record_failure(error),
             }
         }
-        self.measurements.succeed(reads, writes, ended - began);
+        self.measurements
+            .record_success(reads, writes, ended - began);
         ended
     }
 
     /// Randomly decides whether the next request is a read (`true`) or a write.
-    fn next_reads(&mut self) -> bool {
+    fn next_is_read(&mut self) -> bool {
         // A read-only benchmark skips the cost of drawing a random number.
         self.task.reads_percent == 100 || self.random.u8(..100) < self.task.reads_percent
     }
 
-    fn fail(&mut self, error: Error) {
+    fn record_failure(&mut self, error: Error) {
         if let Error::StaleEpoch { .. } = error {
             // The cluster was restored from a snapshot, and rejects us until we reconnect. The
             // benchmark doesn't care about the memory's contents, so it can simply carry on.
             self.cluster.reconnect();
         }
-        self.measurements.fail(error);
+        self.measurements.record_failure(error);
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
         );
         CliError::new(Exit::CONFIG, "config", text)
     })?;
-    let draft = present_draft(&config, CurrentMembers::find(&config)?.config());
+    let draft = current_draft(&config, CurrentMembers::find(&config)?.config());
     check(&draft, config.path())?;
     let known = names(&draft);
     if let Some(unknown) = args.names.iter().find(|name| !known.contains(name)) {
@@ -201,11 +201,11 @@ impl BundleMaker {
 }
 
 /// Returns a copy of the configuration file `listed` whose server list is updated to match
-/// `present`, the cluster's current membership.
-pub(super) fn present_draft(listed: &Config, present: &Config) -> Draft {
+/// `current`, the cluster's current membership.
+pub(super) fn current_draft(listed: &Config, current: &Config) -> Draft {
     let mut draft = listed.draft();
     draft.servers = (0..)
-        .zip(present.servers())
+        .zip(current.servers())
         .map(|(id, entry)| listed_entry(listed, id, entry.clone()))
         .collect();
     draft
@@ -324,8 +324,8 @@ mod tests {
         let listed = Config::parse(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap();
         let recorded =
             |address: &str| new_entry(address.parse().unwrap(), "recorded".into()).unwrap();
-        let present = listed.with_server_list(vec![recorded("a:7401"), recorded("b:7402")]);
-        let [edited, added] = present_draft(&listed, &present).servers.try_into().unwrap();
+        let current = listed.with_server_list(vec![recorded("a:7401"), recorded("b:7402")]);
+        let [edited, added] = current_draft(&listed, &current).servers.try_into().unwrap();
         assert_eq!(edited, listed.servers()[0]);
         assert_eq!(
             [added.http, added.snapshot_http].map(|at| at.unwrap().to_string()),

@@ -8,7 +8,7 @@ use std::path::Path;
 use mcomp_client::OpenPlace;
 use serde_json::json;
 
-use super::write::UntilEnd;
+use super::write::FusedReader;
 use crate::exit::{CliError, Exit};
 use crate::flags::CompareArgs;
 use crate::globals::Globals;
@@ -67,7 +67,7 @@ fn compare(
     name: &str,
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<Option<Position>> {
-    let mut reader = UntilEnd::new(reader);
+    let mut reader = FusedReader::new(reader);
     let mut part = Vec::new();
     let mut done = 0;
     loop {

@@ -123,8 +123,8 @@ impl Settings {
         let others: Vec<Peer<'_>> = peers(&self.config)
             .filter(|peer| Some(peer.address) != address)
             .collect();
-        let found = ask_all(&others, |peer| {
-            (self.try_on(peer, roles), next.try_on(peer, roles))
+        let found = probe_all(&others, |peer| {
+            (self.probe_peer(peer, roles), next.probe_peer(peer, roles))
         });
         let mut lost = Vec::new();
         let mut gained = 0;
@@ -144,8 +144,8 @@ impl Settings {
             return Err(rejection(&lost[0]).into());
         }
         let is_accepted = found.iter().any(|(_, next)| *next == Acceptance::Accepted);
-        match self.misfit(next, roles) {
-            Some(misfit) if !is_accepted => Err(rejection(&misfit).into()),
+        match self.incompatibility(next, roles) {
+            Some(incompatibility) if !is_accepted => Err(rejection(&incompatibility).into()),
             _ => Ok(()),
         }
     }
@@ -171,9 +171,9 @@ impl Settings {
         // Skip local peers whose server has no shared memory segment, and so can't be running.
         // Whatever listens on their address could belong to another cluster.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
-        let found = ask_all(&peers, |peer| {
+        let found = probe_all(&peers, |peer| {
             if may_run(peer) {
-                self.try_on(peer, Role::ALL)
+                self.probe_peer(peer, Role::ALL)
             } else {
                 Acceptance::Unknown
             }
@@ -200,7 +200,7 @@ impl Settings {
         }
         let has_server = denials.iter().any(|(is_server, _)| *is_server);
         let most_deny = denials.len() > accepted;
-        if most_deny || (has_server && !is_split(config)) {
+        if most_deny || (has_server && !is_partitioned(config)) {
             return Err(rejection(first).into());
         }
         Ok(Some(format!(
@@ -250,7 +250,7 @@ impl Settings {
 
     /// Returns the reason why a peer that still uses these settings would reject a process that
     /// uses `next`, or `None` if the two are compatible.
-    fn misfit(&self, next: &Settings, roles: &[Role]) -> Option<String> {
+    fn incompatibility(&self, next: &Settings, roles: &[Role]) -> Option<String> {
         match (&self.keyring, &next.keyring) {
             (None, None) => {}
             (None, Some(_)) => return Some("the secret would be switched on".to_owned()),
@@ -283,7 +283,7 @@ impl Settings {
     /// Attempts a handshake with `peer` in each of the `roles` that we have a key for, and stops at
     /// the first one that isn't accepted. Without a secret we try only the client role, because the
     /// other roles aren't open to all users.
-    fn try_on(&self, peer: Peer<'_>, roles: &[Role]) -> Acceptance {
+    fn probe_peer(&self, peer: Peer<'_>, roles: &[Role]) -> Acceptance {
         let Settings {
             config,
             keyring,
@@ -378,7 +378,7 @@ fn peers(config: &Config) -> impl Iterator<Item = Peer<'_>> {
 
 /// Calls `ask` for all peers in parallel, so that the timeouts of unresponsive peers don't add up.
 /// Returns the results in the order of `peers`.
-fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> Vec<T> {
+fn probe_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> Vec<T> {
     let ask = &ask;
     thread::scope(|scope| {
         let mut started = Vec::new();
@@ -398,7 +398,7 @@ fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> V
 
 /// Whether the cluster is partitioned: a server that we can reach with `config` reports that it
 /// gets no messages from another server.
-fn is_split(config: &Config) -> bool {
+fn is_partitioned(config: &Config) -> bool {
     let statuses = Cluster::connect(config)
         .map(|cluster| cluster.statuses())
         .unwrap_or_default();

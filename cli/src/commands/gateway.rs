@@ -11,7 +11,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::daemon::{Daemon, Service};
-use super::process::{Wakeup, say_ready};
+use super::process::{Wakeup, print_status};
 use crate::exit::Exit;
 use crate::flags::GatewayArgs;
 use crate::globals::Globals;
@@ -55,7 +55,7 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     }
     let fields =
         json!({"ready": "gateway", "address": address, "url": url, "pid": std::process::id()});
-    say_ready(globals, &format!("mcomp gateway ready on {url}"), &fields);
+    print_status(globals, &format!("mcomp gateway ready on {url}"), &fields);
     loop {
         let wakeup = daemon.wait(&gateway);
         let kept = (wakeup == Wakeup::Reload).then(|| gateway.keep_listeners());

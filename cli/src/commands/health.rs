@@ -208,7 +208,7 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
             }
         });
     let mut last = None;
-    while Instant::now() < deadline && !signals.has_come() {
+    while Instant::now() < deadline && !signals.is_stop_requested() {
         let time_left = deadline.saturating_duration_since(Instant::now());
         match reasons.recv_timeout(POLL_INTERVAL.min(time_left)) {
             Ok(reason) => {

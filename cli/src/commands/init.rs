@@ -99,9 +99,9 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
         );
         return Err(CliError::usage(text));
     }
-    let share = n / args.replicas.max(1) as usize;
-    let zone_limit = if share * BTreeSet::from_iter(&zones).len() >= n {
-        share
+    let zone_share = n / args.replicas.max(1) as usize;
+    let zone_limit = if zone_share * BTreeSet::from_iter(&zones).len() >= n {
+        zone_share
     } else {
         n
     };

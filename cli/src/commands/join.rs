@@ -63,7 +63,7 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
         }
     }
 
-    let changed = place(globals, &folder, &contents, &destination)?;
+    let changed = install_files(globals, &folder, &contents, &destination)?;
     if !contents.ids.is_empty() {
         destination.create_data_folder()?;
     }
@@ -77,7 +77,7 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
 
 /// Installs the bundle's files, skipping those that are already up to date, and returns the paths
 /// that changed. We write mcomp.cfg last, so that the keys it refers to are always in place.
-fn place(
+fn install_files(
     globals: &Globals,
     folder: &KeyFolder,
     contents: &Contents,
@@ -110,7 +110,7 @@ fn place(
                 kept.display()
             ));
         }
-        if !old.is_some_and(|old| old.is(text, access)) {
+        if !old.is_some_and(|old| old.matches(text, access)) {
             changed.push(folder.write(name, text, access)?);
         }
     }

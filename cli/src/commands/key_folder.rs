@@ -63,7 +63,7 @@ impl Access {
 impl FoundFile {
     /// Whether the file already has these contents and permissions, so that [`KeyFolder::write`]
     /// would change nothing.
-    pub(super) fn is(&self, text: &str, access: Access) -> bool {
+    pub(super) fn matches(&self, text: &str, access: Access) -> bool {
         let has_group = access
             .group
             .is_none_or(|group| group == self.metadata.gid());

@@ -61,7 +61,7 @@ fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
     let allocation = leased(&cluster, id)?;
     let memory = cluster.open_allocation(&allocation)?;
-    let failed = |error| explain_end(&cluster, id, error);
+    let failed = |error| explain_lost_lease(&cluster, id, error);
     if globals.json {
         use base64::Engine;
         let data = memory.read_vec(0, allocation.size).map_err(failed)?;
@@ -107,7 +107,7 @@ fn set(globals: &Globals, id: Uuid, source: InputSource) -> anyhow::Result<Exit>
         .fenced(Fence { id, number });
     memory
         .write_at(0, &bytes)
-        .map_err(|error| explain_end(&cluster, id, error))?;
+        .map_err(|error| explain_lost_lease(&cluster, id, error))?;
     if globals.json {
         output::json(&json!({"outcome": "ok", "addr": allocation.addr, "len": bytes.len()}))?;
     }
@@ -160,7 +160,7 @@ fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
 /// Turns an "allocation not found" error into a more helpful "lease expired or released" error. We
 /// look the lease up again first, because the same error occurs when a reallocation has moved the
 /// allocation, and the lease survives that.
-fn explain_end(cluster: &Cluster, id: Uuid, error: Error) -> Error {
+fn explain_lost_lease(cluster: &Cluster, id: Uuid, error: Error) -> Error {
     match error {
         Error::Metadata {
             status: Status::NotFound,

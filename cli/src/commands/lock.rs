@@ -65,7 +65,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     command
         .args(rest)
         .env("MCOMP_FENCE", format!("{}:{}", fence.id, fence.number));
-    let status = run_to_end(&mut command);
+    let status = run_until_exit(&mut command);
     // If unlocking fails, closing the session releases the lock anyway. `is_lost` tells us whether
     // we had already lost it while the command ran.
     let _ = lock.unlock();
@@ -91,7 +91,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
 
 /// Runs a command and waits for it to exit. In the meantime, signals go to the command instead of
 /// terminating this process, so that the lock stays held while the command cleans up.
-fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
+fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
     let signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM]);
     let mut signals = signals.map_err(|error| CliError::io("listen for signals", &error))?;
     let mut child = command

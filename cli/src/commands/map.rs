@@ -31,7 +31,7 @@ pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
         MapCommand::Top => top,
         MapCommand::AcceptLoss => return accept_loss(globals).map(|()| Exit::DONE),
     };
-    let survey = Survey::take(globals)?;
+    let survey = Survey::collect(globals)?;
     show(globals, &survey)?;
     for (server, error) in &survey.missing {
         report::message(&format!(
@@ -57,7 +57,7 @@ struct Survey {
 impl Survey {
     /// Collects the mapping reports from all servers. Unreachable servers are recorded in
     /// `missing`, unless none replies at all, which is an error.
-    fn take(globals: &Globals) -> anyhow::Result<Survey> {
+    fn collect(globals: &Globals) -> anyhow::Result<Survey> {
         let config = globals.config()?;
         let mut present = CurrentMembers::listed(&config, config.client().timeout)?;
         let servers = present.request_statuses();

@@ -117,18 +117,18 @@ fn check_serving(
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Fails if the new process for server `id`, which we reach through the client `stranger`, already
+/// Fails if the new process for server `id`, which we reach through the client `newcomer`, already
 /// belongs to a different cluster with the same name.
-fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<(), CliError> {
+fn check_same_cluster(cluster: &Cluster, newcomer: &Cluster, id: u32) -> Result<(), CliError> {
     let id_at = |cluster: &Cluster, server| cluster.dedicated(server).ok()?.welcome().cluster_id();
-    let Some(theirs) = id_at(stranger, id) else {
+    let Some(theirs) = id_at(newcomer, id) else {
         return Ok(());
     };
     let ours = (0..cluster.server_count()).find_map(|server| id_at(cluster, server));
     if ours.is_none_or(|ours| ours == theirs) {
         return Ok(());
     }
-    let address = stranger.address(id);
+    let address = newcomer.address(id);
     let text = format!(
         "the process at {address} belongs to another cluster with the same name: correct the \
          address, or stop it and run `mcomp purge` there"

@@ -19,7 +19,7 @@ use serde_json::json;
 use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2, SIGXFSZ};
 
 use super::daemon::notify;
-use super::process::{StopSignals, Wakeup, say_ready};
+use super::process::{StopSignals, Wakeup, print_status};
 use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
@@ -64,7 +64,7 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
     };
     let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
-    say_ready(
+    print_status(
         globals,
         &format!("mcomp pager ready for cluster {cluster}"),
         &fields,

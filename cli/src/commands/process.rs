@@ -23,7 +23,7 @@ use crate::exit::CliError;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
 use crate::output;
-use crate::up::{end_with, stop_signals};
+use crate::up::{exit_with_parent, stop_signals};
 
 /// The reason why [`StopSignals::next`] woke up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(crate) struct StopSignals {
     is_supervised: bool,
     /// Whether closing the terminal should stop the process. This is true if it was started on a
     /// terminal, without `nohup`.
-    ends_with_terminal: bool,
+    stops_with_terminal: bool,
 }
 
 /// Lets another thread wake the thread that is waiting in [`StopSignals::next`].
@@ -79,7 +79,7 @@ impl StopSignals {
     /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
     /// to send us SIGTERM when our parent exits.
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
-        let ends_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
+        let stops_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
         let caught = UnixStream::pair().and_then(|(read, write)| {
             let waker = Arc::new(Waker {
                 socket: write.try_clone()?,
@@ -92,7 +92,7 @@ impl StopSignals {
         });
         let (signals, waker) = caught.map_err(|error| CliError::io("catch signals", &error))?;
         if let Some(pid) = parent.die_with {
-            end_with(pid)?;
+            exit_with_parent(pid)?;
         }
         let is_supervised = parent.die_with.is_some();
         Ok(StopSignals {
@@ -100,13 +100,13 @@ impl StopSignals {
             waker,
             wants_reload: false,
             is_supervised,
-            ends_with_terminal,
+            stops_with_terminal,
         })
     }
 
     /// Keeps the process running when its terminal is closed.
     pub(crate) fn outlive_terminal(&mut self) {
-        self.ends_with_terminal = false;
+        self.stops_with_terminal = false;
     }
 
     pub(crate) fn waker(&self) -> Arc<Waker> {
@@ -144,7 +144,7 @@ impl StopSignals {
 
     /// Returns whether a stop signal has arrived, without blocking. This consumes the signal, so it
     /// is reported only once.
-    pub(crate) fn has_come(&mut self) -> bool {
+    pub(crate) fn is_stop_requested(&mut self) -> bool {
         self.pending_stop().is_some()
     }
 
@@ -152,7 +152,7 @@ impl StopSignals {
         for signal in self.signals.pending() {
             // SIGHUP normally requests a reload, but it is also sent when the terminal is closed.
             // We tell the two apart by checking whether the terminal is still there.
-            if signal != SIGHUP || (self.ends_with_terminal && !has_terminal()) {
+            if signal != SIGHUP || (self.stops_with_terminal && !has_terminal()) {
                 tracing::info!(
                     signal = signal_name(signal).unwrap_or("a signal"),
                     "stopping"
@@ -185,7 +185,7 @@ pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigErro
 
 /// Prints a status line such as "ready" on stdout, using `fields` for `--json` and `text`
 /// otherwise. Errors are ignored, so that a closed stdout doesn't stop the process.
-pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) {
+pub(crate) fn print_status(globals: &Globals, text: &str, fields: &impl Serialize) {
     let _ = if globals.json {
         output::ok(fields)
     } else {

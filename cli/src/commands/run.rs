@@ -62,7 +62,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         .args(arguments)
         .env(PRELOAD_VARIABLE, preloaded(library.into()))
         .env(Settings::VARIABLE, settings.to_string());
-    let status = run_to_end(&mut command);
+    let status = run_until_exit(&mut command);
     let report = channel
         .call::<Report>(&Request::Finish)
         .map_err(|error| unavailable(error.during("confirm the last stores")));
@@ -79,7 +79,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         Err(error) if status.success() => return Err(error.into()),
         Err(error) => globals.note(format_args!("mcomp run: {error}")),
     }
-    Ok(end_like(status))
+    Ok(exit_like(status))
 }
 
 /// Builds the error for a problem that we detect before starting the program.
@@ -123,7 +123,7 @@ fn preloaded(mut libraries: OsString) -> OsString {
 /// Runs the program and waits for it to exit, forwarding our signals to it in the meantime.
 /// Afterwards, signals terminate this process again, so that the user can interrupt us if we get
 /// stuck waiting for a server.
-fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
+fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
     let running = Arc::new(Mutex::new(None));
     let mut starting = running.lock();
     let receiver = Arc::clone(&running);
@@ -149,7 +149,7 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
 
 /// Exits the same way as the program did. If it was killed by a signal, we raise that signal on
 /// ourselves, because a shell only breaks out of a loop if its command really died of the signal.
-fn end_like(status: ExitStatus) -> Exit {
+fn exit_like(status: ExitStatus) -> Exit {
     // Don't dump core. The program has already written its own core file, which is the interesting
     // one.
     let no_core_dump = Rlimit {

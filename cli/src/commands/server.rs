@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::daemon::{Daemon, Service, keep_alive};
 use super::health::linger;
-use super::process::{StopSignals, Wakeup, own_id, raise_open_files, say_ready};
+use super::process::{StopSignals, Wakeup, own_id, print_status, raise_open_files};
 use super::purge;
 use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
@@ -91,7 +91,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         }
         if let Some(to) = moved_to.get() {
             let text = MovedLine { id, address: to }.to_string();
-            say_ready(globals, &text, &json!({"replaced": id, "address": to}));
+            print_status(globals, &text, &json!({"replaced": id, "address": to}));
         }
         let ends = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
         listeners = if ends {
@@ -107,14 +107,14 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             while (!ends || server.lost_name().is_some())
                 && !server.wait_for_requests(POLL_INTERVAL)
             {
-                if daemon.signals.has_come() {
+                if daemon.signals.is_stop_requested() {
                     return Ok(Exit::DONE);
                 }
             }
         }
-        let was_there = removed.get().copied();
+        let saw_removal = removed.get().copied();
         let kept = keep_alive(|| {
-            if was_there.is_some() {
+            if saw_removal.is_some() {
                 Ok(())
             } else {
                 server.keep_memory()
@@ -130,14 +130,14 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         // Join the announcer thread, because it keeps the segment open. It returns as soon as the
         // server has stopped.
         is_announced = announcer.join().unwrap_or(true);
-        if let Some(was_there) = was_there {
+        if let Some(saw_removal) = saw_removal {
             drop(server);
             purge::delete_files_of(daemon.config(), id)?;
             // Normally, a removed server exits. But if it was down during its removal and hasn't
             // been ready since, an operator must have started it in order to add it again. In that
             // case we restart it empty.
-            if was_there || is_announced {
-                say_ready(
+            if saw_removal || is_announced {
+                print_status(
                     globals,
                     &RemovedLine { id }.to_string(),
                     &json!({"removed": id}),
@@ -149,7 +149,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
                  `mcomp member add`"
             );
         }
-        if ends || daemon.signals.has_come() {
+        if ends || daemon.signals.is_stop_requested() {
             // Close the listening sockets before we release the segment. A new server process binds
             // these addresses as soon as it has the segment.
             drop(listeners);
@@ -264,7 +264,7 @@ impl Announcement {
                 .iter()
                 .find(|problem| problem.kind.prevents_ready())
             else {
-                self.say(None);
+                self.print_line(None);
                 return true;
             };
             if problem.kind == ProblemKind::Stopping {
@@ -277,13 +277,13 @@ impl Announcement {
             let waits_for_others = !is_rebuilding && problems.iter().any(needs_help);
             deadline = Some(began + WAIT_FOR_MEMORY);
             if waits_for_others || began.elapsed() >= WAIT_FOR_MEMORY {
-                self.say(Some(problem));
+                self.print_line(Some(problem));
                 deadline = None;
             }
         }
     }
 
-    fn say(&self, problem: Option<&Problem>) {
+    fn print_line(&self, problem: Option<&Problem>) {
         let state = if problem.is_none() {
             "ready"
         } else {
@@ -302,9 +302,9 @@ impl Announcement {
         };
         let fields = json!({
             state: "server", "id": line.id, "address": line.address, "k": self.k,
-            "segment": line.segment.word(), "pid": std::process::id(),
+            "segment": line.segment.name(), "pid": std::process::id(),
         });
-        say_ready(&self.globals, &line.to_string(), &fields);
+        print_status(&self.globals, &line.to_string(), &fields);
     }
 }
 
@@ -327,10 +327,10 @@ fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved 
 fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved {
     let removed = Arc::clone(removed);
     let waker = signals.waker();
-    OnRemoved::new(move |was_there| {
+    OnRemoved::new(move |saw_removal| {
         // The callback fires again for every server list received afterwards, so the value may
         // already be set.
-        let _ = removed.set(was_there);
+        let _ = removed.set(saw_removal);
         waker.wake();
     })
 }

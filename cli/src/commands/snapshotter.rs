@@ -6,7 +6,7 @@ use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
 use super::daemon::{Daemon, Service};
-use super::process::{Wakeup, own_id, say_ready};
+use super::process::{Wakeup, own_id, print_status};
 use crate::exit::Exit;
 use crate::exposed::check_reachable;
 use crate::flags::SnapshotterArgs;
@@ -38,13 +38,13 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let fields = json!({
         "ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid,
     });
-    say_ready(globals, &text, &fields);
+    print_status(globals, &text, &fields);
     loop {
         let waker = daemon.signals.waker();
         snapshotter.watch_departure(move || waker.wake())?;
         let wakeup = daemon.wait(&snapshotter);
         if wakeup == Wakeup::Woken {
-            say_ready(
+            print_status(
                 globals,
                 &OrphanedLine { id }.to_string(),
                 &json!({"orphaned": id}),

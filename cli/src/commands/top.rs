@@ -58,7 +58,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 fn watch(monitor: &Monitor, mut live: LiveState) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
-    let mut terminal = take_terminal()?;
+    let mut terminal = enter_full_screen()?;
     let source = monitor.clone();
     let mut seen = live.version;
     forward(&sender, move || {
@@ -87,7 +87,7 @@ fn watch(monitor: &Monitor, mut live: LiveState) -> io::Result<()> {
                 // In raw mode, the terminal doesn't turn Ctrl-Z into a signal, so we send SIGTSTP
                 // ourselves. The call returns when the job is resumed.
                 kill_current_process_group(Signal::TSTP)?;
-                terminal = take_terminal()?;
+                terminal = enter_full_screen()?;
             }
             Ok(TopEvent::Quit) | Err(_) => return Ok(()),
         }
@@ -96,7 +96,7 @@ fn watch(monitor: &Monitor, mut live: LiveState) -> io::Result<()> {
 
 /// Switches the terminal to raw mode and the alternate screen, and hides the cursor. Dropping the
 /// result undoes all three.
-fn take_terminal() -> io::Result<impl Write> {
+fn enter_full_screen() -> io::Result<impl Write> {
     Ok(HideCursor::from(
         io::stdout().into_raw_mode()?.into_alternate_screen()?,
     ))

@@ -50,7 +50,7 @@ pub(crate) fn store(
         InputSource::File(path) => from_file(globals, &target, &path, part)?,
         InputSource::Stdin => {
             let mut stdin = io::stdin().lock();
-            if left_in(&mut stdin).is_some_and(|left| left > target.len) {
+            if remaining_bytes(&mut stdin).is_some_and(|left| left > target.len) {
                 return Err(CliError::too_long("stdin", &target).into());
             }
             from_stream(globals, &target, stdin, "stdin")?
@@ -101,10 +101,10 @@ fn from_file(
 }
 
 /// Returns the number of unread bytes on stdin, or `None` if stdin isn't a regular file.
-fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
+fn remaining_bytes(stdin: &mut StdinLock<'_>) -> Option<u64> {
     let file = fstat(&stdin)
         .ok()
-        .filter(|facts| FileType::from_raw_mode(facts.st_mode).is_file())?;
+        .filter(|stat| FileType::from_raw_mode(stat.st_mode).is_file())?;
     // Include the bytes in stdin's buffer, because the REPL may have read ahead past the command
     // line.
     let buffered = stdin.fill_buf().ok()?.len() as u64;
@@ -119,7 +119,7 @@ fn from_stream(
     reader: impl Read,
     name: &str,
 ) -> anyhow::Result<u64> {
-    let mut reader = UntilEnd::new(reader);
+    let mut reader = FusedReader::new(reader);
     let first = Position::of(target).phrase();
     let room = target.len;
     let mut ahead = Vec::new();
@@ -191,27 +191,27 @@ fn is_at_end(reader: &mut impl Read) -> bool {
 /// On a terminal, Ctrl-D ends only one read, and the next read waits for more input. Without this
 /// wrapper, our final check for trailing bytes would make the user press Ctrl-D a second time.
 #[derive(Debug)]
-pub(super) struct UntilEnd<R> {
+pub(super) struct FusedReader<R> {
     reader: R,
-    has_ended: bool,
+    is_at_eof: bool,
 }
 
-impl<R: Read> UntilEnd<R> {
-    pub(super) fn new(reader: R) -> UntilEnd<R> {
-        UntilEnd {
+impl<R: Read> FusedReader<R> {
+    pub(super) fn new(reader: R) -> FusedReader<R> {
+        FusedReader {
             reader,
-            has_ended: false,
+            is_at_eof: false,
         }
     }
 }
 
-impl<R: Read> Read for UntilEnd<R> {
+impl<R: Read> Read for FusedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.has_ended || buffer.is_empty() {
+        if self.is_at_eof || buffer.is_empty() {
             return Ok(0);
         }
         let read = self.reader.read(buffer)?;
-        self.has_ended = read == 0;
+        self.is_at_eof = read == 0;
         Ok(read)
     }
 }
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn nothing_is_read_after_the_first_end() {
-        let mut reader = UntilEnd::new(Lines(vec!["one", "two", "", "three"]));
+        let mut reader = FusedReader::new(Lines(vec!["one", "two", "", "three"]));
         let mut first = Vec::new();
         let mut rest = String::new();
         reader.by_ref().take(3).read_to_end(&mut first).unwrap();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 
-use super::scratch::Scratch;
+use super::scratch::DemoFolder;
 use crate::exit::{CliError, Exit};
 use crate::up::{
     Events, Launch, LaunchError, Messages, Role, Supervisor, SupervisorEvent, signal_name,
@@ -31,7 +31,7 @@ const LOG_VARIABLE: &str = "MCOMP_LOG";
 /// The state shared by the demo's two clusters, the one before the restore and the one after it.
 #[derive(Debug)]
 pub(super) struct DemoContext<'e> {
-    pub(super) scratch: &'e Scratch,
+    pub(super) scratch: &'e DemoFolder,
     events: &'e Events,
     program: PathBuf,
     /// The lines that the child processes have written to stderr.
@@ -49,7 +49,7 @@ pub(super) struct DemoCluster<'e> {
 
 impl<'e> DemoContext<'e> {
     pub(super) fn new(
-        scratch: &'e Scratch,
+        scratch: &'e DemoFolder,
         events: &'e Events,
     ) -> Result<DemoContext<'e>, CliError> {
         let program = crate::arguments::executable()

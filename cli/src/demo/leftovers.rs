@@ -81,7 +81,7 @@ fn is_dead_demo(cluster: &str) -> bool {
 /// Whether `path` is a real folder (not a symlink) that belongs to the current user.
 fn is_own_folder(path: &Path) -> bool {
     path.symlink_metadata()
-        .is_ok_and(|facts| facts.is_dir() && facts.uid() == geteuid().as_raw())
+        .is_ok_and(|stat| stat.is_dir() && stat.uid() == geteuid().as_raw())
 }
 
 fn names(folder: &Path) -> Vec<String> {

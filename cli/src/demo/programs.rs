@@ -14,7 +14,7 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, MachinePager, Options, available_userfault};
 use mcomp_config::Config;
 
-use super::writers::wrong;
+use super::writers::check_failed;
 use crate::exit::{CliError, Exit};
 use crate::output;
 
@@ -70,7 +70,7 @@ pub(super) fn run_all(
         .map(|program| half(program + 1).map(square).sum())
         .collect();
     if sums != expected {
-        return Err(wrong(format!(
+        return Err(check_failed(format!(
             "the sums of the programs are {sums:?}, not {expected:?}"
         ))
         .into());

@@ -1,5 +1,5 @@
 //! The demo's temporary folder, which contains the cluster's configuration and secret. Dropping
-//! [`Scratch`] deletes the folder and the cluster's memory.
+//! [`DemoFolder`] deletes the folder and the cluster's memory.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder};
@@ -21,15 +21,15 @@ const METADATA: &str = "metadata";
 
 /// The demo's temporary folder and cluster name, both unique to this process.
 #[derive(Debug)]
-pub(super) struct Scratch {
+pub(super) struct DemoFolder {
     folder: PathBuf,
     cluster: String,
 }
 
-impl Scratch {
+impl DemoFolder {
     /// Creates the temporary folder, accessible only to its owner, and generates the cluster's
     /// secret in it.
-    pub(super) fn create() -> anyhow::Result<Scratch> {
+    pub(super) fn create() -> anyhow::Result<DemoFolder> {
         let cluster = format!("demo-{}-{:08x}", std::process::id(), fastrand::u32(..));
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{cluster}"));
         // `create` fails if the path already exists, so another user can't redirect us with a
@@ -41,7 +41,7 @@ impl Scratch {
                 &error,
             )
         })?;
-        let scratch = Scratch { folder, cluster };
+        let scratch = DemoFolder { folder, cluster };
         secret_file::create(&scratch.folder.join(secret_file::NAME))?;
         Ok(scratch)
     }
@@ -86,7 +86,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for DemoFolder {
     fn drop(&mut self) {
         // Ignore errors. A successful demo has already removed everything, and after a failure the
         // original error matters more.
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn two_demos_share_nothing_and_leave_nothing() {
-        let one = Scratch::create().unwrap();
-        let other = Scratch::create().unwrap();
+        let one = DemoFolder::create().unwrap();
+        let other = DemoFolder::create().unwrap();
         assert_ne!((&one.folder, &one.cluster), (&other.folder, &other.cluster));
         assert_eq!(one.folder().metadata().unwrap().mode() & 0o777, 0o700);
         let config = one.configure(3, 1 << 20).unwrap();

@@ -16,7 +16,7 @@ use super::cluster::{DemoCluster, DemoContext};
 use super::layout::{Layout, SERVERS_AFTER, SERVERS_BEFORE};
 use super::programs::{self, NUMBERS_EACH, PROGRAMS};
 use super::report::{DemoReport, StepResult};
-use super::writers::{Counts, WRITERS, Writers, check_instant, read_counts, wrong};
+use super::writers::{Counts, WRITERS, Writers, check_consistent_cut, check_failed, read_counts};
 use crate::exit::{CliError, Exit};
 
 /// How long the writer threads run before the snapshot, and again after it.
@@ -125,7 +125,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let began = Instant::now();
         let stored = cluster.copy_from(&self.file, file_addr, file_bytes, |_| {})?;
         if stored != file_bytes {
-            return Err(wrong(format!("{stored} of {file_bytes} bytes were stored")).into());
+            return Err(check_failed(format!("{stored} of {file_bytes} bytes were stored")).into());
         }
         let text = format!(
             "the mcomp executable, {} at {}",
@@ -259,13 +259,13 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
     ) -> anyhow::Result<StepResult> {
         let restored_crc32 = self.compare_file(cluster)?;
         if restored_crc32 != crc32 {
-            return Err(wrong(format!(
+            return Err(check_failed(format!(
                 "the CRC-32 was {crc32:08x} and is {restored_crc32:08x}"
             ))
             .into());
         }
         let counts = read_counts(cluster, &self.layout.counters)?;
-        check_instant(&counts)?;
+        check_consistent_cut(&counts)?;
         check_between(taken, &counts)?;
         let text = "the file is equal, and the counters are a consistent cut".to_owned();
         let mut result = StepResult::new(text, json!({ "crc32": crc32, "counters": counts }));
@@ -315,7 +315,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let folder = self.context.scratch.folder();
         let segments = self.context.scratch.segments()?;
         if segments > 0 || folder.exists() {
-            return Err(wrong(format!(
+            return Err(check_failed(format!(
                 "{segments} segments are left, and perhaps {}",
                 folder.display()
             ))
@@ -344,7 +344,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             let read = self.file.read_exact_at(original, addr - file_addr);
             read.map_err(|error| CliError::io("read the mcomp executable again", &error))?;
             if let Some(at) = stored.iter().zip(original.iter()).position(|(a, b)| a != b) {
-                return Err(wrong(format!(
+                return Err(check_failed(format!(
                     "the byte at address {} differs from the file",
                     addr + at as u64
                 ))
@@ -357,7 +357,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         if ours == theirs {
             Ok(ours)
         } else {
-            Err(wrong(format!(
+            Err(check_failed(format!(
                 "the CRC-32 is {ours:08x} here and {theirs:08x} on the servers"
             ))
             .into())
@@ -372,7 +372,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             .iter()
             .find(|one| !matches!(one.outcome, PurgeOutcome::Removed))
         {
-            return Err(wrong(format!(
+            return Err(check_failed(format!(
                 "{} was not removed: {:?}",
                 kept.path.display(),
                 kept.outcome
@@ -394,7 +394,7 @@ fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Re
     if counts.iter().all(|count| *count == rounds) {
         Ok(counts.iter().sum())
     } else {
-        Err(wrong(format!(
+        Err(check_failed(format!(
             "the writers did {rounds} rounds, and the counters are {counts:?}"
         ))
         .into())
@@ -409,7 +409,7 @@ fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError>
     if (0..counts.len()).all(is_between) {
         Ok(())
     } else {
-        Err(wrong(format!(
+        Err(check_failed(format!(
             "the counters of the snapshot are {counts:?}, but they were {before:?} before it and \
              {after:?} after it"
         )))

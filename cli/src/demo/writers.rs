@@ -34,13 +34,13 @@ pub(super) fn read_counts(cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<
 }
 
 /// Fails if the counters can't have had these values at any single instant.
-pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
+pub(super) fn check_consistent_cut(counts: &Counts) -> Result<(), CliError> {
     let falls = counts.is_sorted_by(|a, b| a >= b);
     let is_close = counts[0].saturating_sub(counts[COUNTERS - 1]) <= WRITERS;
     if falls && is_close {
         Ok(())
     } else {
-        Err(wrong(format!(
+        Err(check_failed(format!(
             "the counters are {counts:?}, which is not a consistent cut: each must be at least \
              the next one, and the first at most {WRITERS} above the last"
         )))
@@ -48,7 +48,7 @@ pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
 }
 
 /// Builds the error for a demo step that got a wrong result, which means that mcomp has a bug.
-pub(super) fn wrong(text: impl Into<String>) -> CliError {
+pub(super) fn check_failed(text: impl Into<String>) -> CliError {
     CliError::new(Exit::BUG, "bug", text)
 }
 
@@ -131,10 +131,10 @@ mod tests {
     #[test]
     fn only_consistent_cuts_pass() {
         for good in [[0, 0, 0, 0], [9, 9, 8, 8], [12, 10, 9, 8]] {
-            assert!(check_instant(&good).is_ok(), "{good:?}");
+            assert!(check_consistent_cut(&good).is_ok(), "{good:?}");
         }
         for bad in [[1, 2, 0, 0], [9, 9, 8, 9], [13, 9, 8, 8], [0, 0, 0, 5]] {
-            let message = check_instant(&bad).unwrap_err().to_string();
+            let message = check_consistent_cut(&bad).unwrap_err().to_string();
             assert!(message.contains(&format!("{bad:?}")), "{message}");
         }
     }

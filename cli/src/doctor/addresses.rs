@@ -82,7 +82,7 @@ struct LocalProcess<'a> {
     holder: Option<u32>,
     /// Whether it is a problem if this process isn't running. That is the case for a snapshot
     /// process when snapshots are scheduled and its server is up.
-    is_missed: bool,
+    is_required: bool,
     /// Whether mcomp.cfg configures a secret.
     has_secret: bool,
     installation: &'a Installation,
@@ -110,7 +110,7 @@ impl<'a> LocalProcess<'a> {
             status,
             difference,
             holder,
-            is_missed: false,
+            is_required: false,
             has_secret,
             installation,
         }
@@ -140,7 +140,7 @@ impl<'a> LocalProcess<'a> {
         let status = process.status.as_ref().map(|status| status.pid);
         let endpoint = local.entry.snapshot.as_ref()?;
         let installation = &environment.installation;
-        let is_missed = environment.is_scheduled() && local.server_pid.is_some();
+        let is_required = environment.is_scheduled() && local.server_pid.is_some();
         let role = Role::Snapshotter(local.id);
         let key = "snapshot";
         let difference = status
@@ -154,7 +154,7 @@ impl<'a> LocalProcess<'a> {
             status,
             difference,
             holder: None,
-            is_missed,
+            is_required,
             has_secret,
             installation,
         })
@@ -196,7 +196,7 @@ impl<'a> LocalProcess<'a> {
         }
         match fatal {
             Some((address, errno)) => self.rejected(*address, *errno, error),
-            _ if self.is_missed => {
+            _ if self.is_required => {
                 let what = format!(
                     "{} does not run, so the scheduled snapshots fail",
                     self.role
@@ -515,7 +515,7 @@ mod tests {
             status,
             difference,
             holder,
-            is_missed: false,
+            is_required: false,
             has_secret: false,
             installation,
         }

@@ -40,7 +40,7 @@ pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
         Finding::ok(CONFIG, config.path().display(), valid),
         local_servers(environment),
     ];
-    findings.extend(other_members(environment));
+    findings.extend(membership_mismatch(environment));
     findings.extend(unknown_hosts(config));
     findings.extend(mixed_loopback(config));
     findings
@@ -49,7 +49,7 @@ pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
 /// Warns if mcomp.cfg lists a server that the running cluster doesn't have at that address. This
 /// isn't a failure, because the listed addresses are only seeds from which clients discover the
 /// real membership.
-fn other_members(environment: &Environment) -> Option<Finding> {
+fn membership_mismatch(environment: &Environment) -> Option<Finding> {
     let Environment {
         config,
         members,
@@ -67,8 +67,8 @@ fn other_members(environment: &Environment) -> Option<Finding> {
     let subject = config.path().display();
     let address = &listed.address;
     Some(match members.get(id) {
-        Some(present) => {
-            let what = format!("server {id} has moved from {address} to {present}");
+        Some(current) => {
+            let what = format!("server {id} has moved from {address} to {current}");
             Finding::warn(
                 CONFIG,
                 subject,

@@ -83,14 +83,14 @@ impl Environment {
         is_local: impl Fn(SocketAddr) -> bool,
     ) -> anyhow::Result<Environment> {
         let secret = config.secret_file().map(Keyring::load).transpose();
-        let mut present = config.clone();
+        let mut current = config.clone();
         let status = match &secret {
-            Ok(_) => request_status(&config, &mut present)?,
+            Ok(_) => request_status(&config, &mut current)?,
             // Don't send any requests if the secret can't be loaded, because every process would
             // reject them.
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
         };
-        let members = present
+        let members = current
             .servers()
             .iter()
             .map(|server| server.address.clone())
@@ -99,7 +99,7 @@ impl Environment {
         let installation = Installation::new(&config, &status.servers);
         let mut local_ids = config.server_ids_local(is_local);
         local_ids.retain(|id| {
-            present
+            current
                 .server(*id)
                 .is_ok_and(|at| at.address == config.servers()[*id as usize].address)
         });
@@ -200,17 +200,17 @@ impl Environment {
     }
 }
 
-/// Requests the status of all processes, and updates `present` with the cluster's current server
+/// Requests the status of all processes, and updates `current` with the cluster's current server
 /// list. If our TLS certificate can't be loaded, we send nothing and leave it to the certificate
 /// check to report that.
 fn request_status(
     config: &Config,
-    present: &mut Config,
+    current: &mut Config,
 ) -> Result<ClusterStatus, mcomp_client::Error> {
     match Cluster::connect(config) {
         Ok(cluster) => {
             let status = ClusterStatus::request(config, &cluster);
-            *present = cluster.config_with_servers(config);
+            *current = cluster.config_with_servers(config);
             Ok(status)
         }
         Err(error) if config.tls().is_some() => {

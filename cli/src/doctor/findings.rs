@@ -29,7 +29,7 @@ pub(super) enum Level {
 
 impl Level {
     /// Returns the level's name, as it appears in both text and JSON output.
-    fn word(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Level::Ok => "ok",
             Level::Warn => "warn",
@@ -156,7 +156,7 @@ impl DoctorReport {
                 .max()
                 .unwrap_or(0)
         };
-        let level_width = width(|one| one.level.word());
+        let level_width = width(|one| one.level.name());
         let check_width = width(|one| one.check);
         let mut text = String::new();
         for finding in self
@@ -171,7 +171,7 @@ impl DoctorReport {
                 what,
                 fix,
             } = finding;
-            let level = level.word();
+            let level = level.name();
             text += &printable::line(&format!(
                 "{level:level_width$}  {check:check_width$}  {subject}: {what}"
             ));

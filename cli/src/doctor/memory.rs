@@ -120,7 +120,7 @@ impl MemoryNeed {
         };
         let free = BinaryBytes(capacity.free_bytes);
         let total = BinaryBytes(capacity.total_bytes);
-        let what = format!("{free} free of {total}; {}", self.words());
+        let what = format!("{free} free of {total}; {}", self.describe());
         if capacity.free_bytes >= self.start_bytes {
             Finding::ok(check, &capacity.limiter, what)
         } else {
@@ -128,7 +128,7 @@ impl MemoryNeed {
         }
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         if self.locals == 0 {
             return NO_LOCAL_SERVER.to_owned();
         }
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn words_contain_the_needed_memory() {
-        assert_eq!(need(65).words(), "servers 0, 1 need 65.00 MiB to start");
-        assert_eq!(need(0).words(), "all servers have their memory");
+        assert_eq!(need(65).describe(), "servers 0, 1 need 65.00 MiB to start");
+        assert_eq!(need(0).describe(), "all servers have their memory");
     }
 }

@@ -94,8 +94,8 @@ fn missing(dir: &Path, other_disk: &str) -> Vec<Finding> {
 }
 
 fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
-    let facts = match check_writable(dir).and_then(|()| rustix::fs::stat(dir)) {
-        Ok(facts) => facts,
+    let stat = match check_writable(dir).and_then(|()| rustix::fs::stat(dir)) {
+        Ok(stat) => stat,
         Err(error) => {
             let what = format!("the metadata cannot be written, so servers do not start: {error}");
             return vec![Finding::fail(
@@ -106,8 +106,8 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
             )];
         }
     };
-    let mode = facts.st_mode & 0o7777;
-    let owner = facts.st_uid;
+    let mode = stat.st_mode & 0o7777;
+    let owner = stat.st_uid;
     let user = geteuid().as_raw();
     if owner != user && owner != 0 {
         let what = format!(
@@ -176,7 +176,7 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
 
 /// Checks that an existing metadata file is writable by us and private.
 fn permissions(path: &Path) -> Option<Finding> {
-    let facts = path.symlink_metadata().ok()?;
+    let stat = path.symlink_metadata().ok()?;
     if let Err(error) = accessat(
         CWD,
         path,
@@ -191,7 +191,7 @@ fn permissions(path: &Path) -> Option<Finding> {
             format!("ls -l {}", shell_quoted(path)),
         ));
     }
-    let mode = facts.mode() & 0o7777;
+    let mode = stat.mode() & 0o7777;
     (mode & OTHERS_READ != 0).then(|| {
         let what =
             format!("its mode is {mode:04o}: other users can read lease IDs, and write with them");

@@ -95,18 +95,18 @@ fn keys(environment: &Environment, path: &Path, keyring: &Keyring) -> Finding {
         .collect();
     let mut what = format!(
         "mode and owner are right; it has keys for {}",
-        words(&present)
+        role_names(&present)
     );
     if !rotated.is_empty() {
         what += &format!(
             ", and old keys for {} (`mcomp secret retire` removes them)",
-            words(&rotated)
+            role_names(&rotated)
         );
     }
     Finding::ok(SECRET, path.display(), what)
 }
 
-fn words(roles: &[Role]) -> String {
+fn role_names(roles: &[Role]) -> String {
     roles
         .iter()
         .map(|role| role.word())

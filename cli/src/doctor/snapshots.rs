@@ -103,8 +103,8 @@ fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
 /// Warns if other users can write to the snapshot folder. They could delete snapshots, and also
 /// forge them if the cluster has no secret.
 fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
-    let facts = match dir.metadata() {
-        Ok(facts) => facts,
+    let stat = match dir.metadata() {
+        Ok(stat) => stat,
         Err(error) => {
             return vec![Finding::fail(
                 SNAPSHOT_DIR,
@@ -114,8 +114,8 @@ fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
             )];
         }
     };
-    let mode = facts.mode() & 0o7777;
-    let owner = facts.uid();
+    let mode = stat.mode() & 0o7777;
+    let owner = stat.uid();
     let user = geteuid().as_raw();
     let mut findings = Vec::new();
     if mode & OTHERS_WRITE != 0 {
@@ -165,7 +165,7 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
         largest: complete.iter().map(|entry| entry.size_bytes).max(),
         memory_bytes: environment.config.space(),
     };
-    let what = estimate.words();
+    let what = estimate.describe();
     let other_disk = format!("dir = \"...\" in [snapshot] of {config}, on a larger disk");
     if estimate.next_fails() {
         Finding::fail(SNAPSHOT_DIR, dir, what, other_disk)
@@ -234,7 +234,7 @@ impl SpaceEstimate {
             .max(1)
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let SpaceEstimate {
             free_bytes,
             keep,
@@ -277,7 +277,7 @@ fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry])
             let sizes = unfinished
                 .iter()
                 .filter_map(|name| dir.join(name).symlink_metadata().ok());
-            let bytes = BinaryBytes(sizes.map(|facts| facts.len()).sum());
+            let bytes = BinaryBytes(sizes.map(|stat| stat.len()).sum());
             let what = format!(
                 "{bytes} in {} unfinished files of killed processes, which the next snapshot \
                  deletes",

@@ -212,7 +212,7 @@ fn threads_of_user(user: u32) -> u64 {
             .bytes()
             .all(|b| b.is_ascii_digit())
     });
-    let own = processes.filter(|entry| entry.metadata().is_ok_and(|facts| facts.uid() == user));
+    let own = processes.filter(|entry| entry.metadata().is_ok_and(|stat| stat.uid() == user));
     let threads = own.filter_map(|entry| {
         let status = fs::read_to_string(entry.path().join("status")).ok()?;
         status

@@ -61,8 +61,8 @@ impl LogFile {
 /// Opens or creates the log file. Its folder may be shared with other users, so we refuse anything
 /// but a regular file that is private to us and has no other hard links.
 fn open_private(path: &Path) -> io::Result<File> {
-    let for_strangers = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
-    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::CLOEXEC | for_strangers;
+    let hardening = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::CLOEXEC | hardening;
     let file = File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?);
     let found = file.metadata()?;
     let is_private = found.uid() == own_user() && found.mode() & 0o077 == 0;

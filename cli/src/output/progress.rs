@@ -7,7 +7,7 @@ use crate::globals::Globals;
 
 const TEMPLATE: &str =
     "{msg} {bar:24} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
-const SHARE_TEMPLATE: &str = "{msg} {bar:24} {percent:>3} % {eta}";
+const FRACTION_TEMPLATE: &str = "{msg} {bar:24} {percent:>3} % {eta}";
 /// The template for narrow terminals, where the full bar would wrap and could then no longer be
 /// erased.
 const NARROW_TEMPLATE: &str = "{msg} {percent:>3} %";
@@ -15,8 +15,8 @@ const NARROW_TEMPLATE: &str = "{msg} {percent:>3} %";
 /// The terminal width that [`TEMPLATE`] needs in the worst case.
 const COLUMNS_WANTED: u16 = 80;
 
-/// The number of steps into which a bar from [`share`] is divided.
-const SHARES: u64 = 1000;
+/// The number of steps into which a bar from [`fraction_bar`] is divided.
+const FRACTION_STEPS: u64 = 1000;
 
 /// Returns a function that updates a progress bar, given the bytes done and the total bytes.
 /// Dropping the function erases the bar. Nothing is drawn without a terminal, or with `--quiet` or
@@ -36,12 +36,12 @@ pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<
 }
 
 /// Like [`bar`], but the returned function takes a label and the completed fraction, from 0 to 1.
-pub(crate) fn share(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
-    let bar = new_bar(SHARE_TEMPLATE, "", Some(SHARES), globals);
-    move |label, part| {
+pub(crate) fn fraction_bar(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
+    let bar = new_bar(FRACTION_TEMPLATE, "", Some(FRACTION_STEPS), globals);
+    move |label, fraction| {
         let ErasedBar(bar) = &bar;
         bar.set_message(label.to_owned());
-        bar.set_position((part * SHARES as f64) as u64);
+        bar.set_position((fraction * FRACTION_STEPS as f64) as u64);
     }
 }
 

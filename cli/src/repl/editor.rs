@@ -90,7 +90,7 @@ impl Editor {
 
     /// Discards any input that was typed ahead or pasted along with an earlier line. rustyline's
     /// key buffer cannot be cleared, so we replace the editor and carry over its history.
-    pub(super) fn drop_waiting(&mut self, cluster: &Cluster) -> Result<(), CliError> {
+    pub(super) fn discard_pending_input(&mut self, cluster: &Cluster) -> Result<(), CliError> {
         let mut old = std::mem::replace(self, Editor::new(cluster)?);
         std::mem::swap(self.editor.history_mut(), old.editor.history_mut());
         Ok(())

@@ -14,9 +14,9 @@ use crate::flags::value::{self, AddressArg};
 /// size in local memory before writing it.
 pub(super) const DATA_LEN_MAX: u64 = 16 << 20;
 
-const W: &str = "w ADDR SIZE DATA, or w ADDR FILE [SIZE]";
-const R: &str = "r ADDR SIZE, or r ADDR FILE [SIZE]";
-const D: &str = "d ADDR, or d net";
+const WRITE_USAGE: &str = "w ADDR SIZE DATA, or w ADDR FILE [SIZE]";
+const READ_USAGE: &str = "r ADDR SIZE, or r ADDR FILE [SIZE]";
+const DUMP_USAGE: &str = "d ADDR, or d net";
 
 /// A parsed REPL line.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,15 +72,15 @@ impl ReplCommand {
             ("d", [place]) => Ok(ReplCommand::Dump {
                 place: parse_place(place)?,
             }),
-            ("d", _) => Err(wrong_arguments(D)),
-            _ => Ok(ReplCommand::Command(long(words))),
+            ("d", _) => Err(wrong_arguments(DUMP_USAGE)),
+            _ => Ok(ReplCommand::Command(expand_alias(words))),
         }
     }
 }
 
 /// If the first word is an alias, such as `t` for `ls`, replaces it with the subcommand's full
 /// name.
-fn long(mut words: Vec<String>) -> Vec<String> {
+fn expand_alias(mut words: Vec<String>) -> Vec<String> {
     if let Some(first) = words.first_mut() {
         let name = match first.as_str() {
             "h" | "?" => "help",
@@ -97,7 +97,7 @@ fn long(mut words: Vec<String>) -> Vec<String> {
 
 fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
     let [place, second, rest @ ..] = words else {
-        return Err(wrong_arguments(W));
+        return Err(wrong_arguments(WRITE_USAGE));
     };
     let place = parse_place(place)?;
     match (value::size(second), rest) {
@@ -107,12 +107,12 @@ fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
         }),
         (Ok(_), []) => {
             let text = format!(
-                "{second:?} is a size, and the data is missing: write {W}; for a file, ./{second}"
+                "{second:?} is a size, and the data is missing: write {WRITE_USAGE}; for a file, ./{second}"
             );
             Err(CliError::usage(text))
         }
         (Ok(_), _) => Err(CliError::usage(format!(
-            "data with spaces needs quotes, such as 'a b': write {W}"
+            "data with spaces needs quotes, such as 'a b': write {WRITE_USAGE}"
         ))),
         (Err(_), []) => Ok(ReplCommand::WriteFile {
             place,
@@ -120,27 +120,27 @@ fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
             len: None,
         }),
         (Err(_), [size]) => {
-            let len = parse_size(second, size, W)?;
+            let len = parse_size(second, size, WRITE_USAGE)?;
             Ok(ReplCommand::WriteFile {
                 place,
                 path: second.into(),
                 len: Some(len),
             })
         }
-        (Err(_), _) => Err(wrong_arguments(W)),
+        (Err(_), _) => Err(wrong_arguments(WRITE_USAGE)),
     }
 }
 
 fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
     let [place, second, rest @ ..] = words else {
-        return Err(wrong_arguments(R));
+        return Err(wrong_arguments(READ_USAGE));
     };
     let place = parse_place(place)?;
     match (value::size(second), rest) {
         (Ok(len), []) => Ok(ReplCommand::Read { place, len }),
         (Ok(_), _) => {
             let text = format!(
-                "{second:?} is a size, so it must be the last word: write {R}; for a file, \
+                "{second:?} is a size, so it must be the last word: write {READ_USAGE}; for a file, \
                  ./{second}"
             );
             Err(CliError::usage(text))
@@ -151,14 +151,14 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
             len: None,
         }),
         (Err(_), [size]) => {
-            let len = parse_size(second, size, R)?;
+            let len = parse_size(second, size, READ_USAGE)?;
             Ok(ReplCommand::ReadFile {
                 place,
                 path: second.into(),
                 len: Some(len),
             })
         }
-        (Err(_), _) => Err(wrong_arguments(R)),
+        (Err(_), _) => Err(wrong_arguments(READ_USAGE)),
     }
 }
 

@@ -25,7 +25,7 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum line length before the peer has authenticated. `LINE_BYTES_MAX` applies afterwards.
-const UNPROVEN_BYTES_MAX: usize = 128;
+const UNAUTHENTICATED_BYTES_MAX: usize = 128;
 const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// A message from the controller to a node daemon.
@@ -94,7 +94,7 @@ pub(super) fn open(
     let deadline = Some(Instant::now() + TIMEOUT);
     let own = Key::random()?.to_hex();
     (&stream).write_all(format!("{own}\n").as_bytes())?;
-    let other = read_line(&stream, UNPROVEN_BYTES_MAX, deadline)?;
+    let other = read_line(&stream, UNAUTHENTICATED_BYTES_MAX, deadline)?;
     let peer = if side == Side::Controller {
         Side::NodeDaemon
     } else {
@@ -112,7 +112,7 @@ pub(super) fn open(
     ));
     let mut incoming = Incoming(direction(stream, format!("{peer:?} {other} {own}")));
     outgoing.send(&())?;
-    incoming.read::<()>(UNPROVEN_BYTES_MAX, deadline)?;
+    incoming.read::<()>(UNAUTHENTICATED_BYTES_MAX, deadline)?;
     Ok((outgoing, incoming))
 }
 

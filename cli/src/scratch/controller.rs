@@ -35,7 +35,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long we wait for the node daemons to clean up. Their launchers then get `EXIT_TIMEOUT` to
 /// exit.
-const END_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -413,8 +413,8 @@ impl Controller {
 
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
     /// them to close their side, which they do once they have cleaned up.
-    fn end_node_daemons(&mut self) {
-        let deadline = Instant::now() + END_TIMEOUT;
+    fn stop_node_daemons(&mut self) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             // Repeat the shutdown on every pass, because a node daemon may have connected in the
             // meantime.
@@ -442,7 +442,7 @@ impl Controller {
     /// Reaps the launcher processes, such as ssh, and kills any that don't exit in time. A launcher
     /// whose node daemon never connected may still be waiting for its machine. It has created
     /// nothing there, so we terminate it right away.
-    fn end_launchers(&mut self) {
+    fn stop_launchers(&mut self) {
         for node_daemon in &mut self.node_daemons {
             let Some(process) = &mut node_daemon.process else {
                 continue;
@@ -471,8 +471,8 @@ impl Controller {
 
 impl Drop for Controller {
     fn drop(&mut self) {
-        self.end_node_daemons();
-        self.end_launchers();
+        self.stop_node_daemons();
+        self.stop_launchers();
         // Normally the local node daemon removes the cluster's folder, but it may have been killed.
         self.plan.folder.remove_if_dead();
     }

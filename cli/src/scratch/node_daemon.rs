@@ -99,7 +99,7 @@ fn await_controller(
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // When the controller launched us, directly or via ssh or srun, our stdin closes if it dies.
     // That doesn't hold when the owning Python program launched us.
-    let is_controller_gone = || launcher != Launcher::Owner && has_stdin_ended();
+    let is_controller_gone = || launcher != Launcher::Owner && is_stdin_closed();
     while Instant::now() < deadline && !is_controller_gone() {
         for (stream, peer) in listeners
             .iter()
@@ -133,7 +133,7 @@ fn await_controller(
 
 /// Returns whether stdin has been closed. Nothing is sent after the first line, which we have
 /// already read, so any poll event means end of file.
-fn has_stdin_ended() -> bool {
+fn is_stdin_closed() -> bool {
     poll(
         &mut [PollFd::new(&io::stdin(), PollFlags::IN)],
         Some(&Timespec::default()),

@@ -9,7 +9,7 @@ pub(crate) const LINE_LEN_MAX: usize = 32 << 20;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line<'a> {
     /// A line within the length limit.
-    Whole(&'a [u8]),
+    Complete(&'a [u8]),
     /// A line that exceeded the length limit, and whose contents were discarded.
     TooLong,
 }
@@ -45,7 +45,7 @@ impl<R: BufRead> LineReader<R> {
             self.reader.skip_until(b'\n')?;
             return Ok(Some(Line::TooLong));
         }
-        Ok(Some(Line::Whole(&self.line)))
+        Ok(Some(Line::Complete(&self.line)))
     }
 }
 
@@ -60,11 +60,11 @@ mod tests {
             ..LineReader::new(&b"abcd\n\nabcde\nabcdefghij\nx"[..])
         };
         for expected in [
-            Line::Whole(b"abcd"),
-            Line::Whole(b""),
+            Line::Complete(b"abcd"),
+            Line::Complete(b""),
             Line::TooLong,
             Line::TooLong,
-            Line::Whole(b"x"),
+            Line::Complete(b"x"),
         ] {
             assert_eq!(lines.next().unwrap(), Some(expected));
         }

@@ -98,7 +98,7 @@ impl ShellRequest {
     pub(super) fn parse(line: Line<'_>) -> (Id, Result<ShellRequest, RequestError>) {
         let no_id = || RawValue::NULL.to_owned();
         let bytes = match line {
-            Line::Whole(bytes) => bytes,
+            Line::Complete(bytes) => bytes,
             Line::TooLong => {
                 let text =
                     format!("the line is longer than {LINE_LEN_MAX} bytes: split the request");
@@ -301,7 +301,7 @@ mod tests {
     }
 
     fn parse(line: &str) -> (String, Result<ShellRequest, RequestError>) {
-        let (id, request) = ShellRequest::parse(Line::Whole(line.as_bytes()));
+        let (id, request) = ShellRequest::parse(Line::Complete(line.as_bytes()));
         (id.get().to_owned(), request)
     }
 

@@ -199,7 +199,7 @@ impl Child {
 
 /// The child's side of `--die-with`: asks the kernel to send us SIGTERM when our parent exits.
 /// Fails if `parent` isn't our parent process.
-pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
+pub(crate) fn exit_with_parent(parent: u32) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
     // If the parent had already exited before the call above, no signal will come, so we check that

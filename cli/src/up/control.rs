@@ -78,7 +78,7 @@ pub(crate) enum ControlResult {
     /// The result of a restart.
     Restarted(Restarted),
     /// The result of a kill, freeze, thaw or start.
-    Is(ProcessReport),
+    Process(ProcessReport),
 }
 
 /// Describes a server that was restarted on request.
@@ -151,7 +151,7 @@ impl fmt::Display for ControlResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ControlResult::Restarted(restarted) => write!(f, "mcomp up: {restarted}"),
-            ControlResult::Is(process) => process.fmt(f),
+            ControlResult::Process(process) => process.fmt(f),
         }
     }
 }
@@ -276,7 +276,7 @@ mod tests {
         };
         let line =
             r#"{"outcome":"ok","role":"server","id":1,"pid":7,"state":"dead","changed":true}"#;
-        let reply = ControlReply::Ok(ControlResult::Is(killed));
+        let reply = ControlReply::Ok(ControlResult::Process(killed));
         assert_eq!(serde_json::to_string(&reply).unwrap(), line);
         assert_eq!(serde_json::from_str::<ControlReply>(line).unwrap(), reply);
         assert_eq!(killed.to_string(), "server 1 (pid 7) was killed");

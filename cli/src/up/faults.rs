@@ -28,7 +28,7 @@ impl Supervisor<'_> {
         let (pid, state) = self.last_of(role)?;
         let changed = state != ChildState::Gone;
         if changed {
-            self.end(pid, Signal::KILL)?;
+            self.terminate(pid, Signal::KILL)?;
         }
         Ok(ProcessReport {
             role,

@@ -95,11 +95,11 @@ impl Supervisor<'_> {
         if self.is_frozen(pid) {
             return Err(ControlError::Frozen { pid });
         }
-        self.end(pid, Signal::TERM)
+        self.terminate(pid, Signal::TERM)
     }
 
     /// Sends a terminating signal to a child, and waits for it to exit.
-    pub(super) fn end(&mut self, pid: u32, signal: Signal) -> Result<(), ControlError> {
+    pub(super) fn terminate(&mut self, pid: u32, signal: Signal) -> Result<(), ControlError> {
         let mut deadline = StopDeadline::new(&self.launch);
         self.send(pid, signal);
         while self.state_of(pid) != Some(ChildState::Gone) {
@@ -129,7 +129,7 @@ impl Supervisor<'_> {
                 WaitOutcome::OtherEvent => {}
                 WaitOutcome::TimedOut => {
                     // Report the startup timeout even if killing the child fails too.
-                    let _ = self.end(pid, Signal::KILL);
+                    let _ = self.terminate(pid, Signal::KILL);
                     return Err(ControlError::Launch(LaunchError::Timeout {
                         role,
                         pid,

@@ -93,10 +93,10 @@ impl RunLoop<'_> {
                 .map(ControlResult::Restarted)?,
             ControlRequest::Start(role) => supervisor
                 .start_role(role, self.timeout)
-                .map(ControlResult::Is)?,
-            ControlRequest::Kill(role) => supervisor.kill(role).map(ControlResult::Is)?,
-            ControlRequest::Freeze(role) => supervisor.freeze(role).map(ControlResult::Is)?,
-            ControlRequest::Thaw(role) => supervisor.thaw(role).map(ControlResult::Is)?,
+                .map(ControlResult::Process)?,
+            ControlRequest::Kill(role) => supervisor.kill(role).map(ControlResult::Process)?,
+            ControlRequest::Freeze(role) => supervisor.freeze(role).map(ControlResult::Process)?,
+            ControlRequest::Thaw(role) => supervisor.thaw(role).map(ControlResult::Process)?,
         };
         self.update_killed(role, &result);
         Ok(result)
@@ -105,7 +105,7 @@ impl RunLoop<'_> {
     fn update_killed(&mut self, role: Role, result: &ControlResult) {
         let is_dead = matches!(
             result,
-            ControlResult::Is(ProcessReport {
+            ControlResult::Process(ProcessReport {
                 state: ProcessState::Dead,
                 ..
             })
@@ -128,7 +128,7 @@ impl RunLoop<'_> {
             ControlResult::Restarted(restarted) => {
                 self.globals.note(format_args!("mcomp up: {restarted}"))
             }
-            ControlResult::Is(process) if process.changed => {
+            ControlResult::Process(process) if process.changed => {
                 let argument = process.role.argument();
                 let next = match process.state {
                     ProcessState::Dead => format!(
@@ -143,7 +143,7 @@ impl RunLoop<'_> {
                 self.globals
                     .note(format_args!("mcomp up: {process} on request{next}"));
             }
-            ControlResult::Is(_) => {}
+            ControlResult::Process(_) => {}
         }
     }
 

@@ -66,7 +66,7 @@ impl fmt::Display for ReadyLine {
             segment,
             problem,
         } = self;
-        let place = format!("on {address} ({size}, segment {})", segment.word());
+        let place = format!("on {address} ({size}, segment {})", segment.name());
         match problem {
             None => write!(f, "mcomp server {id} ready {place}"),
             Some(problem) => write!(
@@ -85,7 +85,7 @@ impl ReadyLine {
         let (size, rest) = rest.split_once(", segment ")?;
         let (word, rest) = rest.split_once(')')?;
         let origins = [SegmentOrigin::Created, SegmentOrigin::TakenOver];
-        let segment = origins.into_iter().find(|origin| origin.word() == word)?;
+        let segment = origins.into_iter().find(|origin| origin.name() == word)?;
         let problem = rest.strip_prefix(", but is not ready: ").map(str::to_owned);
         Some(ReadyLine {
             id,
@@ -99,7 +99,7 @@ impl ReadyLine {
 
 impl SegmentOrigin {
     /// Returns the text that stands for this value in a server's ready line, and in its JSON form.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             SegmentOrigin::Created => "created",
             SegmentOrigin::TakenOver => "taken over",

@@ -373,7 +373,7 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    fn is_left(&self, is_server: bool) -> bool {
+    fn is_any_running(&self, is_server: bool) -> bool {
         self.running()
             .any(|(role, _)| role.is_server() == is_server)
     }
@@ -382,7 +382,7 @@ impl<'e> Supervisor<'e> {
     /// Returns false on a timeout, or if we receive a signal.
     fn wait_gone(&mut self, is_server: bool) -> bool {
         let mut deadline = StopDeadline::new(&self.launch);
-        while self.is_left(is_server) {
+        while self.is_any_running(is_server) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
                 // We drop control requests unanswered, which sends an error to their client.
@@ -396,7 +396,7 @@ impl<'e> Supervisor<'e> {
     /// Waits for children to exit after SIGKILL, which normally takes only a moment.
     fn wait_killed(&mut self, is_server: bool) {
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while self.is_left(is_server) && self.next_before(deadline).is_some() {}
+        while self.is_any_running(is_server) && self.next_before(deadline).is_some() {}
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) fn check_files(
         .transpose();
     let installed = installed.map_err(|_| occupied("has an invalid mcomp.cfg"))?;
     if let Some(installed) = &installed
-        && let Some(reason) = other_cluster(installed, &contents.config)
+        && let Some(reason) = cluster_mismatch(installed, &contents.config)
     {
         return Err(occupied(&reason));
     }
@@ -65,7 +65,7 @@ pub(super) fn check_files(
         if has_same_authority && !keyring.shares_key_with(&contents.keyring, Role::Client) {
             return Err(missed_rotation(folder));
         }
-        if let Some(reason) = other_keys(&keyring, &contents.keyring) {
+        if let Some(reason) = key_mismatch(&keyring, &contents.keyring) {
             return Err(occupied(reason));
         }
     }
@@ -85,7 +85,7 @@ fn missed_rotation(folder: &KeyFolder) -> CliError {
 
 /// Returns the reason why servers that run with the `installed` configuration can't switch to
 /// `new`, or `None` if they can.
-fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
+fn cluster_mismatch(installed: &Config, new: &Config) -> Option<String> {
     if installed.name() != new.name() {
         return Some(format!(
             "belongs to cluster {}, not to {}",
@@ -101,7 +101,7 @@ fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
 /// Returns the reason why the `new` keys can't replace the `installed` ones, or `None` if they can.
 /// A rotation keeps the previous key, so a legitimate update still contains each role's current
 /// key.
-fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
+fn key_mismatch(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
     let is_kept = |role: &Role| {
         installed
             .of(*role)

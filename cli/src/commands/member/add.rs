@@ -27,7 +27,7 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     if is_new {
         check_serving(&cluster, &report, 0..id, "blocks move between them")?;
         let versions = check_new(&config, &report, id, address)?.versions;
-        check_same_cluster(&cluster, &stranger_at(&config, id, address)?, id)?;
+        check_same_cluster(&cluster, &connect_to_new_server(&config, id, address)?, id)?;
         cluster.session()?.add_server(
             id,
             address.as_str(),
@@ -91,7 +91,7 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
 
 /// Creates a client that talks to the process at `address` as server `id`, even though that process
 /// isn't a cluster member yet.
-fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<Cluster> {
+fn connect_to_new_server(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<Cluster> {
     let too_many = || {
         CliError::usage(format!(
             "a cluster of this size cannot have {} servers",
@@ -117,16 +117,16 @@ pub(super) fn check_new(
     id: u32,
     address: &HostPort,
 ) -> anyhow::Result<ServerStatus> {
-    let stranger = stranger_at(config, id, address)?;
+    let newcomer = connect_to_new_server(config, id, address)?;
     let has_old_memory = |segment| report.removed.iter().any(|old| old.memory == Some(segment));
     // A server that was down when it was removed starts up with its old memory. It deletes that
     // memory and restarts as soon as it reaches another server, so we retry for a while.
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
     let mut was_old = false;
     let error = loop {
-        let error = match stranger.dedicated(id) {
+        let error = match newcomer.dedicated(id) {
             Ok(connection) if !has_old_memory(connection.welcome().segment) => {
-                return Ok(stranger.status(id)?);
+                return Ok(newcomer.status(id)?);
             }
             Ok(_) => "it still has the memory from before its removal, which `mcomp purge` deletes"
                 .to_owned(),
@@ -166,7 +166,7 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
 /// Waits until all servers are ready with the enlarged address space. Returns false if there is no
 /// progress for the duration of `--timeout`.
 fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> anyhow::Result<bool> {
-    let mut bar = progress::share(globals);
+    let mut bar = progress::fraction_bar(globals);
     let mut timer = StallTimer::new(globals);
     loop {
         let report = members_of(cluster)?;

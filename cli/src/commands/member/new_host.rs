@@ -48,14 +48,14 @@ pub(super) fn prepare_addition(
         return Ok(());
     };
     let (cluster, report) = connect(&config)?;
-    let present = cluster.config_with_servers(&config);
+    let current = cluster.config_with_servers(&config);
     let id = report.shape.n;
     let is_adding = report.shape.step > 0 && report.members.contains_key(&id);
     let runs = || check_new(&config, &report, id, new.address);
-    if is_adding || has_address(&present, new.address) || runs().is_ok() {
+    if is_adding || has_address(&current, new.address) || runs().is_ok() {
         return Ok(());
     }
-    let command = write_bundle(globals, &maker, &config, &present, id, new)?;
+    let command = write_bundle(globals, &maker, &config, &current, id, new)?;
     let timeout = if no_wait {
         Duration::ZERO
     } else {
@@ -91,15 +91,15 @@ pub(super) fn prepare_move(
     let Some(maker) = maker(&config, new)? else {
         return Ok(false);
     };
-    let present = connect(&config)?.0.config_with_servers(&config);
-    let is_new = id < present.n() && !has_address(&present, new.address);
+    let current = connect(&config)?.0.config_with_servers(&config);
+    let is_new = id < current.n() && !has_address(&current, new.address);
     if is_new {
-        write_bundle(globals, &maker, &config, &present, id, new)?;
+        write_bundle(globals, &maker, &config, &current, id, new)?;
     }
     Ok(is_new)
 }
 
-/// Writes the cluster's current server list (`present`) to mcomp.cfg and client.bundle in the
+/// Writes the cluster's current server list (`current`) to mcomp.cfg and client.bundle in the
 /// folder that `mcomp init` created. Otherwise, after enough moves, those files would no longer
 /// name any live server.
 ///
@@ -108,9 +108,9 @@ pub(super) fn prepare_move(
 pub(super) fn update_list(
     globals: &Globals,
     config: &Config,
-    present: &Config,
+    current: &Config,
 ) -> anyhow::Result<()> {
-    let draft = bundle::present_draft(config, present);
+    let draft = bundle::current_draft(config, current);
     if draft.servers == config.servers() {
         return Ok(());
     }
@@ -159,12 +159,12 @@ fn write_bundle(
     globals: &Globals,
     maker: &BundleMaker,
     listed: &Config,
-    present: &Config,
+    current: &Config,
     id: u32,
     new: NewServer<'_>,
 ) -> anyhow::Result<String> {
-    let mut draft = bundle::present_draft(listed, present);
-    let entry = entry(listed, present, id, new)?;
+    let mut draft = bundle::current_draft(listed, current);
+    let entry = entry(listed, current, id, new)?;
     match draft.servers.get_mut(id as usize) {
         Some(old) => *old = entry,
         None => draft.servers.push(entry),
@@ -187,11 +187,11 @@ fn write_bundle(
 /// same host.
 fn entry(
     listed: &Config,
-    present: &Config,
+    current: &Config,
     id: u32,
     new: NewServer<'_>,
 ) -> Result<ServerEntry, CliError> {
-    let sibling = present
+    let sibling = current
         .servers()
         .iter()
         .find(|server| server.address.host() == new.address.host());

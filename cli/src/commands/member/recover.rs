@@ -48,7 +48,7 @@ struct Process {
 
 pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let (mut processes, failures) = look(&config)?;
+    let (mut processes, failures) = inspect_processes(&config)?;
     let newest = newest_list(&processes, &failures)?.clone();
     let servers = check_complete(&processes, &newest, &failures, gone)?;
     let looks: Vec<LogReport> = processes
@@ -61,9 +61,9 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     };
     // Leave out non-members that have neither a log nor memory. They are just waiting to be added,
     // or for a server to move to them, and can keep waiting.
-    let has_part =
+    let has_state =
         |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
-    processes.retain(|process| is_server(&process.report) || has_part(&process.report));
+    processes.retain(|process| is_server(&process.report) || has_state(&process.report));
     let log_number = next_log_number(&processes)?;
     let is_empty = processes
         .iter()
@@ -180,7 +180,7 @@ impl Process {
 
 /// Contacts every address in mcomp.cfg, and then every further address that the servers know of.
 /// Returns the processes that replied, sorted by server ID, and the failures.
-fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
+fn inspect_processes(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
     let mut open: Vec<(u32, String)> = (0..)
         .zip(config.servers())
         .map(|(id, entry)| (id, entry.address.to_string()))
@@ -282,7 +282,7 @@ fn check_complete(
 /// interrupted recovery to finish.
 fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     let reports = || processes.iter().map(|process| &process.report);
-    let present = reports()
+    let current = reports()
         .map(|report| report.end.log_number)
         .max()
         .unwrap_or(0);
@@ -290,8 +290,8 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
         .map(|report| report.min_log_number)
         .max()
         .unwrap_or(0);
-    let has_leader = reports().any(|report| report.has_leader && report.end.log_number == present);
-    if has_leader && awaited <= present {
+    let has_leader = reports().any(|report| report.has_leader && report.end.log_number == current);
+    if has_leader && awaited <= current {
         return Err(CliError::usage(
             "the metadata has a leader, so there is nothing to recover: see `mcomp health`",
         ));
@@ -302,7 +302,7 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
         .elapsed()
         .unwrap_or_default()
         .as_secs();
-    Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
+    Ok(current.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
 /// Waits until the processes follow the new Raft log. `left` contains the reports that they

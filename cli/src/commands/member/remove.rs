@@ -50,7 +50,7 @@ pub(super) fn remove(
         .filter(is_awaited)
         .collect();
     if in_time && !no_wait {
-        in_time = await_end(globals, &cluster, id, &awaited)?;
+        in_time = await_completion(globals, &cluster, id, &awaited)?;
     }
     let report = members_of(&cluster)?;
     let done = if no_wait {
@@ -151,7 +151,7 @@ fn check_servers(
 /// Waits while the servers check that server `id` holds no written blocks, and fails if they then
 /// reject the removal. Returns false if the check outlasts `--timeout`.
 fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
-    let mut bar = progress::share(globals);
+    let mut bar = progress::fraction_bar(globals);
     let mut timer = StallTimer::new(globals);
     let state = format!("looking for written blocks of server {id}");
     let report = loop {
@@ -186,13 +186,13 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
 
 /// Waits until the cluster is ready again without the removed server. Returns false if there is no
 /// progress for the duration of `--timeout`.
-fn await_end(
+fn await_completion(
     globals: &Globals,
     cluster: &Cluster,
     id: u32,
     awaited: &[u32],
 ) -> anyhow::Result<bool> {
-    let mut bar = progress::share(globals);
+    let mut bar = progress::fraction_bar(globals);
     let mut timer = StallTimer::new(globals);
     while let Some((server, state, fraction)) = blocker(cluster, &members_of(cluster)?, id, awaited)
     {
@@ -214,11 +214,11 @@ fn blocker(
     id: u32,
     awaited: &[u32],
 ) -> Option<(u32, String, f64)> {
-    let are_all = awaited.len() as u32 == report.shape.servers();
+    let awaits_all = awaited.len() as u32 == report.shape.servers();
     // Being ready isn't enough. A lagging server can be ready with the old cluster size, and still
     // has to restart.
     let is_done = |status: &ServerStatus| {
-        status.cluster_size == report.shape && (status.is_ready() || !are_all)
+        status.cluster_size == report.shape && (status.is_ready() || !awaits_all)
     };
     let mut statuses = awaited
         .iter()
@@ -230,7 +230,7 @@ fn blocker(
     });
     // The removed process leaves the Raft group only after all servers have persisted the new set
     // of voters. So we wait for that only if all of them are up.
-    if busy.is_none() && are_all && is_leaving(report, id) {
+    if busy.is_none() && awaits_all && is_leaving(report, id) {
         return Some((id, "leaving the metadata".to_owned(), 0.0));
     }
     busy

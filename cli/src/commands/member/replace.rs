@@ -50,7 +50,7 @@ pub(super) fn replace(
     {
         return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
     }
-    let mut watch = Watch::new(globals, args, &config, cluster)?;
+    let mut watch = MoveWatcher::new(globals, args, &config, cluster)?;
     if report.address(id) == Some(address) {
         watch.cancel(&report)?;
     } else {
@@ -70,7 +70,7 @@ pub(super) fn replace(
 }
 
 /// Announces one server move and follows its progress.
-struct Watch<'a> {
+struct MoveWatcher<'a> {
     globals: &'a Globals,
     args: &'a ReplaceArgs,
     cluster: Cluster,
@@ -89,7 +89,7 @@ struct Watch<'a> {
 /// The progress bar's label, and the completed fraction from 0 to 1.
 type MoveState = (String, f64);
 
-impl<'a> Watch<'a> {
+impl<'a> MoveWatcher<'a> {
     fn new(
         globals: &'a Globals,
         args: &'a ReplaceArgs,
@@ -104,7 +104,7 @@ impl<'a> Watch<'a> {
         options.servers[args.id as usize] = args.address.to_string();
         options.timeout = TARGET_TIMEOUT;
         options.connect_timeout = TARGET_TIMEOUT;
-        Ok(Watch {
+        Ok(MoveWatcher {
             globals,
             args,
             cluster,
@@ -217,14 +217,14 @@ impl<'a> Watch<'a> {
     /// Waits until the server is serving at its new address. Returns false if there is no progress
     /// for the duration of `--timeout`.
     fn wait(&mut self) -> anyhow::Result<bool> {
-        let mut bar = progress::share(self.globals);
+        let mut bar = progress::fraction_bar(self.globals);
         let mut timer = StallTimer::new(self.globals);
         loop {
             if self.interrupts.pending().next().is_some() {
                 return Err(self.interrupt()?.into());
             }
             let state = match self.cluster.members() {
-                Ok(report) => self.look(&report)?,
+                Ok(report) => self.check_progress(&report)?,
                 Err(Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)) => {
                     Some(("waiting for a leader of the metadata".to_owned(), 0.0))
                 }
@@ -251,21 +251,21 @@ impl<'a> Watch<'a> {
             self.cancel(&report)?;
         }
         let text = match self.cluster.members()?.address(id).unwrap_or_default() {
-            present if present == address => {
+            current if current == address => {
                 format!("server {id} is already at {address}: see `mcomp member ls`")
             }
-            present => format!("the move is cancelled: server {id} stays at {present}"),
+            current => format!("the move is cancelled: server {id} stays at {current}"),
         };
         Ok(CliError::new(Exit::of_signal(SIGINT), "interrupted", text))
     }
 
     /// Returns the move's current progress, or `None` once it is complete. With `--discard`, this
     /// also makes the new process take over as soon as it has joined.
-    fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<MoveState>> {
+    fn check_progress(&mut self, report: &MembersReport) -> anyhow::Result<Option<MoveState>> {
         let id = self.args.id;
         let address = self.args.address.as_str();
-        let present = report.address(id).unwrap_or_default();
-        if present == address {
+        let current = report.address(id).unwrap_or_default();
+        if current == address {
             return Ok(self.after_switch(report));
         }
         let moving = match &report.moving {
@@ -274,10 +274,10 @@ impl<'a> Watch<'a> {
                 let text = if self.is_announced {
                     format!(
                         "the move to {address} was cancelled by another command, or because the \
-                     target did not take over in time: server {id} stays at {present}"
+                     target did not take over in time: server {id} stays at {current}"
                     )
                 } else {
-                    format!("the move cannot be cancelled any more: server {id} is at {present}")
+                    format!("the move cannot be cancelled any more: server {id} is at {current}")
                 };
                 return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
             }
@@ -290,7 +290,7 @@ impl<'a> Watch<'a> {
         let copy = if self.has_replicas || self.args.discard {
             None
         } else {
-            self.look_at_copy(moving.attempt)?
+            self.copy_progress(moving.attempt)?
         };
         Ok(copy.or_else(|| Some((format!("waiting for server {id} at {address}"), 0.0))))
     }
@@ -315,7 +315,7 @@ impl<'a> Watch<'a> {
 
     /// Returns the progress of copying the memory from the old process to the new one, or `None` if
     /// the copy hasn't begun.
-    fn look_at_copy(&mut self, attempt: u64) -> Result<Option<MoveState>, CliError> {
+    fn copy_progress(&mut self, attempt: u64) -> Result<Option<MoveState>, CliError> {
         let id = self.args.id;
         let progress_at = |cluster: &Cluster| {
             cluster
@@ -358,10 +358,10 @@ impl<'a> Watch<'a> {
             return Ok(());
         }
         let id = self.args.id;
-        let present = self.cluster.address(self.args.id);
+        let current = self.cluster.address(self.args.id);
         let text = format!(
             "server {id} has not moved, because {}: the move continues when the mapping ends, and \
-             `mcomp member replace {id} {present}` cancels it",
+             `mcomp member replace {id} {current}` cancels it",
             source.blocker
         );
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))

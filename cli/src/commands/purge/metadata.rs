@@ -84,13 +84,13 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
             .file_name()
             .and_then(|name| id_of(name.to_str()?, config.name()));
         // Skip symlinks, because their targets may belong to someone else.
-        if let (Some(id), Ok(facts)) = (id, path.symlink_metadata())
-            && facts.is_file()
+        if let (Some(id), Ok(stat)) = (id, path.symlink_metadata())
+            && stat.is_file()
         {
             found.push(MetadataFile {
                 id,
                 path,
-                bytes: facts.len(),
+                bytes: stat.len(),
             });
         }
     }

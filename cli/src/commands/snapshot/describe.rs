@@ -96,7 +96,7 @@ pub(super) fn show_text(
             format!(
                 "{}{}",
                 BinaryBytes(snapshot.stored_bytes()),
-                ratio_words(snapshot)
+                ratio_text(snapshot)
             ),
         ),
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
@@ -406,7 +406,7 @@ fn ratio(snapshot: &SnapshotFile) -> Option<f64> {
     (stored > 0).then(|| snapshot.memory_bytes() as f64 / stored as f64)
 }
 
-fn ratio_words(snapshot: &SnapshotFile) -> String {
+fn ratio_text(snapshot: &SnapshotFile) -> String {
     ratio(snapshot).map_or_else(String::new, |ratio| format!(", {ratio:.1} to 1"))
 }
 

@@ -225,27 +225,29 @@ pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> Serv
         return found.clone();
     }
     let model = &listed.servers()[id.min(listed.n() - 1) as usize];
-    // Carries an endpoint over from the model entry, keeping its port's distance from the server's
-    // port. An explicit loopback or wildcard host is kept, because it works on any machine.
-    let carried = |endpoint: &HostPort| {
-        let port = (u32::from(endpoint.port()) + u32::from(entry.address.port()))
-            .checked_sub(model.address.port().into())?;
-        let fits_any_host = endpoint.default_zone() == "localhost"
-            || endpoint.ip().is_some_and(|ip| ip.is_unspecified());
-        let host = if fits_any_host && endpoint.host() != model.address.host() {
-            endpoint
-        } else {
-            &entry.address
-        };
-        host.with_port(port.try_into().ok()?)
-    };
-    let [http, snapshot_http] =
-        [&model.http, &model.snapshot_http].map(|endpoint| endpoint.as_ref().and_then(carried));
+    let derive =
+        |endpoint: Option<&HostPort>| translate_endpoint(endpoint?, &model.address, &entry.address);
     ServerEntry {
-        http,
-        snapshot_http,
+        http: derive(model.http.as_ref()),
+        snapshot_http: derive(model.snapshot_http.as_ref()),
         ..entry
     }
+}
+
+/// Translates an HTTP endpoint of the server at `from` into one for the server at `to`, keeping its
+/// port's distance from the server's port. An explicit loopback or wildcard host is kept, because
+/// it works on any machine. Returns `None` if the new port would be out of range.
+fn translate_endpoint(endpoint: &HostPort, from: &HostPort, to: &HostPort) -> Option<HostPort> {
+    let port =
+        (u32::from(endpoint.port()) + u32::from(to.port())).checked_sub(from.port().into())?;
+    let fits_any_host = endpoint.default_zone() == "localhost"
+        || endpoint.ip().is_some_and(|ip| ip.is_unspecified());
+    let host = if fits_any_host && endpoint.host() != from.host() {
+        endpoint
+    } else {
+        to
+    };
+    host.with_port(port.try_into().ok()?)
 }
 
 /// Validates a draft of the configuration file at `path`. The draft hasn't been written yet, so an

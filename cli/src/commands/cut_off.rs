@@ -154,20 +154,9 @@ impl Settings {
     /// running process off from the cluster. If a process rejects the credentials but a reload
     /// wouldn't make matters worse, returns a warning instead.
     pub(super) fn check_before_reload(&self) -> anyhow::Result<Option<String>> {
-        self.check_certificate(None, false)?;
         let config = &self.config;
         let peers: Vec<Peer<'_>> = peers(config).collect();
-        for peer in peers
-            .iter()
-            .filter(|peer| peer.has_segment(config) && peer.is_local())
-        {
-            if peer.reads(config, "security.secret_file") {
-                self.check_roles(Role::ALL)?;
-            }
-            if peer.reads(config, "security.tls_cert") {
-                self.check_certificate(Some(peer.address), false)?;
-            }
-        }
+        self.check_local_credentials(&peers)?;
         // Skip local peers whose server has no shared memory segment, and so can't be running.
         // Whatever listens on their address could belong to another cluster.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
@@ -198,14 +187,33 @@ impl Settings {
             // client that simply lacks access. It is valid, and no server will reload it.
             return Ok(Some(format!("WARNING: {first}")));
         }
-        let has_server = denials.iter().any(|(is_server, _)| *is_server);
+        let server_denies = denials.iter().any(|(is_server, _)| *is_server);
         let most_deny = denials.len() > accepted;
-        if most_deny || (has_server && !is_partitioned(config)) {
+        if most_deny || (server_denies && !is_partitioned(config)) {
             return Err(rejection(first).into());
         }
         Ok(Some(format!(
             "WARNING: {first}; the other processes accept them, so reload that one"
         )))
+    }
+
+    /// Checks that the secret and the certificate are sufficient for a client, and for each process
+    /// on this machine that would load them.
+    fn check_local_credentials(&self, peers: &[Peer<'_>]) -> anyhow::Result<()> {
+        self.check_certificate(None, false)?;
+        let config = &self.config;
+        for peer in peers {
+            if !peer.has_segment(config) || !peer.is_local() {
+                continue;
+            }
+            if peer.reads(config, "security.secret_file") {
+                self.check_roles(Role::ALL)?;
+            }
+            if peer.reads(config, "security.tls_cert") {
+                self.check_certificate(Some(peer.address), false)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_roles(&self, roles: &[Role]) -> Result<(), CliError> {

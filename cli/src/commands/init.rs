@@ -108,21 +108,17 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
     let mut servers: Vec<ServerEntry> = Vec::new();
     let mut counts = vec![0u16; hosts.len()];
     while servers.len() < n {
-        let in_zone = |host: usize| {
-            servers
-                .iter()
-                .filter(|server| server.zone == zones[host])
-                .count()
+        let load = |&host: &usize| {
+            let in_zone = servers.iter().filter(|server| server.zone == zones[host]);
+            let zone_servers = in_zone.count();
+            HostLoad {
+                has_server: counts[host] > 0,
+                is_zone_full: zone_servers >= zone_limit,
+                host_servers: counts[host],
+                zone_servers,
+            }
         };
-        let rank = |host: &usize| {
-            (
-                counts[*host] > 0,
-                in_zone(*host) >= zone_limit,
-                counts[*host],
-                in_zone(*host),
-            )
-        };
-        let host = (0..hosts.len()).min_by_key(rank).expect("there is a host");
+        let host = (0..hosts.len()).min_by_key(load).expect("there is a host");
         let address = bundle::shifted(&hosts[host], counts[host])?;
         if servers.iter().any(|server| server.address == address) {
             return Err(CliError::usage(format!(
@@ -137,6 +133,16 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
         .into_iter()
         .map(|index| servers[index].clone())
         .collect())
+}
+
+/// How many servers a host and its zone already have. The next server goes to the host with the
+/// lowest load, comparing the fields in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HostLoad {
+    has_server: bool,
+    is_zone_full: bool,
+    host_servers: u16,
+    zone_servers: usize,
 }
 
 /// Returns each host's zone (failure domain). Without `--zones`, every host is its own zone.

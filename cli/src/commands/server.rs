@@ -7,6 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -57,104 +58,168 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     }
     daemon.address = Some(daemon.config().server(id)?.address.clone());
     raise_open_files();
-    let mut is_first = true;
-    let mut is_announced = false;
-    let mut listeners = KeptListeners::default();
-    let is_invited = Arc::<AtomicBool>::default();
-    loop {
+    let mut process = ServerProcess {
+        globals,
+        args,
+        id,
+        has_started: false,
+        is_announced: false,
+        is_invited: Arc::default(),
+        listeners: KeptListeners::default(),
+        daemon,
+    };
+    while process.run_server()? == AfterStop::Restart {}
+    Ok(Exit::DONE)
+}
+
+/// The state that survives restarts of the server within this process.
+struct ServerProcess<'a> {
+    globals: &'a Globals,
+    args: &'a ServerArgs,
+    id: u32,
+    /// Whether this process has started a server before.
+    has_started: bool,
+    /// Whether this process has printed its ready line.
+    is_announced: bool,
+    /// Set when the only server of another cluster wants to move to this process.
+    is_invited: Arc<AtomicBool>,
+    /// The stopped server's listening sockets, which the next server takes over.
+    listeners: KeptListeners,
+    daemon: Daemon,
+}
+
+/// What the process does after its server has stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterStop {
+    Restart,
+    Exit,
+}
+
+impl ServerProcess<'_> {
+    /// Runs one server instance, from its start until it has stopped and released its memory.
+    fn run_server(&mut self) -> anyhow::Result<AfterStop> {
+        let id = self.id;
         let moved_to = Arc::new(OnceLock::new());
         let removed = Arc::new(OnceLock::new());
-        let options = ServerOptions {
-            id,
-            listen: args.listen,
-            op_log: args.op_log.clone(),
-            serves_again: !is_first,
-            versions: VersionRange::OWN,
-            listeners,
-            on_moved: Some(on_moved(&moved_to, &daemon.signals)),
-            on_removed: Some(on_removed(&removed, &daemon.signals)),
-            on_grown: Some(on_grown(&daemon.signals)),
-            on_invited: Some(on_invited(&is_invited, &daemon.signals)),
-            is_invited: is_invited.swap(false, Ordering::SeqCst),
-        };
-        // Discard any wakeup left over from the previous server instance in this process.
-        daemon.signals.waker().reset();
-        let mut server = daemon.start(move |config| start(config, &options))?;
-        is_first = false;
-        let announcement = Announcement::new(globals, daemon.config(), id, &server)?;
-        let ready = server.ready_wait();
-        let announcer = std::thread::Builder::new().name("ready".into());
-        let announcer = announcer.spawn(move || is_announced || announcement.print(&ready))?;
-        let wakeup = daemon.wait(&server);
-        if wakeup == (Wakeup::Stop { may_linger: true }) && daemon.config().replicas() > 1 {
-            linger(daemon.config().clone(), id, &mut daemon.signals);
+        let mut server = self.start_server(&moved_to, &removed)?;
+        let announcer = self.spawn_announcer(&server)?;
+
+        let wakeup = self.daemon.wait(&server);
+        if wakeup == (Wakeup::Stop { may_linger: true }) && self.daemon.config().replicas() > 1 {
+            linger(self.daemon.config().clone(), id, &mut self.daemon.signals);
         }
         if let Some(to) = moved_to.get() {
             let text = MovedLine { id, address: to }.to_string();
-            print_status(globals, &text, &json!({"replaced": id, "address": to}));
+            print_status(self.globals, &text, &json!({"replaced": id, "address": to}));
         }
-        let ends = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
-        listeners = if ends {
-            KeptListeners::default()
-        } else {
-            server.take_listeners()
-        };
+        let is_exiting = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
+        if !is_exiting {
+            self.listeners = server.take_listeners();
+        }
         if !server.stop() {
             tracing::warn!("a connection did not close in time: the next start checks the segment");
-            // Wait for the remaining requests if we are about to restart the server, or if its
-            // segment file was deleted and we have to save the memory. Another stop signal abandons
-            // the wait.
-            while (!ends || server.lost_name().is_some())
-                && !server.wait_for_requests(POLL_INTERVAL)
-            {
-                if daemon.signals.is_stop_requested() {
-                    return Ok(Exit::DONE);
-                }
+            if !self.wait_for_requests(&server, is_exiting) {
+                return Ok(AfterStop::Exit);
             }
         }
-        let saw_removal = removed.get().copied();
-        let kept = keep_alive(|| {
-            if saw_removal.is_some() {
-                Ok(())
-            } else {
-                server.keep_memory()
-            }
-        });
-        kept.context(
-            "the memory is lost, because its file was removed, and it cannot be saved to /dev/shm \
-             or to disk",
-        )?;
+
+        let removal = removed.get().copied();
+        if removal.is_none() {
+            keep_alive(|| server.keep_memory()).context(
+                "the memory is lost, because its file was removed, and it cannot be saved to \
+                 /dev/shm or to disk",
+            )?;
+        }
         if moved_to.get().is_some() {
             server.free_moved_memory()?;
         }
         // Join the announcer thread, because it keeps the segment open. It returns as soon as the
         // server has stopped.
-        is_announced = announcer.join().unwrap_or(true);
-        if let Some(saw_removal) = saw_removal {
+        self.is_announced = announcer.join().unwrap_or(true);
+        if let Some(saw_removal) = removal {
             drop(server);
-            purge::delete_files_of(daemon.config(), id)?;
-            // Normally, a removed server exits. But if it was down during its removal and hasn't
-            // been ready since, an operator must have started it in order to add it again. In that
-            // case we restart it empty.
-            if saw_removal || is_announced {
-                print_status(
-                    globals,
-                    &RemovedLine { id }.to_string(),
-                    &json!({"removed": id}),
-                );
-                return Ok(Exit::DONE);
+            if self.finish_removal(saw_removal)? == AfterStop::Exit {
+                return Ok(AfterStop::Exit);
             }
-            tracing::warn!(
-                "this server was removed: it has deleted its memory and its log, and waits for \
-                 `mcomp member add`"
-            );
         }
-        if ends || daemon.signals.is_stop_requested() {
+        if is_exiting || self.daemon.signals.is_stop_requested() {
             // Close the listening sockets before we release the segment. A new server process binds
             // these addresses as soon as it has the segment.
-            drop(listeners);
-            return Ok(Exit::DONE);
+            self.listeners = KeptListeners::default();
+            return Ok(AfterStop::Exit);
         }
+        Ok(AfterStop::Restart)
+    }
+
+    /// Starts a server, whose callbacks record a move in `moved_to` and a removal in `removed`.
+    fn start_server(
+        &mut self,
+        moved_to: &Arc<OnceLock<String>>,
+        removed: &Arc<OnceLock<bool>>,
+    ) -> anyhow::Result<Server> {
+        let daemon = &mut self.daemon;
+        let options = ServerOptions {
+            id: self.id,
+            listen: self.args.listen,
+            op_log: self.args.op_log.clone(),
+            serves_again: self.has_started,
+            versions: VersionRange::OWN,
+            listeners: std::mem::take(&mut self.listeners),
+            on_moved: Some(on_moved(moved_to, &daemon.signals)),
+            on_removed: Some(on_removed(removed, &daemon.signals)),
+            on_grown: Some(on_grown(&daemon.signals)),
+            on_invited: Some(on_invited(&self.is_invited, &daemon.signals)),
+            is_invited: self.is_invited.swap(false, Ordering::SeqCst),
+        };
+        // Discard any wakeup left over from the previous server instance in this process.
+        daemon.signals.waker().reset();
+        let server = daemon.start(move |config| start(config, &options))?;
+        self.has_started = true;
+        Ok(server)
+    }
+
+    /// Spawns a thread that prints the ready line, unless we have printed it before. The thread
+    /// returns whether the line has been printed by now.
+    fn spawn_announcer(&self, server: &Server) -> anyhow::Result<JoinHandle<bool>> {
+        let announcement = Announcement::new(self.globals, self.daemon.config(), self.id, server)?;
+        let ready = server.ready_wait();
+        let is_announced = self.is_announced;
+        let builder = std::thread::Builder::new().name("ready".into());
+        Ok(builder.spawn(move || is_announced || announcement.print(&ready))?)
+    }
+
+    /// Waits for a stopping server's remaining requests if we are about to restart it, or if its
+    /// segment file was deleted and we have to save the memory. Returns false if another stop
+    /// signal abandons the wait.
+    fn wait_for_requests(&mut self, server: &Server, is_exiting: bool) -> bool {
+        while (!is_exiting || server.lost_name().is_some())
+            && !server.wait_for_requests(POLL_INTERVAL)
+        {
+            if self.daemon.signals.is_stop_requested() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Deletes a removed server's memory and log.
+    ///
+    /// Normally, the process then exits. But if the server was down during its removal and hasn't
+    /// been ready since, an operator must have started it in order to add it again. In that case we
+    /// restart it empty.
+    fn finish_removal(&self, saw_removal: bool) -> anyhow::Result<AfterStop> {
+        let id = self.id;
+        purge::delete_files_of(self.daemon.config(), id)?;
+        if saw_removal || self.is_announced {
+            let text = RemovedLine { id }.to_string();
+            print_status(self.globals, &text, &json!({"removed": id}));
+            return Ok(AfterStop::Exit);
+        }
+        tracing::warn!(
+            "this server was removed: it has deleted its memory and its log, and waits for `mcomp \
+             member add`"
+        );
+        Ok(AfterStop::Restart)
     }
 }
 

@@ -73,12 +73,11 @@ fn exit(status: &ClusterStatus) -> Exit {
 
 /// If no server replied, returns a hint such as the command that starts the cluster.
 fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<String> {
-    let errors = status
-        .servers
-        .iter()
-        .map(|server| Some((server, server.status.as_ref().err()?)));
-    let all_failed: Option<Vec<_>> = errors.collect();
-    all_failed?.into_iter().find_map(|(server, error)| {
+    if status.servers.iter().any(|server| server.status.is_ok()) {
+        return None;
+    }
+    status.servers.iter().find_map(|server| {
+        let error = server.status.as_ref().err()?;
         hint::about_server(config, server.id, &server.address, error.cause)
     })
 }

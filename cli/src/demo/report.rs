@@ -47,21 +47,22 @@ impl DemoReport {
     }
 
     /// Runs a demo step and prints its result. If it fails, the step's name is added to the error.
-    pub(super) fn step(
+    /// Returns the value that the step produced for later steps.
+    pub(super) fn step<T>(
         &mut self,
         name: &'static str,
-        work: impl FnOnce() -> anyhow::Result<StepResult>,
-    ) -> anyhow::Result<()> {
+        work: impl FnOnce() -> anyhow::Result<(StepResult, T)>,
+    ) -> anyhow::Result<T> {
         let number = self.steps.len() + 1;
         let began = Instant::now();
-        let result =
+        let (result, value) =
             work().with_context(|| format!("step {number} of the demo ({name}) failed"))?;
         let took = began.elapsed();
         if !self.json {
             output::line(lines(number, name, &result, took))?;
         }
         self.steps.push(entry(number, name, result.figures, took));
-        Ok(())
+        Ok(value)
     }
 
     /// Prints the final line after all steps have succeeded, or the whole report with `--json`.

@@ -64,23 +64,12 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
     /// Runs all demo steps. Must be called from the main thread, because child processes die with
     /// the thread that started them.
     pub(super) fn run(&self, report: &mut DemoReport) -> anyhow::Result<()> {
-        let mut first = None;
-        self.step(report, "start", || self.start(&mut first))?;
-        let mut first = first.expect("the step has started the cluster");
-        let mut crc32 = 0;
+        let mut first = self.step_with_value(report, "start", || self.start())?;
         self.step(report, "store", || self.store(&first.cluster))?;
-        self.step(report, "read", || {
-            self.read_back(&first.cluster, &mut crc32)
-        })?;
-        let mut snapshot = None;
-        self.step(report, "snapshot", || {
-            self.snapshot(&mut first, &mut snapshot)
-        })?;
-        let snapshot = snapshot.expect("the step has taken the snapshot");
+        let crc32 = self.step_with_value(report, "read", || self.read_back(&first.cluster))?;
+        let snapshot = self.step_with_value(report, "snapshot", || self.snapshot(&mut first))?;
         self.step(report, "stop", || self.stop(first))?;
-        let mut second = None;
-        self.step(report, "restore", || self.restore(&snapshot, &mut second))?;
-        let second = second.expect("the step has started the cluster");
+        let second = self.step_with_value(report, "restore", || self.restore(&snapshot))?;
         self.step(report, "compare", || {
             self.compare(&second.cluster, crc32, &snapshot)
         })?;
@@ -95,13 +84,23 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         name: &'static str,
         work: impl FnOnce() -> anyhow::Result<StepResult>,
     ) -> anyhow::Result<()> {
+        self.step_with_value(report, name, || Ok((work()?, ())))
+    }
+
+    /// Like [`DemoSteps::step`], for a step that produces a value for later steps.
+    fn step_with_value<T>(
+        &self,
+        report: &mut DemoReport,
+        name: &'static str,
+        work: impl FnOnce() -> anyhow::Result<(StepResult, T)>,
+    ) -> anyhow::Result<T> {
         self.context.check_signal()?;
         report.step(name, work)
     }
 
-    fn start(&self, running: &mut Option<DemoCluster<'e>>) -> anyhow::Result<StepResult> {
+    fn start(&self) -> anyhow::Result<(StepResult, DemoCluster<'e>)> {
         let k_bytes = self.layout.k_bytes;
-        let started = running.insert(self.context.start(SERVERS_BEFORE, k_bytes)?);
+        let started = self.context.start(SERVERS_BEFORE, k_bytes)?;
         let name = started.config.name();
         let processes = started.processes();
         let text = format!(
@@ -110,10 +109,9 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             BinaryBytes(u64::from(SERVERS_BEFORE) * k_bytes),
             BinaryBytes(k_bytes)
         );
-        Ok(StepResult::new(
-            text,
-            json!({ "cluster": name, "n": SERVERS_BEFORE, "k": k_bytes, "processes": processes }),
-        ))
+        let figures =
+            json!({ "cluster": name, "n": SERVERS_BEFORE, "k": k_bytes, "processes": processes });
+        Ok((StepResult::new(text, figures), started))
     }
 
     fn store(&self, cluster: &Cluster) -> anyhow::Result<StepResult> {
@@ -142,24 +140,22 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(result)
     }
 
-    fn read_back(&self, cluster: &Cluster, crc32: &mut u32) -> anyhow::Result<StepResult> {
+    /// Compares the stored file with the original, and returns its CRC-32.
+    fn read_back(&self, cluster: &Cluster) -> anyhow::Result<(StepResult, u32)> {
         let began = Instant::now();
-        *crc32 = self.compare_file(cluster)?;
+        let crc32 = self.compare_file(cluster)?;
         let text = format!(
             "all bytes are equal, read at {}; the servers computed the same CRC-32, {crc32:08x}",
             rate(self.layout.file_bytes, began)
         );
-        Ok(StepResult::new(
-            text,
-            json!({ "bytes": self.layout.file_bytes, "crc32": *crc32 }),
-        ))
+        let figures = json!({ "bytes": self.layout.file_bytes, "crc32": crc32 });
+        Ok((StepResult::new(text, figures), crc32))
     }
 
     fn snapshot(
         &self,
         running: &mut DemoCluster<'e>,
-        taken: &mut Option<TakenSnapshot>,
-    ) -> anyhow::Result<StepResult> {
+    ) -> anyhow::Result<(StepResult, TakenSnapshot)> {
         let cluster = running.cluster.clone();
         let started = Writers::start(&cluster, self.layout.counters);
         let writers = started.map_err(|error| CliError::io("start a writer", &error))?;
@@ -175,11 +171,11 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let path = PathBuf::from(&created.path);
         let chain = Chain::open(&path)?;
         chain.verify(&mut |_, _| {})?;
-        *taken = Some(TakenSnapshot {
+        let taken = TakenSnapshot {
             path,
             before,
             after,
-        });
+        };
         let text = format!(
             "all servers at the same instant, in {:.1?}; all bytes of the file ({}) verified",
             Duration::from_micros(created.took_us),
@@ -205,7 +201,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
                 Duration::from_micros(created.hold_us)
             ),
         ];
-        Ok(result)
+        Ok((result, taken))
     }
 
     fn stop(&self, running: DemoCluster<'e>) -> anyhow::Result<StepResult> {
@@ -225,13 +221,9 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(result)
     }
 
-    fn restore(
-        &self,
-        taken: &TakenSnapshot,
-        running: &mut Option<DemoCluster<'e>>,
-    ) -> anyhow::Result<StepResult> {
+    fn restore(&self, taken: &TakenSnapshot) -> anyhow::Result<(StepResult, DemoCluster<'e>)> {
         let k_bytes = self.layout.k_after_bytes;
-        let started = running.insert(self.context.start(SERVERS_AFTER, k_bytes)?);
+        let started = self.context.start(SERVERS_AFTER, k_bytes)?;
         let restore = Restore::prepare(&started.config, &taken.path, &mut |_, _| {})?;
         let restored = restore.run(&mut |_, _| {})?;
         let text = format!(
@@ -246,9 +238,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             "k": k_bytes,
             "bytes": restored.memory_bytes,
             "took_us": restored.took_us,
-            "restore_epoch": restored.restore_epoch,
-        });
-        Ok(StepResult::new(text, figures))
+            "restore_epoch": restored.restore_epoch, });
+        Ok((StepResult::new(text, figures), started))
     }
 
     fn compare(

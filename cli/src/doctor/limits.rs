@@ -11,7 +11,7 @@ use mcomp_server::{CONNECTION_FILES, OTHER_FILES, STACK_BYTES};
 use mcomp_snapshot::MAX_CONNECTIONS;
 use mcomp_snapshot::file::MAX_CHAIN_FILES;
 
-use super::environment::{Environment, Local};
+use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root};
 use crate::output::id_list;
 
@@ -31,10 +31,8 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         let skipped = |check| Finding::skipped(check, "limits", NO_LOCAL_SERVER);
         return [OPEN_FILES, FILE_SIZE, ADDRESS_SPACE].map(skipped).into();
     }
-    let servers = groups(environment, |local| Some(local.server_pid));
-    let snapshotters = groups(environment, |local| {
-        local.entry.snapshot.as_ref().map(|_| local.snapshotter_pid)
-    });
+    let servers = server_groups(environment);
+    let snapshotters = snapshotter_groups(environment);
     let mut findings: Vec<Finding> = servers
         .iter()
         .map(|group| open_files(environment, group))
@@ -244,21 +242,26 @@ pub(super) struct ProcessGroup {
     pub(super) bounds: Bounds,
 }
 
-/// Groups this machine's servers or snapshot processes by their resource limits, keeping running
-/// and stopped processes apart.
-///
-/// `pid` selects the kind of process. It returns `None` if a server has no such process configured,
-/// and `Some(None)` if the process isn't running.
-pub(super) fn groups(
-    environment: &Environment,
-    pid: impl Fn(&Local) -> Option<Option<u32>>,
-) -> Vec<ProcessGroup> {
-    let mut groups: Vec<ProcessGroup> = Vec::new();
-    for (id, pid) in environment
+/// Groups this machine's servers by their resource limits.
+pub(super) fn server_groups(environment: &Environment) -> Vec<ProcessGroup> {
+    let locals = environment.locals.iter();
+    group_by_limits(locals.map(|local| (local.id, local.server_pid)))
+}
+
+/// Groups this machine's snapshot processes by their resource limits.
+fn snapshotter_groups(environment: &Environment) -> Vec<ProcessGroup> {
+    let locals = environment
         .locals
         .iter()
-        .filter_map(|local| Some((local.id, pid(local)?)))
-    {
+        .filter(|local| local.entry.snapshot.is_some());
+    group_by_limits(locals.map(|local| (local.id, local.snapshotter_pid)))
+}
+
+/// Groups processes by their resource limits, keeping running and stopped processes apart. Each
+/// item of `processes` is a server ID and, if the process is running, its PID.
+fn group_by_limits(processes: impl Iterator<Item = (u32, Option<u32>)>) -> Vec<ProcessGroup> {
+    let mut groups: Vec<ProcessGroup> = Vec::new();
+    for (id, pid) in processes {
         let Some((pid, bounds)) = bounds_of(pid) else {
             continue;
         };

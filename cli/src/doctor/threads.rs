@@ -12,7 +12,7 @@ use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root, set_kernel_file};
-use super::limits::{connections, groups};
+use super::limits::{connections, server_groups};
 
 const THREADS: &str = "threads";
 const SUBJECT: &str = "threads of all processes here";
@@ -169,7 +169,7 @@ fn user_limit(environment: &Environment, needed: u64, minimum: u64) -> Option<Th
     if user == 0 {
         return None;
     }
-    let groups = groups(environment, |local| Some(local.server_pid));
+    let groups = server_groups(environment);
     let lowest = groups
         .into_iter()
         .min_by_key(|group| group.bounds.processes.soft.unwrap_or(u64::MAX))?;

@@ -53,7 +53,25 @@ pub(crate) enum Role {
     Snapshotter(u32),
 }
 
+/// The kind of a child process, without its server ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChildKind {
+    Server,
+    Snapshotter,
+}
+
+impl ChildKind {
+    /// Snapshot processes stop first, because they map the servers' memory.
+    pub(super) const STOP_ORDER: [ChildKind; 2] = [ChildKind::Snapshotter, ChildKind::Server];
+}
+
 impl Role {
+    pub(super) fn kind(self) -> ChildKind {
+        match self {
+            Role::Server(_) => ChildKind::Server,
+            Role::Snapshotter(_) => ChildKind::Snapshotter,
+        }
+    }
     /// Returns the `mcomp` subcommand that runs this kind of process.
     pub(crate) fn subcommand(self) -> &'static str {
         match self {

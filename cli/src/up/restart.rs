@@ -58,7 +58,7 @@ impl Supervisor<'_> {
             return Ok((child.pid(), *state));
         }
         let roles = self.children.iter().map(|(child, _)| child.role());
-        let same_kind = roles.filter(|other| other.is_server() == role.is_server());
+        let same_kind = roles.filter(|other| other.kind() == role.kind());
         Err(ControlError::NotFound {
             ids: same_kind.map(Role::id).collect(),
         })

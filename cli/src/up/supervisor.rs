@@ -20,7 +20,7 @@ use rustix::process::Signal;
 
 use mcomp_shm::SavedMemory;
 
-use super::child::{Child, ChildExit, LaunchError, Messages, Role};
+use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, ProcessEvent};
 
@@ -248,17 +248,15 @@ impl<'e> Supervisor<'e> {
     /// in time. If we receive another signal while waiting, we kill the children that we are
     /// waiting for immediately.
     pub(crate) fn stop(&mut self) {
-        for is_server in [false, true] {
-            self.signal(is_server, Signal::TERM);
-            self.thaw_all(is_server);
-            if !self.wait_gone(is_server) {
-                let left = self
-                    .running()
-                    .filter(|(role, _)| role.is_server() == is_server);
+        for kind in ChildKind::STOP_ORDER {
+            self.signal(kind, Signal::TERM);
+            self.thaw_all(kind);
+            if !self.wait_gone(kind) {
+                let left = self.running().filter(|(role, _)| role.kind() == kind);
                 let left: Vec<(Role, u32)> = left.collect();
                 self.killed.extend(left);
-                self.signal(is_server, Signal::KILL);
-                self.wait_killed(is_server);
+                self.signal(kind, Signal::KILL);
+                self.wait_killed(kind);
             }
         }
     }
@@ -355,9 +353,9 @@ impl<'e> Supervisor<'e> {
             .find(|(child, state)| child.pid() == pid && *state != ChildState::Gone)
     }
 
-    fn signal(&self, is_server: bool, signal: Signal) {
+    fn signal(&self, kind: ChildKind, signal: Signal) {
         for (child, _) in &self.children {
-            if child.role().is_server() == is_server {
+            if child.role().kind() == kind {
                 child.signal(signal);
             }
         }
@@ -365,24 +363,23 @@ impl<'e> Supervisor<'e> {
 
     /// Resumes the children that we froze, so that they can handle SIGTERM. Children that another
     /// program froze stay frozen, and are killed after the timeout.
-    fn thaw_all(&self, is_server: bool) {
+    fn thaw_all(&self, kind: ChildKind) {
         for (child, state) in &self.children {
-            if *state == ChildState::Frozen && child.role().is_server() == is_server {
+            if *state == ChildState::Frozen && child.role().kind() == kind {
                 child.signal(Signal::CONT);
             }
         }
     }
 
-    fn is_any_running(&self, is_server: bool) -> bool {
-        self.running()
-            .any(|(role, _)| role.is_server() == is_server)
+    fn is_any_running(&self, kind: ChildKind) -> bool {
+        self.running().any(|(role, _)| role.kind() == kind)
     }
 
-    /// Waits until all servers, or all snapshot processes if `is_server` is false, have exited.
-    /// Returns false on a timeout, or if we receive a signal.
-    fn wait_gone(&mut self, is_server: bool) -> bool {
+    /// Waits until all children of this kind have exited. Returns false on a timeout, or if we
+    /// receive a signal.
+    fn wait_gone(&mut self, kind: ChildKind) -> bool {
         let mut deadline = StopDeadline::new(&self.launch);
-        while self.is_any_running(is_server) {
+        while self.is_any_running(kind) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
                 // We drop control requests unanswered, which sends an error to their client.
@@ -394,17 +391,17 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Waits for children to exit after SIGKILL, which normally takes only a moment.
-    fn wait_killed(&mut self, is_server: bool) {
+    fn wait_killed(&mut self, kind: ChildKind) {
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while self.is_any_running(is_server) && self.next_before(deadline).is_some() {}
+        while self.is_any_running(kind) && self.next_before(deadline).is_some() {}
     }
 }
 
 impl Drop for Supervisor<'_> {
     fn drop(&mut self) {
-        for is_server in [false, true] {
-            self.signal(is_server, Signal::KILL);
-            self.wait_killed(is_server);
+        for kind in ChildKind::STOP_ORDER {
+            self.signal(kind, Signal::KILL);
+            self.wait_killed(kind);
         }
     }
 }

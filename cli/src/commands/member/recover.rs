@@ -51,12 +51,9 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let (mut processes, failures) = inspect_processes(&config)?;
     let newest = newest_list(&processes, &failures)?.clone();
     let servers = check_complete(&processes, &newest, &failures, gone)?;
-    let looks: Vec<LogReport> = processes
-        .iter()
-        .map(|process| process.report.clone())
-        .collect();
+    let inspected = reports_of(&processes);
     let is_server = |report: &LogReport| {
-        let chosen = process_of(report.server, &newest, &looks);
+        let chosen = process_of(report.server, &newest, &inspected);
         report.server < servers && chosen.is_some_and(|chosen| chosen.location == report.location)
     };
     // Leave out non-members that have neither a log nor memory. They are just waiting to be added,
@@ -69,15 +66,7 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         .iter()
         .all(|process| process.report.end.index == 0);
     if !yes && io::stdin().is_terminal() {
-        let log = if is_empty {
-            "an empty log, without allocations"
-        } else {
-            "the best log that is left"
-        };
-        confirmation::ask(
-            &format!("Continue cluster {} with {log}?", config.name()),
-            "nothing was changed",
-        )?;
+        confirm(&config, is_empty)?;
     }
     for process in &mut processes {
         process.step(&RecoverStep::Leave {
@@ -85,25 +74,9 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
             is_empty,
         })?;
     }
-    let reports: Vec<LogReport> = processes
-        .iter()
-        .map(|process| process.report.clone())
-        .collect();
-    let rank = |at: &usize| (reports[*at].end, is_server(&reports[*at]));
-    let best = (0..reports.len())
-        .rev()
-        .max_by_key(rank)
-        .expect("a server has replied");
-    let server = reports[best].server;
-    let last = reports[best].end.index;
-    let follow = RecoverStep::Follow {
-        server,
-        address: reports[best].location.address.clone(),
-    };
-    for process in &mut processes {
-        process.step(&follow)?;
-    }
-    processes[best].step(&RecoverStep::Found(reports.clone()))?;
+    let reports = reports_of(&processes);
+    let best = bootstrap_log(&mut processes, &reports, is_server)?;
+    let last = best.end.index;
     await_processes(globals, &config, &reports, is_server)?;
     if !gone.is_empty() {
         globals.note(
@@ -119,11 +92,55 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     print(
         globals,
         log_number,
-        (!is_empty).then_some(server),
+        (!is_empty).then_some(best.server),
         last,
         applied.saturating_sub(last),
     )?;
     Ok(Exit::DONE)
+}
+
+/// Returns each process's latest report.
+fn reports_of(processes: &[Process]) -> Vec<LogReport> {
+    processes
+        .iter()
+        .map(|process| process.report.clone())
+        .collect()
+}
+
+/// Asks the operator to confirm the recovery. `is_empty` means that no log has survived.
+fn confirm(config: &Config, is_empty: bool) -> Result<(), CliError> {
+    let log = if is_empty {
+        "an empty log, without allocations"
+    } else {
+        "the best log that is left"
+    };
+    let question = format!("Continue cluster {} with {log}?", config.name());
+    confirmation::ask(&question, "nothing was changed")
+}
+
+/// Tells all processes to follow the one with the most advanced log, which then bootstraps the new
+/// log. Ties go to current servers, and then to the lowest ID. `reports` has one report per
+/// process, and we return that of the chosen process.
+fn bootstrap_log<'a>(
+    processes: &mut [Process],
+    reports: &'a [LogReport],
+    is_server: impl Fn(&LogReport) -> bool,
+) -> Result<&'a LogReport, CliError> {
+    let (index, best) = reports
+        .iter()
+        .enumerate()
+        .rev()
+        .max_by_key(|(_, report)| (report.end, is_server(report)))
+        .expect("a server has replied");
+    let follow = RecoverStep::Follow {
+        server: best.server,
+        address: best.location.address.clone(),
+    };
+    for process in &mut *processes {
+        process.step(&follow)?;
+    }
+    processes[index].step(&RecoverStep::Found(reports.to_vec()))?;
+    Ok(best)
 }
 
 impl Process {
@@ -241,10 +258,7 @@ fn check_complete(
     failures: &Failures,
     gone: &[u32],
 ) -> Result<u32, CliError> {
-    let reports: Vec<LogReport> = processes
-        .iter()
-        .map(|process| process.report.clone())
-        .collect();
+    let reports = reports_of(processes);
     let last = reports
         .iter()
         .map(|report| report.end)

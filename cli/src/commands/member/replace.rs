@@ -428,19 +428,22 @@ impl<'a> MoveWatcher<'a> {
             .and_then(|moving| moving.pause_us)
             .map(|us| us as f64 / 1000.0);
         let copied_bytes = moving.map(|moving| moving.copied_bytes);
-        match (self.globals.json, pause_ms) {
-            (true, _) => output::json(&json!({
+        if self.globals.json {
+            output::json(&json!({
                 "outcome": "ok", "server": id, "address": address, "epoch": epoch,
                 "incarnation": incarnation, "done": done, "pause_ms": pause_ms,
                 "copied_bytes": copied_bytes,
-            }))?,
-            (false, Some(ms)) => output::line(format_args!(
+            }))?;
+        } else if let Some(ms) = pause_ms {
+            output::line(format_args!(
                 "server {id} is at {address}, after a pause of {ms:.0} ms"
-            ))?,
-            (false, None) if done => output::line(format_args!("server {id} is at {address}"))?,
-            (false, None) => output::line(format_args!(
+            ))?;
+        } else if done {
+            output::line(format_args!("server {id} is at {address}"))?;
+        } else {
+            output::line(format_args!(
                 "server {id} moves to {address}: see `mcomp member ls`"
-            ))?,
+            ))?;
         }
         Ok(())
     }

@@ -161,7 +161,7 @@ impl Command {
 pub(crate) enum LogFormat {
     /// One line of text for each event.
     Text,
-    /// One JSON object on a line for each event.
+    /// One JSON object per line.
     Json,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "DEPTHS", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) depth: Vec<u32>,
-    /// Threads, each with its own connections; a comma-separated list
+    /// Number of threads, each with its own connections; a comma-separated list
     #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     #[arg(default_value = "1,8")]

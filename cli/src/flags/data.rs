@@ -102,7 +102,7 @@ pub(crate) struct SourceFlags {
     /// Bytes to write, as pairs of hexadecimal digits with optional spaces or colons between them
     #[arg(long, value_name = "HEX", value_parser = value::hex)]
     hex: Option<value::HexBytes>,
-    /// File whose contents to write
+    /// Write the contents of this file
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }

@@ -174,7 +174,8 @@ pub(crate) struct SnapshotterArgs {
 /// replicas still need it, because its parent decides the order in which processes stop.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ParentFlag {
-    /// Stop when the parent process with this PID exits, and never delay a shutdown
+    /// Stop when the parent process with this PID exits; on SIGTERM, stop at once even if the
+    /// cluster still needs this process
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with: Option<u32>,
 }

@@ -45,7 +45,7 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     } else if length > MAX_NAME {
         Err(format!(
-            "a name has at most {MAX_NAME} characters, not {length}"
+            "a name has at most {MAX_NAME} bytes, not {length}"
         ))
     } else {
         Err(format!(
@@ -243,7 +243,7 @@ mod tests {
         assert!(
             name(&long)
                 .unwrap_err()
-                .contains("at most 512 characters, not 513")
+                .contains("at most 512 bytes, not 513")
         );
         assert!(name("a\nb").unwrap_err().contains("no control characters"));
     }

@@ -131,7 +131,7 @@ mod tests {
     fn failure_names_its_step_and_keeps_its_code() {
         let mut report = DemoReport::new(true);
         let error = report
-            .step("store", || Err(CliError::usage("too large").into()))
+            .step::<()>("store", || Err(CliError::usage("too large").into()))
             .unwrap_err();
         let report = ErrorReport::of(&error);
         assert_eq!(

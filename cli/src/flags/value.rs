@@ -44,9 +44,7 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     if is_name(text) {
         Ok(text.to_owned())
     } else if length > MAX_NAME {
-        Err(format!(
-            "a name has at most {MAX_NAME} bytes, not {length}"
-        ))
+        Err(format!("a name has at most {MAX_NAME} bytes, not {length}"))
     } else {
         Err(format!(
             "{text:?} is not a name: use at least one byte, and no control characters"

@@ -107,7 +107,8 @@ fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
         }),
         (Ok(_), []) => {
             let text = format!(
-                "{second:?} is a size, and the data is missing: write {WRITE_USAGE}; for a file, ./{second}"
+                "{second:?} is a size, and the data is missing: write {WRITE_USAGE}; for a file, \
+                 ./{second}"
             );
             Err(CliError::usage(text))
         }
@@ -140,8 +141,8 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
         (Ok(len), []) => Ok(ReplCommand::Read { place, len }),
         (Ok(_), _) => {
             let text = format!(
-                "{second:?} is a size, so it must be the last word: write {READ_USAGE}; for a file, \
-                 ./{second}"
+                "{second:?} is a size, so it must be the last word: write {READ_USAGE}; for a \
+                 file, ./{second}"
             );
             Err(CliError::usage(text))
         }

@@ -31,6 +31,7 @@ use uuid::Uuid;
 use crate::connections::ConnectionGuard;
 use crate::context::ServerContext;
 use crate::counters::ConnectionCounters;
+use crate::memory::RequestError;
 use crate::metadata::PeerInbox;
 use crate::session::buffers::{BudgetShare, FLUSH_BYTES, SendBuffer};
 use crate::session::deferred_reply::{DeferredReply, LentEncoder, TimeoutReply};
@@ -357,21 +358,9 @@ impl ServedConnection {
                 let message = format!("{kind} is for the role node, and this is a {}", self.role);
                 self.reject(frame.header, Status::Denied, &message);
             }
-            Kind::Identify => {
-                if let Err(error) = self.identify(frame) {
-                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
-                }
-            }
-            Kind::Peer => {
-                if let Err(error) = self.peer(frame) {
-                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
-                }
-            }
-            Kind::Replicas => {
-                if let Err(error) = self.replicas(frame) {
-                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
-                }
-            }
+            Kind::Identify => self.handle_or_close(frame, Self::identify)?,
+            Kind::Peer => self.handle_or_close(frame, Self::receive_raft_fragment)?,
+            Kind::Replicas => self.handle_or_close(frame, Self::receive_replica_messages)?,
             Kind::Write if self.may_pipeline(&frame.header) && self.begin_pipelined(frame)? => {}
             _ if kind.is_data() => self.data(frame)?,
             _ => {
@@ -379,6 +368,19 @@ impl ServedConnection {
                     self.reject(frame.header, error.status, &error.message);
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Passes a frame from another server to `handler`. Any error ends the connection.
+    #[inline]
+    fn handle_or_close(
+        &mut self,
+        frame: &ReceivedFrame,
+        handler: impl FnOnce(&mut Self, &ReceivedFrame) -> Result<(), RequestError>,
+    ) -> Result<(), ConnectionEnd> {
+        if let Err(error) = handler(self, frame) {
+            return Err(self.reject_and_end(frame.header, error.status, &error.message));
         }
         Ok(())
     }

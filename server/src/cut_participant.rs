@@ -31,7 +31,7 @@ use mcomp_wire::Status;
 use mcomp_wire::control::{
     CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
 };
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::counters::LiveCounters;
@@ -520,45 +520,32 @@ impl CutParticipant {
             if hold.since.is_some_and(|since| now >= since + self.hold_max) {
                 self.time_out_hold(&mut hold);
             }
-            if hold.since.is_none()
-                && hold.switch_due.is_some_and(|due| now >= due)
-                && let Some((cut, _)) = hold.cut_ends
-            {
+            if let Some(cut) = hold.cut_overdue_to_switch(now) {
                 hold.switch_due = Some(now + SWITCH_TIMEOUT);
-                if self
-                    .pager
-                    .as_ref()
-                    .is_some_and(|pager| pager.is_cut_awaited())
-                {
-                    let reason = format!(
-                        "programs that map the memory have waited {SWITCH_TIMEOUT:?} for the \
-                         switch"
-                    );
-                    parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
+                if let Some(reason) = self.blocked_programs_message() {
+                    MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
                 }
-                continue;
+            } else if let Some((cut, reason)) = self.timed_out_cut(&mut hold, now) {
+                MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
+            } else if let Some(deadline) = hold.next_deadline(self.hold_max) {
+                self.timer.wait_until(&mut hold, deadline);
+            } else {
+                self.timer.wait(&mut hold);
             }
-            let timed_out = std::mem::take(&mut hold.timed_out);
-            if let Some((cut, ends)) = hold.cut_ends
-                && (timed_out || now >= ends)
-            {
-                let reason = if timed_out {
-                    self.hold_message()
-                } else {
-                    self.time_limit_message()
-                };
-                parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
-                continue;
-            }
-            let hold_ends = hold
-                .since
-                .map(|since| since + self.hold_max)
-                .or(hold.switch_due);
-            let cut_ends = hold.cut_ends.map(|(_, ends)| ends);
-            match [hold_ends, cut_ends].into_iter().flatten().min() {
-                Some(next) => drop(self.timer.wait_until(&mut hold, next)),
-                None => self.timer.wait(&mut hold),
-            }
+        }
+    }
+
+    /// Returns the current cut and the reason to abort it, if it has withheld replies for too long
+    /// or exceeded its time limit. Clears `hold.timed_out`.
+    fn timed_out_cut(&self, hold: &mut Hold, now: Instant) -> Option<(Uuid, String)> {
+        let has_hold_timed_out = std::mem::take(&mut hold.timed_out);
+        let (cut, deadline) = hold.cut_ends?;
+        if has_hold_timed_out {
+            Some((cut, self.hold_message()))
+        } else if now >= deadline {
+            Some((cut, self.time_limit_message()))
+        } else {
+            None
         }
     }
 
@@ -642,8 +629,38 @@ impl CutParticipant {
         )
     }
 
+    /// Returns the reason to abort a cut whose switch is overdue, or `None` if no program is
+    /// waiting for it.
+    fn blocked_programs_message(&self) -> Option<String> {
+        if !self.pager.as_ref()?.is_cut_awaited() {
+            return None;
+        }
+        Some(format!(
+            "programs that map the memory have waited {SWITCH_TIMEOUT:?} for the switch"
+        ))
+    }
+
     fn time_limit_message(&self) -> String {
         format!("the snapshot was not complete after {:?}", self.time_limit)
+    }
+}
+
+impl Hold {
+    /// Returns the current cut if the master should have switched it by now, but hasn't.
+    fn cut_overdue_to_switch(&self, now: Instant) -> Option<Uuid> {
+        let (cut, _) = self.cut_ends?;
+        let is_overdue = self.since.is_none() && now >= self.switch_due?;
+        is_overdue.then_some(cut)
+    }
+
+    /// Returns when the timer thread must next wake up.
+    fn next_deadline(&self, hold_max: Duration) -> Option<Instant> {
+        let step_deadline = match self.since {
+            Some(since) => Some(since + hold_max),
+            None => self.switch_due,
+        };
+        let cut_deadline = self.cut_ends.map(|(_, deadline)| deadline);
+        step_deadline.into_iter().chain(cut_deadline).min()
     }
 }
 

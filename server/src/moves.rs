@@ -15,7 +15,7 @@ mod invitation;
 mod source;
 mod target;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_moves::{Gate, Stage, Step};
@@ -39,6 +39,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the thread sleeps when it has nothing to do. Any relevant change wakes it earlier.
 const IDLE_TIME: Duration = Duration::from_secs(3600);
 
+/// How a move ends: either the target becomes the server, or the source remains it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Switch,
+    Cancel,
+}
+
 impl ServerContext {
     /// The main loop of the background thread that reports a new segment to the metadata log and
     /// drives moves. Returns when the server stops.
@@ -47,7 +54,11 @@ impl ServerContext {
         let mut is_reported = false;
         while !self.is_stopping() {
             let is_closed = self.segment.is_closed_by_move();
-            is_reported = !is_closed && (is_reported || self.try_memory_report(serves_early));
+            if is_closed {
+                is_reported = false;
+            } else if !is_reported {
+                is_reported = self.try_memory_report(serves_early);
+            }
             let move_status = self.moves.move_status();
             self.end_copy_unless(move_status.view.log.undecided);
             let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
@@ -82,24 +93,21 @@ impl ServerContext {
     /// Executes the move's next step, if there is one. Returns how soon to call this again, or
     /// `None` if there is nothing to do until the move's status changes.
     fn take_step(&self, move_status: &MoveStatus) -> Option<Duration> {
-        let (attempt, result) = match self.segment.move_gate().next_step(&move_status.view.log) {
-            Some(Step::Receive(attempt)) => (
-                attempt,
-                self.receive_memory(attempt, &move_status.view.source),
-            ),
-            Some(Step::ProposeSwitch(attempt)) => (attempt, self.propose_decision(attempt, true)),
-            Some(Step::ProposeCancel(attempt)) => {
-                let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
-                if let Some(left) = closed_max.checked_sub(move_status.since.elapsed()) {
-                    return Some(left);
-                }
-                tracing::warn!(
-                    attempt,
-                    "the target has not taken over within {closed_max:?}: the move is cancelled"
-                );
-                (attempt, self.propose_decision(attempt, false))
+        let view = &move_status.view;
+        match self.segment.move_gate().next_step(&view.log) {
+            Some(Step::Receive(attempt)) => {
+                self.record_outcome(attempt, self.receive_memory(attempt, &view.source));
             }
-            Some(Step::Discard) => (self.segment.move_gate().attempt, self.discard_memory()),
+            Some(Step::ProposeSwitch(attempt)) => {
+                self.record_outcome(attempt, self.propose_decision(attempt, Decision::Switch));
+            }
+            Some(Step::ProposeCancel(attempt)) => {
+                return Some(self.cancel_if_overdue(attempt, move_status.since));
+            }
+            Some(Step::Discard) => {
+                let attempt = self.segment.move_gate().attempt;
+                self.record_outcome(attempt, self.discard_memory());
+            }
             Some(Step::Set(_)) => return None,
             None if self.segment.move_gate().stage == Stage::Gone => {
                 // Pagers and local mappings can still exist here if an operator replaced this
@@ -108,23 +116,42 @@ impl ServerContext {
                 self.own_pager().revoke_in_place("its server was replaced");
                 return None;
             }
-            None => (
-                self.attempt_to_invite(move_status)?,
-                self.invite(&move_status.view.target),
-            ),
-        };
-        if let Err(blocker) = &result {
-            tracing::debug!(attempt, %blocker, "the move does not continue yet");
+            None => {
+                let attempt = self.attempt_to_invite(move_status)?;
+                self.record_outcome(attempt, self.invite(&view.target));
+            }
         }
-        self.moves.set_blocker(attempt, blocker::text_of(&result));
         Some(RETRY_DELAY)
     }
 
-    fn propose_decision(&self, attempt: u64, switches: bool) -> Result<(), Blocker> {
+    /// Proposes to cancel the move if our memory has been closed for too long. Returns how soon to
+    /// call this again.
+    fn cancel_if_overdue(&self, attempt: u64, closed_at: Instant) -> Duration {
+        let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
+        if let Some(left) = closed_max.checked_sub(closed_at.elapsed()) {
+            return left;
+        }
+        tracing::warn!(
+            attempt,
+            "the target has not taken over within {closed_max:?}: the move is cancelled"
+        );
+        self.record_outcome(attempt, self.propose_decision(attempt, Decision::Cancel));
+        RETRY_DELAY
+    }
+
+    /// Records why a step has failed, for status reports, or clears that reason after a success.
+    fn record_outcome(&self, attempt: u64, outcome: Result<(), Blocker>) {
+        if let Err(blocker) = &outcome {
+            tracing::debug!(attempt, %blocker, "the move is blocked");
+        }
+        self.moves.set_blocker(attempt, blocker::text_of(&outcome));
+    }
+
+    fn propose_decision(&self, attempt: u64, decision: Decision) -> Result<(), Blocker> {
         let command = Command::DecideMove {
             server: self.id,
             attempt,
-            switches,
+            switches: decision == Decision::Switch,
         };
         self.metadata
             .command(CommandRequest::without_session(command))

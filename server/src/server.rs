@@ -83,25 +83,11 @@ impl Server {
         let local = options
             .listen
             .map_or_else(|| address.clone(), |local| local.to_string());
+        let http = entry.http.as_ref().map(ToString::to_string);
         // Check the addresses before we create or take over the segment. Without a secret, only
         // loopback addresses are allowed.
         let scope = ListenScope::new(keyring.is_some());
-        if let Some(open) = [&address, &local]
-            .into_iter()
-            .find(|one| !scope.allows(one))
-        {
-            return Err(StartError::Exposed {
-                id,
-                address: open.clone(),
-            });
-        }
-        let http = entry.http.as_ref().map(ToString::to_string);
-        if let Some(address) = http.as_ref().filter(|http| !scope.allows(http)) {
-            return Err(StartError::ExposedHttp {
-                id,
-                address: address.clone(),
-            });
-        }
+        check_addresses(id, scope, [&address, &local], http.as_deref())?;
         let start_http = |address: &str| start_http(options, address, scope, config, spawn);
         // Start the HTTP endpoint early, so that it responds while we allocate the memory. If this
         // fails we try again below, because an exiting server might still be using the address.
@@ -110,13 +96,7 @@ impl Server {
         preflight::check_file_size(&spec)?;
         let log_path = options.op_log.clone().or_else(|| config.op_log(id));
         let oplog = log_path.as_deref().map(open_log).transpose()?;
-        SavedMemory::beside(&config.metadata_file(id)).load(&spec)?;
-        let (segment, opened) = open_segment(&spec)?;
-        let (mut segment, mut opened) = discard_if_torn(&spec, segment, opened)?;
-        if options.is_invited {
-            segment.retire_and_unlink()?;
-            (segment, opened) = Segment::open(&spec)?;
-        }
+        let (segment, opened) = open_memory(config, options, &spec)?;
         let segment = Arc::new(segment);
         let is_new = matches!(opened, Opened::Created);
         let listeners = listen(
@@ -156,34 +136,7 @@ impl Server {
                 files,
                 spawn,
             )?);
-            context.close_new_memory();
-            if let Some(pager) = &context.pager {
-                let fences = Arc::clone(&context.metadata.fences);
-                let first = u64::from(id) * config.k();
-                pager.set_session_closer(context.metadata.session_closer());
-                let memory = Arc::clone(&segment);
-                pager.set_check(move |MappingSpec { bytes, fence, .. }| {
-                    // A move is no reason to reject a mapping, because mappings on other machines
-                    // survive it.
-                    if let Some(reason) =
-                        reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved)
-                    {
-                        return Err(reason.message);
-                    }
-                    fences
-                        .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
-                        .map_err(|error| error.to_string())
-                });
-            }
-            let pool = ThreadPool::new(spawn);
-            let mut server = Server {
-                context,
-                listeners,
-                pool,
-                threads: Vec::new(),
-                http: None,
-                opened,
-            };
+            let mut server = Server::new(context, listeners, opened, spawn);
             // If this fails, dropping `server` stops the threads that were already started.
             server
                 .spawn_threads(&config, options, spawn, http)
@@ -195,14 +148,34 @@ impl Server {
             }
             Ok(server)
         });
-        if server.is_err() && is_new {
-            // A failed start deletes the segment if it created it. An existing segment keeps its
-            // data.
-            if let Some(segment) = Arc::into_inner(segment) {
-                let _ = segment.retire_and_unlink();
-            }
+        // A failed start deletes the segment if it created it. An existing segment keeps its data.
+        if server.is_err()
+            && is_new
+            && let Some(segment) = Arc::into_inner(segment)
+        {
+            let _ = segment.retire_and_unlink();
         }
         server
+    }
+
+    /// Prepares the memory for its first client, and assembles a server that doesn't accept
+    /// connections yet.
+    fn new(
+        context: Arc<ServerContext>,
+        listeners: Vec<Arc<Listener>>,
+        opened: Opened,
+        spawn: SpawnThread,
+    ) -> Server {
+        context.close_new_memory();
+        connect_pager_to_metadata(&context);
+        Server {
+            context,
+            listeners,
+            pool: ThreadPool::new(spawn),
+            threads: Vec::new(),
+            http: None,
+            opened,
+        }
     }
 
     fn spawn_threads(
@@ -460,6 +433,68 @@ pub fn segment_spec(config: &Config, id: u32) -> SegmentSpec {
         k_bytes,
         registers: replicas > 1,
     }
+}
+
+/// Fails if `scope` forbids one of the server's TCP addresses, or its HTTP address.
+fn check_addresses(
+    id: u32,
+    scope: ListenScope,
+    tcp: [&str; 2],
+    http: Option<&str>,
+) -> Result<(), StartError> {
+    for address in tcp {
+        if !scope.allows(address) {
+            let address = address.to_owned();
+            return Err(StartError::Exposed { id, address });
+        }
+    }
+    if let Some(address) = http
+        && !scope.allows(address)
+    {
+        let address = address.to_owned();
+        return Err(StartError::ExposedHttp { id, address });
+    }
+    Ok(())
+}
+
+/// Lets the pager close the sessions of programs that have exited, and reject mappings of memory
+/// that is closed or leased to someone else.
+fn connect_pager_to_metadata(context: &ServerContext) {
+    let Some(pager) = &context.pager else {
+        return;
+    };
+    pager.set_session_closer(context.metadata.session_closer());
+    let fences = Arc::clone(&context.metadata.fences);
+    let segment = Arc::clone(&context.segment);
+    let first = u64::from(context.id) * context.space.k();
+    pager.set_check(move |MappingSpec { bytes, fence, .. }| {
+        // A move is no reason to reject a mapping, because mappings on other machines survive it.
+        if let Some(reason) = reason_if_closed(&segment)
+            && reason.status != Status::Moved
+        {
+            return Err(reason.message);
+        }
+        fences
+            .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
+            .map_err(|error| error.to_string())
+    });
+}
+
+/// Opens the segment that the server will serve, after loading any memory that the previous server
+/// saved on disk. An invited server discards the old contents.
+fn open_memory(
+    config: &Config,
+    options: &ServerOptions,
+    spec: &SegmentSpec,
+) -> Result<(Segment, Opened), StartError> {
+    SavedMemory::beside(&config.metadata_file(options.id)).load(spec)?;
+    let (segment, opened) = open_segment(spec)?;
+    let (segment, opened) = discard_if_torn(spec, segment, opened)?;
+    if options.is_invited {
+        segment.retire_and_unlink()?;
+        return Ok(Segment::open(spec)?);
+    }
+    Ok((segment, opened))
 }
 
 /// Opens the segment. If another process holds it, waits briefly, because that may be a server that

@@ -321,7 +321,10 @@ impl ServedConnection {
     }
 
     /// Receives one fragment of another server's message about the Raft log. There is no reply.
-    pub(super) fn peer(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
+    pub(super) fn receive_raft_fragment(
+        &mut self,
+        frame: &ReceivedFrame,
+    ) -> Result<(), RequestError> {
         let fragment = PeerFragment::parse(self.input.body(frame));
         let fragment =
             fragment.map_err(|error| RequestError::new(Status::Malformed, error.to_string()))?;
@@ -343,7 +346,10 @@ impl ServedConnection {
 
     /// Receives block replication messages from another server. Any replies are sent over our own
     /// outgoing connection to that server, not over this one.
-    pub(super) fn replicas(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
+    pub(super) fn receive_replica_messages(
+        &mut self,
+        frame: &ReceivedFrame,
+    ) -> Result<(), RequestError> {
         match &self.context.replicas {
             Some(replicas) => {
                 let body = self.input.body(frame);

@@ -22,7 +22,7 @@ use crate::context::{Rights, ServerContext};
 use crate::counters::ConnectionCounters;
 use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
-use crate::session::reply_cache::CachedReply;
+use crate::session::reply_cache::{CachedReply, Lookup};
 
 /// How long a request waits for this server to apply the log entry that issued the request's
 /// allocation generation or fencing token.
@@ -55,6 +55,15 @@ pub(super) struct Attempt {
     is_repeated: bool,
 }
 
+/// A parsed data request, with everything that is needed to validate and deduplicate it.
+#[derive(Clone, Copy)]
+pub(super) struct DataRequest<'a> {
+    pub(super) header: &'a Header,
+    pub(super) request: &'a Request<'a>,
+    pub(super) rights: Rights,
+    pub(super) retry_id: Option<Attempt>,
+}
+
 impl ServedConnection {
     /// Executes a data request and queues its reply.
     pub(super) fn data(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
@@ -77,9 +86,12 @@ impl ServedConnection {
         // Replicated blocks don't need the reply cache, because they remember results by retry ID.
         let is_cached =
             self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
-        if is_cached && let Some(reply) = self.replies.find(header.request_id) {
-            let reply = reply.cloned();
-            return self.repeat_reply(header, reply);
+        if is_cached {
+            match self.replies.find(header.request_id) {
+                Lookup::NotExecuted => {}
+                Lookup::Cached(reply) => return self.repeat_reply(header, Some(reply.clone())),
+                Lookup::Evicted => return self.repeat_reply(header, None),
+            }
         }
         if let Some(fence) = fence {
             wait_for_serial(&self.context, fence.number, &mut self.late_at);
@@ -119,7 +131,12 @@ impl ServedConnection {
         let (status, was_executed) = execute(
             &self.context,
             &self.guard,
-            (&header, &request, rights, retry_id),
+            DataRequest {
+                header: &header,
+                request: &request,
+                rights,
+                retry_id,
+            },
             ConnectionMemory {
                 staging: self.staging.as_deref(),
                 progress,
@@ -246,11 +263,17 @@ fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<In
 pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
-    (header, request, rights, retry_id): (&Header, &Request<'_>, Rights, Option<Attempt>),
-    own: ConnectionMemory<'_>,
+    data: DataRequest<'_>,
+    memory: ConnectionMemory<'_>,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
+    let DataRequest {
+        header,
+        request,
+        rights,
+        retry_id,
+    } = data;
     execute_admitted(
         context,
         guard,
@@ -262,21 +285,14 @@ pub(super) fn execute(
             let _pin = context.pin(request)?;
             let check_item =
                 |generation| context.metadata.fences.check_generation(generation, guard);
-            let executed = match &context.replicas {
-                None => context
-                    .memory
-                    .execute(request, own, check_item, counters, out),
-                Some(replicas) => {
-                    return execute_replicated(
-                        replicas,
-                        request,
-                        (rights, retry_id),
-                        check_item,
-                        counters,
-                        out,
-                    );
-                }
-            };
+            if let Some(replicas) = &context.replicas {
+                return execute_replicated(
+                    replicas, request, rights, retry_id, check_item, counters, out,
+                );
+            }
+            let executed = context
+                .memory
+                .execute(request, memory, check_item, counters, out);
             // Two errors count as not executed, so that they aren't cached and the client can
             // resend the request. `Malformed` usually means that a write through the staging buffer
             // failed, and can be resent with its bytes inline. `Busy` means that the request, for
@@ -297,7 +313,8 @@ pub(super) fn execute(
 fn execute_replicated(
     replicas: &Replicas,
     request: &Request<'_>,
-    (rights, retry_id): (Rights, Option<Attempt>),
+    rights: Rights,
+    retry_id: Option<Attempt>,
     check_item: impl CheckItem,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,

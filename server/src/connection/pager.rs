@@ -80,11 +80,14 @@ impl ServedConnection {
         let link: &PagerLink = self.pager_link.as_ref().expect("the connection of a pager");
         let at = self.out.bytes.len();
         let out = &mut self.out;
-        let room = |len| {
-            out.make_room(len).then(move || {
-                begin_frame(&mut out.bytes);
-                &mut out.bytes
-            })
+        let room = move |len| {
+            // Moving the reference makes this closure `FnOnce`, so that it can return the buffer.
+            let out = { out };
+            if !out.make_room(len) {
+                return None;
+            }
+            begin_frame(&mut out.bytes);
+            Some(&mut out.bytes)
         };
         if let Err(error) = link.emit(room) {
             self.out.bytes.truncate(at);

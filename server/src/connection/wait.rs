@@ -79,12 +79,12 @@ impl ServedConnection {
                 .waiters
                 .register(wait.addr, wait.until, self.guard.id);
             let left = deadline.saturating_duration_since(Instant::now());
-            let read = (
+            let read = data::DataRequest {
                 header,
-                &request,
-                self.rights(wait.generation, wait.fence),
-                None,
-            );
+                request: &request,
+                rights: self.rights(wait.generation, wait.fence),
+                retry_id: None,
+            };
             let mut body = Vec::new();
             let (status, _) = data::execute(
                 &self.context,

@@ -66,6 +66,29 @@ struct LastHeard {
     is_denied: bool,
 }
 
+/// What we currently know about one server.
+#[derive(Clone, Copy, Debug)]
+enum Liveness {
+    /// We have neither a link to the server nor a recent health list from the leader.
+    Unknown,
+    Unresponsive,
+    Alive(PeerState),
+}
+
+impl Liveness {
+    /// The liveness of a server that we expect a report about.
+    fn from_report(report: Option<PeerState>) -> Liveness {
+        report.map_or(Liveness::Unresponsive, Liveness::Alive)
+    }
+
+    fn state(self) -> Option<PeerState> {
+        match self {
+            Liveness::Alive(state) => Some(state),
+            Liveness::Unknown | Liveness::Unresponsive => None,
+        }
+    }
+}
+
 impl PeerStates {
     pub(super) fn new(own: u32, n: u32) -> PeerStates {
         let known = Mutex::new(PeerTable {
@@ -85,7 +108,7 @@ impl PeerStates {
         self.known
             .lock()
             .states(self.own)
-            .map(Option::flatten)
+            .map(Liveness::state)
             .collect()
     }
 
@@ -97,11 +120,12 @@ impl PeerStates {
     /// election, but only until we learn of a new leader.
     pub(crate) fn known_others(&self) -> Vec<(u32, Option<PeerState>)> {
         let known = self.known.lock();
-        let states = (0..)
+        (0..)
             .zip(known.states(self.own))
-            .filter(|(server, _)| *server != self.own);
-        states
-            .filter_map(|(server, state)| Some((server, state?)))
+            .filter(|(server, liveness)| {
+                *server != self.own && !matches!(liveness, Liveness::Unknown)
+            })
+            .map(|(server, liveness)| (server, liveness.state()))
             .collect()
     }
 
@@ -140,7 +164,7 @@ impl PeerStates {
         let mut messages = Vec::new();
         messages.extend(own.map(PeerMessage::Alive));
         if known.links.leads {
-            let states = (0..).zip(known.states(self.own).map(Option::flatten));
+            let states = (0..).zip(known.states(self.own).map(Liveness::state));
             let unwell = states.filter(|(_, state)| *state != Some(WHOLE)).collect();
             messages.push(PeerMessage::Unwell {
                 servers: known.heard.len() as u32,
@@ -261,26 +285,26 @@ impl PeerStates {
 }
 
 impl PeerTable {
-    /// Yields each server's state: `None` if we know nothing about the server, and `Some(None)` if
-    /// it is unresponsive.
-    fn states(&self, own: u32) -> impl Iterator<Item = Option<Option<PeerState>>> {
+    /// Yields each server's liveness, in the order of the server IDs.
+    fn states(&self, own: u32) -> impl Iterator<Item = Liveness> {
         let sender = self.recent_list().map(|(sender, _)| *sender);
         let has_list =
             sender.is_some() && (self.links.leader.is_none() || self.links.leader == sender);
         (0..self.heard.len() as u32).map(move |server| {
             let heard = self.heard[server as usize].state;
             if server == own {
-                Some(heard)
+                Liveness::from_report(heard)
             } else if self.links.leader == Some(server) && has_list && heard.is_none() {
                 // We might have discarded the leader's first report because we didn't recognize it
                 // as a cluster member yet, so fall back to its list.
-                Some(self.listed(server))
+                Liveness::from_report(self.listed(server))
             } else if self.links.watched.contains(&server) || sender == Some(server) {
-                Some(self.first_hand(server))
+                Liveness::from_report(self.first_hand(server))
             } else if has_list {
-                Some(self.listed(server))
+                Liveness::from_report(self.listed(server))
             } else {
-                self.first_hand(server).map(Some)
+                self.first_hand(server)
+                    .map_or(Liveness::Unknown, Liveness::Alive)
             }
         })
     }

@@ -151,25 +151,27 @@ impl PeerConnector {
         if seed.is_same == Some(true) {
             let opened = identify(&seed.address);
             if opened.as_ref().is_err_and(PeerError::is_absent) {
+                // The peer has left its mcomp.cfg address, so compare both addresses next time.
                 self.book.note_seed(peer, address, None);
             }
             return opened;
         }
         let recorded = identify(address);
-        if recorded.is_ok() && seed.is_same == Some(false) {
-            return recorded;
-        }
-        let wanted = recorded.as_ref().map_or(seed.disk, |(_, disk)| Some(*disk));
-        let seeded = identify(&seed.address)
-            .ok()
-            .filter(|(_, disk)| Some(*disk) == wanted);
-        let is_same = match (&seeded, &recorded) {
-            (Some(_), _) => Some(true),
-            (None, Ok(_)) => Some(false),
-            (None, Err(_)) => None,
+        let expected_disk = match &recorded {
+            Ok(_) if seed.is_same == Some(false) => return recorded,
+            Ok((_, disk)) => Some(*disk),
+            Err(_) => seed.disk,
         };
+        if let Ok((connection, disk)) = identify(&seed.address)
+            && Some(disk) == expected_disk
+        {
+            self.book.note_seed(peer, address, Some(true));
+            return Ok((connection, disk));
+        }
+        // If the recorded address has failed too, we have learned nothing.
+        let is_same = if recorded.is_ok() { Some(false) } else { None };
         self.book.note_seed(peer, address, is_same);
-        seeded.map_or(recorded, Ok)
+        recorded
     }
 
     fn identify(

@@ -53,6 +53,17 @@ pub(crate) struct CachedReply {
     pub(crate) body: CachedBody,
 }
 
+/// What a session's cache knows about a request ID.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Lookup<'a> {
+    /// The request is new, or was rejected without being executed.
+    NotExecuted,
+    /// The request is a duplicate, and this was its reply.
+    Cached(&'a CachedReply),
+    /// The request is too old to be in the cache. It might have been executed.
+    Evicted,
+}
+
 /// The body of a cached reply. Small bodies are stored inline, to avoid an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CachedBody {
@@ -96,15 +107,17 @@ impl CachedBody {
 }
 
 impl ReplyCache {
-    /// Looks up request `id`. Returns `None` if it hasn't been executed yet, `Some(Some(reply))` if
-    /// it has, and `Some(None)` if it is so old that its reply has been evicted.
-    pub(crate) fn find(&self, id: u64) -> Option<Option<&CachedReply>> {
+    /// Looks up whether request `id` has already been executed.
+    pub(crate) fn find(&self, id: u64) -> Lookup<'_> {
         if id > self.highest {
-            return None;
+            return Lookup::NotExecuted;
         }
-        match self.position(id) {
-            Some(at) => Some(Some(self.kept[at].1.as_ref()?)),
-            None => Some(None),
+        let Some(at) = self.position(id) else {
+            return Lookup::Evicted;
+        };
+        match &self.kept[at].1 {
+            Some(reply) => Lookup::Cached(reply),
+            None => Lookup::NotExecuted,
         }
     }
 
@@ -287,6 +300,13 @@ mod tests {
 
     const ORIGIN: PeerOrigin = PeerOrigin::User(1);
 
+    fn cached(replies: &ReplyCache, id: u64) -> &CachedReply {
+        match replies.find(id) {
+            Lookup::Cached(reply) => reply,
+            other => panic!("request {id}: {other:?}"),
+        }
+    }
+
     fn stream() -> Stream {
         UnixStream::pair().unwrap().0.into()
     }
@@ -297,16 +317,13 @@ mod tests {
         replies.remember(3, Status::Ok, b"first");
         replies.remember(9, Status::Torn, &[0; 100]);
         replies.remember(10, Status::Ok, &[0; limits::MAX_REMEMBERED_BYTES + 1]);
-        assert_eq!(replies.find(11), None);
-        assert_eq!(
-            replies.find(3).unwrap().unwrap().body.bytes(),
-            Some(&b"first"[..])
-        );
-        assert_eq!(replies.find(9).unwrap().unwrap().status, Status::Torn);
-        assert_eq!(replies.find(10).unwrap().unwrap().body.bytes(), None);
+        assert_eq!(replies.find(11), Lookup::NotExecuted);
+        assert_eq!(cached(&replies, 3).body.bytes(), Some(&b"first"[..]));
+        assert_eq!(cached(&replies, 9).status, Status::Torn);
+        assert_eq!(cached(&replies, 10).body.bytes(), None);
         assert_eq!(
             replies.find(4),
-            Some(None),
+            Lookup::Evicted,
             "never received, but below the highest: it must not be executed now"
         );
     }
@@ -318,8 +335,8 @@ mod tests {
         for id in 1..=window + 1 {
             replies.remember(id, Status::Ok, &id.to_le_bytes());
         }
-        assert_eq!(replies.find(1), Some(None));
-        assert!((2..=window + 1).all(|id| replies.find(id).unwrap().is_some()));
+        assert_eq!(replies.find(1), Lookup::Evicted);
+        assert!((2..=window + 1).all(|id| matches!(replies.find(id), Lookup::Cached(_))));
     }
 
     #[test]
@@ -329,7 +346,7 @@ mod tests {
         for id in 1..=3 {
             replies.remember(id, Status::Ok, &half);
         }
-        let bytes = |id| replies.find(id).unwrap().unwrap().body.bytes();
+        let bytes = |id| cached(&replies, id).body.bytes();
         assert_eq!(
             (bytes(1), bytes(2), bytes(3)),
             (None, Some(&half[..]), Some(&half[..]))
@@ -356,7 +373,7 @@ mod tests {
             "a copy of the client is another one"
         );
         let (replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
-        assert!(resumed && replies.find(1).is_some());
+        assert!(resumed && replies.find(1) != Lookup::NotExecuted);
         reply_caches.release(id, replies, ORIGIN, true);
         assert!(!reply_caches.take(id, ORIGIN, stream()).unwrap().1);
     }
@@ -382,9 +399,9 @@ mod tests {
         let mut replies = ReplyCache::default();
         replies.remember_rejection(3);
         replies.remember(4, Status::Ok, b"later");
-        assert_eq!(replies.find(3), None, "it had no effect");
+        assert_eq!(replies.find(3), Lookup::NotExecuted, "it had no effect");
         replies.remember(3, Status::Ok, b"now");
-        let body = |id| replies.find(id).unwrap().unwrap().body.bytes();
+        let body = |id| cached(&replies, id).body.bytes();
         assert_eq!((body(3), body(4)), (Some(&b"now"[..]), Some(&b"later"[..])));
     }
 

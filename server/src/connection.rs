@@ -88,7 +88,7 @@ pub(crate) struct ServedConnection {
     said_goodbye: bool,
     /// When a request last gave up waiting for this server to catch up with the metadata log. The
     /// requests right behind it then skip the wait.
-    late_at: Option<Instant>,
+    gave_up_waiting_at: Option<Instant>,
     /// Set if the peer is another server and we have verified its identity.
     identified: Option<self::control::Identified>,
     /// Reassembles a fragmented message from another server about the Raft log.
@@ -110,7 +110,7 @@ pub(crate) struct ServedConnection {
     /// few connections have one.
     staging: Option<Box<Staging>>,
     /// The number of servers that the peer believes the cluster has, or 0 if it didn't say.
-    listed: u32,
+    expected_servers: u32,
     encoder: FrameEncoder,
     /// Set while another thread is responsible for replying to the last request. Contains the frame
     /// encoder that we lent to that thread, and the request's header.
@@ -144,7 +144,7 @@ impl ServedConnection {
             replies: ReplyCache::default(),
             progress_record: None,
             said_goodbye: false,
-            late_at: None,
+            gave_up_waiting_at: None,
             identified: None,
             peer_inbox: PeerInbox::default(),
             pager_link: None,
@@ -154,7 +154,7 @@ impl ServedConnection {
             accepts_corrections: false,
             may_stage: false,
             staging: None,
-            listed: 0,
+            expected_servers: 0,
             encoder: FrameEncoder::default(),
             lent: None,
             pipelined: PipelinedWrites::default(),
@@ -237,7 +237,7 @@ impl ServedConnection {
     #[cold]
     fn reject_frame(&mut self, error: &FrameError) -> ConnectionEnd {
         self.collect_replies();
-        self.end_with(Header::default(), &Rejection::of_frame(error))
+        self.close_with(Header::default(), &Rejection::of_frame(error))
     }
 
     /// Reads from the socket once, after reserving buffer budget if the incoming frame needs a
@@ -276,7 +276,7 @@ impl ServedConnection {
             return Ok(());
         }
         self.send_with(ServedConnection::send)?;
-        if self.share.budget().is_pressed() {
+        if self.share.budget().is_running_low() {
             self.shrink_buffers();
         }
         Ok(())
@@ -336,7 +336,7 @@ impl ServedConnection {
     fn dispatch(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         let Some(kind) = frame.kind() else {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
-            return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
+            return Err(self.reject_and_close(frame.header, Status::UnknownKind, &message));
         };
         let data_flags = flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED;
         if frame.header.flags & data_flags != 0 && !kind.is_data() {
@@ -362,9 +362,9 @@ impl ServedConnection {
             Kind::Peer => self.handle_or_close(frame, Self::receive_raft_fragment)?,
             Kind::Replicas => self.handle_or_close(frame, Self::receive_replica_messages)?,
             Kind::Write if self.may_pipeline(&frame.header) && self.begin_pipelined(frame)? => {}
-            _ if kind.is_data() => self.data(frame)?,
+            _ if kind.is_data() => self.handle_data(frame)?,
             _ => {
-                if let Err(error) = self.control(kind, frame) {
+                if let Err(error) = self.handle_control(kind, frame) {
                     self.reject(frame.header, error.status, &error.message);
                 }
             }
@@ -380,7 +380,7 @@ impl ServedConnection {
         handler: impl FnOnce(&mut Self, &ReceivedFrame) -> Result<(), RequestError>,
     ) -> Result<(), ConnectionEnd> {
         if let Err(error) = handler(self, frame) {
-            return Err(self.reject_and_end(frame.header, error.status, &error.message));
+            return Err(self.reject_and_close(frame.header, error.status, &error.message));
         }
         Ok(())
     }
@@ -474,12 +474,17 @@ impl ServedConnection {
             .rejection(&mut self.out.bytes, &request, status, message, max);
     }
 
-    fn reject_and_end(&mut self, request: Header, status: Status, message: &str) -> ConnectionEnd {
+    fn reject_and_close(
+        &mut self,
+        request: Header,
+        status: Status,
+        message: &str,
+    ) -> ConnectionEnd {
         self.reject(request, status, message);
         ConnectionEnd::Rejected
     }
 
-    fn end_with(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
+    fn close_with(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
         self.context.counters.count_rejection(rejection);
         self.reply_error(request, rejection.status, &rejection.message);
         ConnectionEnd::Rejected
@@ -568,7 +573,7 @@ impl Drop for ServedConnection {
         self.stream.shutdown();
         if self.role == Role::Node {
             self.context.cuts.connection_closed(self.guard.id);
-            self.context.end_copy_of(self.guard.id);
+            self.context.discard_copy_of(self.guard.id);
         }
     }
 }

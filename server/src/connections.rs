@@ -29,7 +29,7 @@ pub(crate) struct Connections {
     next_id: AtomicU64,
     /// The busy marker of each open connection, by connection ID. No other lock is acquired while
     /// this one is held.
-    open: Mutex<HashMap<u64, Arc<Activity>>>,
+    open: Mutex<HashMap<u64, Arc<BusyMarker>>>,
 }
 
 /// Marks a connection as busy: this counter is odd while the connection is executing a data
@@ -45,9 +45,9 @@ pub(crate) struct Connections {
 /// connection executes one request at a time (pipelined writes count as one), and starts the next
 /// only after it has taken its frame encoder back from the other thread.
 #[derive(Debug, Default)]
-pub(crate) struct Activity(AtomicU64);
+pub(crate) struct BusyMarker(AtomicU64);
 
-impl Activity {
+impl BusyMarker {
     #[inline]
     pub(crate) fn begin(&self) {
         self.0
@@ -87,7 +87,7 @@ impl Activity {
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     pub(crate) id: u64,
-    pub(crate) activity: Arc<Activity>,
+    pub(crate) busy: Arc<BusyMarker>,
     pub(crate) origin: PeerOrigin,
     /// The last allocation generation that passed validation on this connection, and the index of
     /// the last applied log entry at that time. While both stay the same, we can skip the lookup.
@@ -129,11 +129,11 @@ impl Connections {
         let permit = self.all.take_or_evict(origin, watchdog)?;
         // Relaxed, because the ID only has to be unique.
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let activity = Arc::<Activity>::default();
-        self.open.lock().insert(id, Arc::clone(&activity));
+        let busy = Arc::<BusyMarker>::default();
+        self.open.lock().insert(id, Arc::clone(&busy));
         Ok(ConnectionGuard {
             id,
-            activity,
+            busy,
             origin,
             accepted: Cell::new(None),
             client: None,
@@ -181,15 +181,11 @@ impl Connections {
             let open = self.open.lock();
             let others = open.iter().filter(|&(&id, _)| Some(id) != except);
             others
-                .filter_map(|(_, activity)| {
-                    activity
-                        .current()
-                        .map(|request| (Arc::clone(activity), request))
-                })
+                .filter_map(|(_, busy)| busy.current().map(|request| (Arc::clone(busy), request)))
                 .collect()
         };
-        for (activity, request) in &running {
-            activity.wait(*request, &may_wait);
+        for (busy, request) in &running {
+            busy.wait(*request, &may_wait);
         }
     }
 
@@ -221,8 +217,8 @@ impl Drop for ConnectionGuard {
         }
         // If the thread panicked in the middle of a request, mark the request as finished.
         // Otherwise a restore would wait for it forever.
-        if self.activity.0.load(Ordering::Relaxed) % 2 == 1 {
-            self.activity.end();
+        if self.busy.0.load(Ordering::Relaxed) % 2 == 1 {
+            self.busy.end();
         }
         self.connections.open.lock().remove(&self.id);
     }

@@ -208,7 +208,7 @@ impl ServerContext {
             pager: pager.clone(),
             is_removed,
             on_removed: options.on_removed.clone(),
-            on_grown: options.on_grown.clone(),
+            on_resized: options.on_resized.clone(),
             on_moved: options.on_moved.clone(),
             versions: options.versions,
         };
@@ -325,7 +325,7 @@ impl ServerContext {
 
     /// Revokes all mappings after this server was removed from the cluster. Otherwise, programs
     /// would keep using memory that is no longer part of the address space.
-    pub(crate) fn end_mappings_of_removed(&self) {
+    pub(crate) fn revoke_mappings_after_removal(&self) {
         // We can ignore a failure, because any mapping that we missed is rejected when its program
         // registers it with us.
         if let Some(pager) = &self.pager {
@@ -484,7 +484,7 @@ impl ServerContext {
     }
 
     /// Returns the number of replicas of each block, which is 1 for unreplicated memory.
-    pub(crate) fn copies(&self) -> u32 {
+    pub(crate) fn replica_count(&self) -> u32 {
         self.replicas
             .as_ref()
             .map_or(1, |replicas| replicas.count())

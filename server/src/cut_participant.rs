@@ -63,7 +63,7 @@ pub(crate) struct CutParticipant {
     log_index: Arc<AtomicU64>,
     hold_max: Duration,
     time_limit: Duration,
-    /// The cut in progress. Acquire this before `hold`, `MoveState::known`, the pager's locks and
+    /// The cut in progress. Acquire this before `hold`, `MoveState::tracked`, the pager's locks and
     /// the locks in `Replicas`. It stays locked during slow steps (freeing shadow pages, quiescing
     /// replicas, recalling blocks from pagers), so data requests must never acquire it.
     control: Mutex<Control>,
@@ -122,7 +122,7 @@ struct Hold {
     /// then aborts the cut.
     timed_out: bool,
     /// The ID of the cut in progress, and the time by which it must have finished.
-    cut_ends: Option<(Uuid, Instant)>,
+    cut_deadline: Option<(Uuid, Instant)>,
     /// When we abort a cut that hasn't switched yet, if it is blocking programs that map the
     /// memory. This is set for as long as any pager might be paused.
     switch_due: Option<Instant>,
@@ -234,7 +234,7 @@ impl CutParticipant {
             is_whole: self
                 .replicas
                 .as_ref()
-                .is_none_or(|replicas| replicas.is_whole()),
+                .is_none_or(|replicas| replicas.can_vote_on_all_blocks()),
         })
     }
 
@@ -254,10 +254,10 @@ impl CutParticipant {
             // doesn't abort the cut just because `step` is slow.
             self.hold.lock().switch_due = Some(Instant::now() + self.time_limit);
         } else {
-            self.end_current(control, "another snapshot was started");
+            self.abort_current(control, "another snapshot was started");
         }
         if let Err(error) = self.check_open().and_then(|()| step()) {
-            self.end_current(control, &error.message);
+            self.abort_current(control, &error.message);
             return Err(error);
         }
         control.current = Some(Cut {
@@ -266,7 +266,7 @@ impl CutParticipant {
             ..Cut::default()
         });
         self.master.store(connection, Ordering::Relaxed);
-        self.hold.lock().cut_ends = Some((id, Instant::now() + self.time_limit));
+        self.hold.lock().cut_deadline = Some((id, Instant::now() + self.time_limit));
         Ok(())
     }
 
@@ -348,7 +348,7 @@ impl CutParticipant {
         drop(hold);
         if self.segment.is_restoring() {
             let reason = "a restore has begun: the memory is incomplete";
-            self.end_current(&mut control, reason);
+            self.abort_current(&mut control, reason);
             return Err(RequestError::new(Status::Restoring, reason));
         }
         Ok(())
@@ -383,7 +383,7 @@ impl CutParticipant {
         // Resume the replicas explicitly. If the timer ended the hold just before we quiesced them,
         // nothing else would.
         replicas.resume();
-        self.end_current(control, reason);
+        self.abort_current(control, reason);
         Err(RequestError::new(Status::CutAborted, reason))
     }
 
@@ -487,7 +487,7 @@ impl CutParticipant {
             .as_ref()
             .is_some_and(|cut| cut.connection == connection)
         {
-            self.end_current(&mut control, "the snapshot master's connection closed");
+            self.abort_current(&mut control, "the snapshot master's connection closed");
         }
     }
 
@@ -499,14 +499,14 @@ impl CutParticipant {
         close: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         let mut control = self.control.try_lock().ok_or(CutBusy)?;
-        self.end_current(&mut control, reason);
+        self.abort_current(&mut control, reason);
         close()
     }
 
     /// Aborts the current cut, if any, and stops the timer thread.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
-        self.end_current(&mut self.control.lock(), "the server was stopped");
+        self.abort_current(&mut self.control.lock(), "the server was stopped");
         self.hold.lock().stop = true;
         self.timer.notify_all();
     }
@@ -523,10 +523,10 @@ impl CutParticipant {
             if let Some(cut) = hold.cut_overdue_to_switch(now) {
                 hold.switch_due = Some(now + SWITCH_TIMEOUT);
                 if let Some(reason) = self.blocked_programs_message() {
-                    MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
+                    MutexGuard::unlocked(&mut hold, || self.abort_overdue(cut, &reason));
                 }
             } else if let Some((cut, reason)) = self.timed_out_cut(&mut hold, now) {
-                MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
+                MutexGuard::unlocked(&mut hold, || self.abort_overdue(cut, &reason));
             } else if let Some(deadline) = hold.next_deadline(self.hold_max) {
                 self.timer.wait_until(&mut hold, deadline);
             } else {
@@ -539,7 +539,7 @@ impl CutParticipant {
     /// or exceeded its time limit. Clears `hold.timed_out`.
     fn timed_out_cut(&self, hold: &mut Hold, now: Instant) -> Option<(Uuid, String)> {
         let has_hold_timed_out = std::mem::take(&mut hold.timed_out);
-        let (cut, deadline) = hold.cut_ends?;
+        let (cut, deadline) = hold.cut_deadline?;
         if has_hold_timed_out {
             Some((cut, self.hold_message()))
         } else if now >= deadline {
@@ -551,18 +551,18 @@ impl CutParticipant {
 
     /// Aborts a cut that has missed a deadline, unless it has ended in the meantime. A newer cut is
     /// not affected.
-    fn end_overdue(&self, cut: Uuid, reason: &str) {
+    fn abort_overdue(&self, cut: Uuid, reason: &str) {
         let mut control = self.control.lock();
         if control
             .current
             .as_ref()
             .is_some_and(|current| current.id == cut)
         {
-            self.end_current(&mut control, reason);
+            self.abort_current(&mut control, reason);
         }
     }
 
-    fn end_current(&self, control: &mut Control, reason: &str) {
+    fn abort_current(&self, control: &mut Control, reason: &str) {
         if let Some(cut) = &control.current {
             control.lost = Some((cut.id, reason.to_owned()));
             // `finish` has logged the error, and the snapshot has already failed anyway.
@@ -577,7 +577,7 @@ impl CutParticipant {
         let mut hold = self.hold.lock();
         self.end_hold(&mut hold);
         hold.timed_out = false;
-        hold.cut_ends = None;
+        hold.cut_deadline = None;
         drop(hold);
         let ended = self.segment.end_cut();
         if let Err(error) = &ended {
@@ -648,7 +648,7 @@ impl CutParticipant {
 impl Hold {
     /// Returns the current cut if the master should have switched it by now, but hasn't.
     fn cut_overdue_to_switch(&self, now: Instant) -> Option<Uuid> {
-        let (cut, _) = self.cut_ends?;
+        let (cut, _) = self.cut_deadline?;
         let is_overdue = self.since.is_none() && now >= self.switch_due?;
         is_overdue.then_some(cut)
     }
@@ -659,7 +659,7 @@ impl Hold {
             Some(since) => Some(since + hold_max),
             None => self.switch_due,
         };
-        let cut_deadline = self.cut_ends.map(|(_, deadline)| deadline);
+        let cut_deadline = self.cut_deadline.map(|(_, deadline)| deadline);
         step_deadline.into_iter().chain(cut_deadline).min()
     }
 }
@@ -758,9 +758,9 @@ mod tests {
         let cuts = cuts(&scratch);
         let first = prepare(&cuts, 1);
         let second = prepare(&cuts, 2);
-        cuts.end_overdue(first.cut, "timed out just before the second one began");
+        cuts.abort_overdue(first.cut, "timed out just before the second one began");
         cuts.switch(MASTER, &second).unwrap();
-        cuts.end_overdue(second.cut, "timed out");
+        cuts.abort_overdue(second.cut, "timed out");
         assert_eq!(
             cuts.release(MASTER, &CutRelease { cut: second.cut })
                 .unwrap_err()

@@ -47,7 +47,7 @@
 //! - Each allocation has a unique *generation*, which requests through a handle carry. Before we
 //!   zero freed memory for its next owner, we start rejecting the old generation and wait for the
 //!   requests in progress (`metadata::apply`). This is safe however long a client was paused.
-//!   Requests that use raw addresses are not checked.
+//!   Requests that use plain addresses are not checked.
 //! - Likewise, we reject a stale fencing token before we let the next holder of the lease or lock
 //!   write (`metadata::fences`).
 //!
@@ -95,10 +95,10 @@
 //! | lock | guards | acquired before | held during |
 //! |---|---|---|---|
 //! | `ServerContext::outgoing` | the copy that is being sent to a move's target | all others | reading one part of the copy; closing the memory |
-//! | `MoveState::turn` | the gate that closes the memory for a move | all below | applying a batch of log entries; waiting for running requests; wiping the memory |
+//! | `MoveState::gate_lock` | the gate that closes the memory for a move | all below | applying a batch of log entries; waiting for running requests; wiping the memory |
 //! | `ServerContext::pause` | nothing; threads sleep on its condition variable | the pager's locks | revoking mappings of new or lost memory |
-//! | `MoveState::known` | what the log says about a move, and the move's progress | nothing | nothing |
-//! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `MoveState::known`, `Replicas::membership`, the pager's locks, a block's semaphore | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
+//! | `MoveState::tracked` | what the log says about a move, and the move's progress | nothing | nothing |
+//! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `MoveState::tracked`, `Replicas::membership`, the pager's locks, a block's semaphore | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
 //! | `CutParticipant::hold` | the time since which replies are withheld | `Replicas::membership`, `Directory::state` | handling the replication messages that the cut deferred |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
 //! | `ReplyCaches::table` | sessions, and the cached replies of disconnected sessions | nothing | nothing |
@@ -154,10 +154,10 @@ mod threads;
 pub use error::{MetadataError, StartError};
 pub use mcomp_meta::CorruptState;
 pub use metadata::{
-    check_log_of, check_noted_version, is_reading_damage, look_at_log, noted_version,
+    check_log_of, check_log_opens, check_noted_version, is_reading_damage, noted_version,
 };
 pub use monitoring::health::ReadyWait;
-pub use options::{OnGrown, OnInvited, OnMoved, OnRemoved, ServerOptions};
+pub use options::{OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, segment_spec};
 pub use threads::STACK_BYTES;

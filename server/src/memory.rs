@@ -166,21 +166,21 @@ impl Memory {
                 let span = self.span(addr, len)?;
                 self.segment
                     .fill(span, byte)
-                    .map_err(|error| self.unusable(error))
+                    .map_err(|error| self.block_error(error))
             }
             Request::Copy { from, to, len, .. } => {
                 let from = self.span(from, len)?;
                 let to = self.span(to, len)?;
                 self.segment
                     .copy(from, to)
-                    .map_err(|error| self.unusable(error))
+                    .map_err(|error| self.block_error(error))
             }
             Request::Compare { addr, data } => {
                 let span = self.span(addr, data.len() as u64)?;
                 let first = self
                     .segment
                     .compare(span, data)
-                    .map_err(|error| self.unusable(error))?;
+                    .map_err(|error| self.block_error(error))?;
                 out.extend_from_slice(&first.unwrap_or(u64::MAX).to_le_bytes());
                 Ok(())
             }
@@ -231,7 +231,7 @@ impl Memory {
                     "the staging buffer has {size} bytes, too few for {len} bytes from {at} on"
                 )))
             }
-            Err(error) => Err(self.unusable(error)),
+            Err(error) => Err(self.block_error(error)),
         }
     }
 
@@ -240,7 +240,7 @@ impl Memory {
         let span = self.span(addr, len)?;
         self.segment
             .read_append(span, out)
-            .map_err(|error| self.unusable(error))
+            .map_err(|error| self.block_error(error))
     }
 
     /// Writes `data` at `addr`. Creates a writer if `writer` is `None` and leaves it there, so that
@@ -256,7 +256,7 @@ impl Memory {
         let writer = writer.get_or_insert_with(|| self.segment.writer());
         writer
             .write(span, data)
-            .map_err(|error| self.unusable(error))
+            .map_err(|error| self.block_error(error))
     }
 
     /// Appends the CRC-32 of a range to `out`.
@@ -268,7 +268,7 @@ impl Memory {
         let mut hasher = crc32fast::Hasher::new();
         self.segment
             .for_each_block(self.span(addr, len)?, |bytes| hasher.update(bytes))
-            .map_err(|error| self.unusable(error))?;
+            .map_err(|error| self.block_error(error))?;
         out.extend_from_slice(&hasher.finalize().to_le_bytes());
         Ok(())
     }
@@ -292,7 +292,7 @@ impl Memory {
                 applied = new.is_some();
                 new
             })
-            .map_err(|error| self.unusable(error))?;
+            .map_err(|error| self.block_error(error))?;
         out.extend_from_slice(&AtomicReply { previous, applied }.emit());
         Ok(())
     }
@@ -312,7 +312,7 @@ impl Memory {
         let previous = self
             .segment
             .update16(word, |current| (current == expected).then_some(new))
-            .map_err(|error| self.unusable(error))?;
+            .map_err(|error| self.block_error(error))?;
         out.extend_from_slice(
             &Cas16Reply {
                 previous,
@@ -334,7 +334,7 @@ impl Memory {
         for (addr, len) in ranges.iter() {
             self.segment
                 .reject_torn_edges(self.span(addr, len)?)
-                .map_err(|error| self.unusable(error))?;
+                .map_err(|error| self.block_error(error))?;
         }
         let mut writer = None;
         let mut rest = data;
@@ -368,12 +368,12 @@ impl Memory {
         for span in &spans {
             self.segment
                 .reject_torn(*span)
-                .map_err(|error| self.unusable(error))?;
+                .map_err(|error| self.block_error(error))?;
         }
         let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
         self.segment
             .accumulate(&spans, operands, progress, combine)
-            .map_err(|error| self.unusable(error))
+            .map_err(|error| self.block_error(error))
     }
 
     /// Checks that the session's progress record can track this accumulation. It can't if the
@@ -455,7 +455,7 @@ impl Memory {
             Corrections::emit_head(offset as u32, part.len_bytes() as u32, out);
             self.segment
                 .read_append(*part, out)
-                .map_err(|error| self.unusable(error))?;
+                .map_err(|error| self.block_error(error))?;
         }
         Ok(())
     }
@@ -487,7 +487,7 @@ impl Memory {
     /// Builds the error reply for a block that can't be accessed, with advice on what to do about
     /// it.
     #[cold]
-    fn unusable(&self, error: impl Into<BlockError>) -> RequestError {
+    fn block_error(&self, error: impl Into<BlockError>) -> RequestError {
         let addr = |block: u64| self.first + block * mcomp_wire::BLOCK_SIZE;
         let addr = match error.into() {
             // Single-block reads don't pin their block, so a pager may have acquired it since we

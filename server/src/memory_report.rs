@@ -60,7 +60,7 @@ impl ServerContext {
                 if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
             (LogStatus::Joined, _) => match self.report_memory(false) {
                 Ok(is_lost) => {
-                    self.end_report(is_lost);
+                    self.apply_report(is_lost);
                     return true;
                 }
                 Err(error) => {
@@ -85,7 +85,7 @@ impl ServerContext {
     pub(crate) fn replace_lost_memory(&self) -> Result<(), RequestError> {
         if self.segment.memory_state() != MemoryState::Accepted {
             self.report_memory(true)?;
-            self.end_report(false);
+            self.apply_report(false);
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl ServerContext {
         }
     }
 
-    fn end_report(&self, is_lost: bool) {
+    fn apply_report(&self, is_lost: bool) {
         if is_lost {
             let id = self.id;
             let remedy = Remedy::RestoreOrAcceptLoss(self.id);

@@ -59,7 +59,7 @@ use crate::connections::Connections;
 use crate::error::{MetadataError, StartError};
 use crate::memory::RequestError;
 use crate::move_state::MoveState;
-use crate::options::{OnGrown, OnMoved, OnRemoved};
+use crate::options::{OnMoved, OnRemoved, OnResized};
 use crate::peers::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
 use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
@@ -72,7 +72,7 @@ use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
 use store::LogStore;
-pub use store::{is_reading_damage, look_at_log};
+pub use store::{check_log_opens, is_reading_damage};
 pub use version::{check_noted_version, noted_version};
 
 /// Capacity of the driver thread's event queue.
@@ -140,7 +140,7 @@ pub(crate) enum DriverEvent {
     /// order.
     NewOwners(u32, SyncSender<Result<Vec<NewOwner>, CommandError>>),
     /// The applier thread has skipped log entries and needs the whole state to catch up.
-    WholeState,
+    FullState,
     Peer(RaftPeer, PeerMessage),
     Recover(RecoverStep, SyncSender<Result<LogReport, CommandError>>),
     /// Another server has answered our poll with its server list, and with whether it considers the
@@ -196,7 +196,7 @@ pub(crate) struct Metadata {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Sending wakes the thread that polls other servers for the server list, and dropping the
     /// sender stops that thread. Leaf lock.
-    seeds_run: Mutex<Option<SyncSender<()>>>,
+    seeds_waker: Mutex<Option<SyncSender<()>>>,
     transport: RaftTransport,
     pub(crate) status: Arc<DriverStatus>,
     pub(crate) peers: Arc<PeerStates>,
@@ -220,7 +220,7 @@ pub(crate) struct MetadataContext {
     /// See [`OpenLog::is_removed`].
     pub(crate) is_removed: bool,
     pub(crate) moves: Arc<MoveState>,
-    pub(crate) on_grown: Option<OnGrown>,
+    pub(crate) on_resized: Option<OnResized>,
     pub(crate) on_moved: Option<OnMoved>,
     pub(crate) on_removed: Option<OnRemoved>,
     pub(crate) versions: VersionRange,
@@ -428,13 +428,13 @@ impl Metadata {
         );
         let status = driver.status();
 
-        let (seeds_run, seeds_wakes) = sync_channel(1);
+        let (seeds_waker, seeds_wakes) = sync_channel(1);
         let ask_seeds = {
             let status = Arc::clone(&status);
             let events = events.clone();
             move || seeds::run(&connector, &status, &events, &seeds_wakes, has_log)
         };
-        let seeds_run = Mutex::new(Some(seeds_run));
+        let seeds_waker = Mutex::new(Some(seeds_waker));
         let metadata = Metadata {
             events,
             fences,
@@ -443,7 +443,7 @@ impl Metadata {
             newest: Mutex::default(),
             failed_to_catch_up: Mutex::default(),
             threads: Mutex::default(),
-            seeds_run,
+            seeds_waker,
             transport,
             status,
             peers,
@@ -482,7 +482,7 @@ impl Metadata {
         let (event, error) = match self.events.try_send(event) {
             Ok(()) => return,
             Err(TrySendError::Full(event)) => (event, queue_full()),
-            Err(TrySendError::Disconnected(event)) => (event, driver_ended()),
+            Err(TrySendError::Disconnected(event)) => (event, driver_exited()),
         };
         if let DriverEvent::Command(_, target) = event {
             target.reply(Err(CommandError {
@@ -570,11 +570,11 @@ impl Metadata {
         match self.events.try_send(event) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(queue_full()),
-            Err(TrySendError::Disconnected(_)) => return Err(driver_ended()),
+            Err(TrySendError::Disconnected(_)) => return Err(driver_exited()),
         }
         match result.recv_timeout(timeout) {
             Ok(result) => result.map_err(|error| RequestError::new(error.status, error.message)),
-            Err(RecvTimeoutError::Disconnected) => Err(driver_ended()),
+            Err(RecvTimeoutError::Disconnected) => Err(driver_exited()),
             Err(RecvTimeoutError::Timeout) => Err(RequestError::new(
                 METADATA_TIMEOUT.status,
                 METADATA_TIMEOUT.message,
@@ -590,9 +590,9 @@ impl Metadata {
 
     /// Adopts the server list of a cluster that has invited this process to join, and wakes the
     /// thread that polls those servers.
-    pub(crate) fn ask_server_of(&self, list: &MembersReport) {
-        self.transport.follow(list);
-        if let Some(seeds) = &*self.seeds_run.lock() {
+    pub(crate) fn adopt_invitation(&self, list: &MembersReport) {
+        self.transport.adopt_list(list);
+        if let Some(seeds) = &*self.seeds_waker.lock() {
             let _ = seeds.try_send(());
         }
     }
@@ -602,7 +602,7 @@ impl Metadata {
     pub(crate) fn await_index(&self, index: u64, moves: &MoveState) -> Result<(), RequestError> {
         self.hurry_to(index);
         for _ in 0..AWAIT_STEPS {
-            moves.hold()?;
+            moves.check_after_decision()?;
             if self.fences.wait_for_index(index, TIMEOUT / AWAIT_STEPS) {
                 return Ok(());
             }
@@ -681,8 +681,8 @@ impl Metadata {
         self.check_newest(from, connection)?;
         // During a move, two processes share a server ID. Only the one that currently is the server
         // can speak for the server's health and memory.
-        let is_present = self.transport.is_present(from);
-        if is_present {
+        let is_current = self.transport.is_current(from);
+        if is_current {
             let state = if let PeerMessage::Alive(state) = &message {
                 Some(*state)
             } else {
@@ -691,7 +691,7 @@ impl Metadata {
             self.peers.heard_from(from.server, state);
         }
         match message {
-            PeerMessage::Applied(index) if is_present => {
+            PeerMessage::Applied(index) if is_current => {
                 self.applied.set_applied(from.server, index)
             }
             PeerMessage::Unwell { servers, unwell } => {
@@ -701,7 +701,7 @@ impl Metadata {
             message => self
                 .events
                 .send(DriverEvent::Peer(from, message))
-                .map_err(|_| driver_ended())?,
+                .map_err(|_| driver_exited())?,
         }
         Ok(())
     }
@@ -734,7 +734,7 @@ impl Metadata {
     pub(crate) fn stop(&self) {
         self.status.stop();
         self.peers.wake();
-        self.seeds_run.lock().take();
+        self.seeds_waker.lock().take();
         // Wake the driver. If its queue is full, it is awake anyway.
         let _ = self.events.try_send(DriverEvent::Stop);
         self.transport.stop();
@@ -782,7 +782,7 @@ fn queue_full() -> RequestError {
     )
 }
 
-fn driver_ended() -> RequestError {
+fn driver_exited() -> RequestError {
     RequestError::new(
         Status::Unavailable,
         "this server takes no part in the metadata any more: see its log",

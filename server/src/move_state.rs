@@ -22,7 +22,7 @@ use crate::memory::RequestError;
 
 /// How long a request waits for the log to commit or cancel a move before it is rejected. This is
 /// long enough that most requests need only one retry, and short enough that no client times out.
-const HOLD: Duration = Duration::from_millis(500);
+const DECISION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the metadata log currently says about moves that involve this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) struct MoveStatus {
 
 /// A lock guard that grants the exclusive right to open or close the memory for a move, or to apply
 /// log entries to the memory.
-pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
+pub(crate) type GateGuard<'a> = MutexGuard<'a, ()>;
 
 #[derive(Debug)]
 pub(crate) struct MoveState {
@@ -58,9 +58,9 @@ pub(crate) struct MoveState {
     /// Serializes opening and closing the memory for a move with applying log entries. It is also
     /// held while the memory is wiped. Acquire it before all other locks except
     /// `ServerContext::outgoing`.
-    turn: Mutex<()>,
+    gate_lock: Mutex<()>,
     /// The move's status and progress. No other lock is acquired while this one is held.
-    known: Mutex<TrackedMove>,
+    tracked: Mutex<TrackedMove>,
     /// Signalled whenever `MoveStatus::version` changes, including when the server stops.
     changed: Condvar,
 }
@@ -120,7 +120,7 @@ impl MoveState {
             replaced_by: None,
             version: 0,
         };
-        let known = TrackedMove {
+        let tracked = TrackedMove {
             move_status,
             progress: MoveProgress::default(),
             paused_at: None,
@@ -129,18 +129,18 @@ impl MoveState {
         };
         Arc::new(MoveState {
             segment,
-            turn: Mutex::default(),
-            known: Mutex::new(known),
+            gate_lock: Mutex::default(),
+            tracked: Mutex::new(tracked),
             changed: Condvar::new(),
         })
     }
 
     pub(crate) fn move_status(&self) -> MoveStatus {
-        self.known.lock().move_status.clone()
+        self.tracked.lock().move_status.clone()
     }
 
     pub(crate) fn log(&self) -> LogView {
-        self.known.lock().move_status.view.log
+        self.tracked.lock().move_status.view.log
     }
 
     pub(crate) fn next_step(&self) -> Option<Step> {
@@ -151,66 +151,66 @@ impl MoveState {
         self.segment.move_gate().may_apply(&self.log())
     }
 
-    pub(crate) fn turn(&self) -> Turn<'_> {
-        self.turn.lock()
+    pub(crate) fn lock_gate(&self) -> GateGuard<'_> {
+        self.gate_lock.lock()
     }
 
-    pub(crate) fn turn_within(&self, timeout: Duration) -> Option<Turn<'_>> {
-        self.turn.try_lock_for(timeout)
+    pub(crate) fn try_lock_gate_for(&self, timeout: Duration) -> Option<GateGuard<'_>> {
+        self.gate_lock.try_lock_for(timeout)
     }
 
     /// Updates our view of the metadata log after a batch of entries, and wakes waiting threads if
     /// anything relevant to the move has changed.
-    pub(crate) fn follow(&self, _turn: &Turn<'_>, view: MoveView) {
+    pub(crate) fn set_view(&self, _gate_guard: &GateGuard<'_>, view: MoveView) {
         let gate = self.segment.move_gate();
-        let mut known = self.known.lock();
-        let before = known.move_status.view.log;
+        let mut tracked = self.tracked.lock();
+        let before = tracked.move_status.view.log;
         let after = view.log;
-        known.move_status.view = view;
+        tracked.move_status.view = view;
         if after.is_target || (after.is_server && !before.is_server) {
-            known.move_status.replaced_by = None;
+            tracked.move_status.replaced_by = None;
         }
         if before.undecided != after.undecided {
-            known.close_link();
+            tracked.close_link();
         }
         let unchanged = LogView {
             index: after.index,
             ..before
         };
         if after != unchanged || gate.next_step(&before) != gate.next_step(&after) {
-            self.announce(&mut known);
+            self.announce(&mut tracked);
         }
     }
 
     /// Closes the memory for a move, by storing `gate` in the segment. Returns `false` and leaves
     /// it unchanged if it is already closed for another reason, such as a restore.
-    pub(crate) fn close(&self, turn: &Turn<'_>, gate: Gate) -> bool {
+    pub(crate) fn close(&self, gate_guard: &GateGuard<'_>, gate: Gate) -> bool {
         // Set the time before closing. Requests that find the memory closed compute their deadline
         // from it, and wouldn't wait at all if they saw the old value.
-        self.known.lock().move_status.since = Instant::now();
+        self.tracked.lock().move_status.since = Instant::now();
         let was_open = self.segment.close_for_move(gate);
         if was_open {
-            self.set_gate(turn, gate);
+            self.set_gate(gate_guard, gate);
         }
         was_open
     }
 
-    pub(crate) fn set_gate(&self, _turn: &Turn<'_>, gate: Gate) {
-        let mut known = self.known.lock();
+    pub(crate) fn set_gate(&self, _gate_guard: &GateGuard<'_>, gate: Gate) {
+        let mut tracked = self.tracked.lock();
         if (self.segment.move_gate().stage, gate.stage) == (Stage::Complete, Stage::Open) {
-            let pause_us = known
+            let pause_us = tracked
                 .paused_at
                 .take()
                 .map(|at| at.elapsed().as_micros() as u64);
-            let progress = known.progress_of(gate.attempt);
+            let progress = tracked.progress_of(gate.attempt);
             progress.phase = MovePhase::Done;
             progress.pause_us = pause_us;
         }
         self.segment.set_move_gate(gate);
-        known.move_status.since = Instant::now();
-        known.move_status.replaced_by = None;
-        self.announce(&mut known);
-        drop(known);
+        tracked.move_status.since = Instant::now();
+        tracked.move_status.replaced_by = None;
+        self.announce(&mut tracked);
+        drop(tracked);
         tracing::info!(
             stage = ?gate.stage,
             attempt = gate.attempt,
@@ -221,42 +221,42 @@ impl MoveState {
     /// Records that the process at `address` has replaced us as this server, and that the cluster
     /// no longer needs us.
     pub(crate) fn note_replaced(&self, address: &str) {
-        let mut known = self.known.lock();
-        known.move_status.replaced_by = Some(address.to_owned());
-        self.announce(&mut known);
+        let mut tracked = self.tracked.lock();
+        tracked.move_status.replaced_by = Some(address.to_owned());
+        self.announce(&mut tracked);
     }
 
     /// Waits until the move's status has changed since `seen`, the server stops, or `timeout`
     /// expires.
     pub(crate) fn wait_after(&self, seen: &MoveStatus, timeout: Duration) {
-        let is_same = |known: &mut TrackedMove| {
-            known.move_status.version == seen.version && !known.is_stopping
+        let is_same = |tracked: &mut TrackedMove| {
+            tracked.move_status.version == seen.version && !tracked.is_stopping
         };
         self.changed
-            .wait_while_for(&mut self.known.lock(), is_same, timeout);
+            .wait_while_for(&mut self.tracked.lock(), is_same, timeout);
     }
 
     /// Wakes all waiting threads because the server is stopping, and interrupts the copy if we are
     /// the target of a move.
     pub(crate) fn stop(&self) {
-        let mut known = self.known.lock();
-        known.is_stopping = true;
-        known.close_link();
-        self.announce(&mut known);
+        let mut tracked = self.tracked.lock();
+        tracked.is_stopping = true;
+        tracked.close_link();
+        self.announce(&mut tracked);
     }
 
     /// Registers the target's connection to the source, so that it is shut down when this move
     /// attempt is decided or the server stops. `None` unregisters the connection.
     pub(crate) fn watch_link(&self, attempt: u64, link: Option<Stream>) {
-        let mut known = self.known.lock();
-        known.link = link;
-        if known.is_stopping || known.move_status.view.log.undecided != Some(attempt) {
-            known.close_link();
+        let mut tracked = self.tracked.lock();
+        tracked.link = link;
+        if tracked.is_stopping || tracked.move_status.view.log.undecided != Some(attempt) {
+            tracked.close_link();
         }
     }
 
-    fn announce(&self, known: &mut TrackedMove) {
-        known.move_status.version += 1;
+    fn announce(&self, tracked: &mut TrackedMove) {
+        tracked.move_status.version += 1;
         self.changed.notify_all();
     }
 }
@@ -265,23 +265,23 @@ impl MoveState {
 impl MoveState {
     /// Like [`MoveState::check`], but if the memory is only closed until the log commits or cancels
     /// the move, first waits briefly for that decision.
-    pub(crate) fn hold(&self) -> Result<(), RequestError> {
+    pub(crate) fn check_after_decision(&self) -> Result<(), RequestError> {
         if self.segment.is_closed_by_move() {
-            let mut known = self.known.lock();
+            let mut tracked = self.tracked.lock();
             // On the move's target, start the wait now. Clients only come here once the move has
             // committed, so our memory is about to open, no matter how long ago the copy finished.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
             let since = if is_target {
                 Instant::now()
             } else {
-                known.move_status.since
+                tracked.move_status.since
             };
-            let deadline = since + HOLD;
-            let is_undecided = |known: &mut TrackedMove| {
-                self.segment.move_gate().awaits_decision() && !known.is_stopping
+            let deadline = since + DECISION_TIMEOUT;
+            let is_undecided = |tracked: &mut TrackedMove| {
+                self.segment.move_gate().awaits_decision() && !tracked.is_stopping
             };
             self.changed
-                .wait_while_until(&mut known, is_undecided, deadline);
+                .wait_while_until(&mut tracked, is_undecided, deadline);
         }
         self.check()
     }
@@ -302,7 +302,7 @@ impl MoveState {
 
     /// Rejects a metadata request with `Moved` once the memory has moved away for good, because
     /// this process is about to leave the Raft group.
-    pub(crate) fn check_present(&self) -> Result<(), RequestError> {
+    pub(crate) fn check_not_gone(&self) -> Result<(), RequestError> {
         if self.segment.move_gate().stage == Stage::Gone {
             Err(moved())
         } else {
@@ -310,13 +310,13 @@ impl MoveState {
         }
     }
 
-    /// Like [`MoveState::hold`], but for a handshake that opens or resumes a client session. A
-    /// move's source accepts these even after it has closed, so that clients can still retrieve
-    /// their cached replies.
-    pub(crate) fn hold_session(&self) -> Result<(), RequestError> {
+    /// Like [`MoveState::check_after_decision`], but for a handshake that opens or resumes a client
+    /// session. A move's source accepts these even after it has closed, so that clients can still
+    /// retrieve their cached replies.
+    pub(crate) fn check_session(&self) -> Result<(), RequestError> {
         match self.segment.move_gate().stage {
             Stage::Open | Stage::Closed | Stage::Gone => Ok(()),
-            Stage::Empty | Stage::Incoming | Stage::Complete => self.hold(),
+            Stage::Empty | Stage::Incoming | Stage::Complete => self.check_after_decision(),
         }
     }
 }
@@ -324,49 +324,49 @@ impl MoveState {
 /// Tracks the move's progress for status reports.
 impl MoveState {
     pub(crate) fn set_phase(&self, attempt: u64, phase: MovePhase) {
-        self.known.lock().progress_of(attempt).phase = phase;
+        self.tracked.lock().progress_of(attempt).phase = phase;
     }
 
     /// Records why the move can't make progress. An empty string clears the reason.
     pub(crate) fn set_blocker(&self, attempt: u64, blocker: String) {
-        self.known.lock().progress_of(attempt).blocker = blocker;
+        self.tracked.lock().progress_of(attempt).blocker = blocker;
     }
 
     pub(crate) fn add_copied(&self, attempt: u64, bytes: u64) {
-        self.known.lock().progress_of(attempt).copied_bytes += bytes;
+        self.tracked.lock().progress_of(attempt).copied_bytes += bytes;
     }
 
     /// Resets the progress, because a copy of `total_bytes` is starting.
-    pub(crate) fn note_beginning(&self, attempt: u64, total_bytes: u64) {
+    pub(crate) fn note_copy_started(&self, attempt: u64, total_bytes: u64) {
         let begun = MoveProgress {
             attempt,
             phase: MovePhase::Copying,
             total_bytes,
             ..MoveProgress::default()
         };
-        self.known.lock().progress = begun;
+        self.tracked.lock().progress = begun;
     }
 
     /// Records that we, the move's target, are now asking the source to stop serving.
     pub(crate) fn note_pause(&self) {
-        self.known.lock().paused_at = Some(Instant::now());
+        self.tracked.lock().paused_at = Some(Instant::now());
     }
 
     /// Returns the progress of the current move, or else of the completed move that brought the
     /// memory here or took it away.
     pub(crate) fn progress(&self) -> Option<MoveProgress> {
         let gate = self.segment.move_gate();
-        let mut known = self.known.lock();
-        let (attempt, phase) = match (gate.stage, known.move_status.view.log.undecided) {
+        let mut tracked = self.tracked.lock();
+        let (attempt, phase) = match (gate.stage, tracked.move_status.view.log.undecided) {
             (Stage::Closed | Stage::Complete, _) => (gate.attempt, Some(MovePhase::Closed)),
             (_, Some(attempt)) => (attempt, None),
             (Stage::Gone, None) => (gate.attempt, Some(MovePhase::Done)),
             (_, None) => {
-                let is_done = known.progress.phase == MovePhase::Done;
-                return is_done.then(|| known.progress.clone());
+                let is_done = tracked.progress.phase == MovePhase::Done;
+                return is_done.then(|| tracked.progress.clone());
             }
         };
-        let progress = known.progress_of(attempt).clone();
+        let progress = tracked.progress_of(attempt).clone();
         Some(MoveProgress {
             phase: phase.unwrap_or(progress.phase),
             ..progress

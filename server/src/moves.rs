@@ -60,14 +60,14 @@ impl ServerContext {
                 is_reported = self.try_memory_report(serves_early);
             }
             let move_status = self.moves.move_status();
-            self.end_copy_unless(move_status.view.log.undecided);
+            self.discard_copy_unless(move_status.view.log.undecided);
             let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
-            let step_in = self.take_step(&move_status);
-            let end_in = match move_status.replaced_by {
-                Some(_) => self.end_if_replaced(config, on_moved),
+            let step_in = self.execute_step(&move_status);
+            let exit_in = match move_status.replaced_by {
+                Some(_) => self.exit_if_replaced(config, on_moved),
                 None => None,
             };
-            let next = [report_in, step_in, end_in].into_iter().flatten().min();
+            let next = [report_in, step_in, exit_in].into_iter().flatten().min();
             self.moves
                 .wait_after(&move_status, next.unwrap_or(IDLE_TIME));
         }
@@ -80,7 +80,7 @@ impl ServerContext {
         let log = self.moves.log();
         let is_source = log.is_server && log.undecided.is_some();
         let in_place = if is_source {
-            self.own_pager().in_place()
+            self.unreplicated_pager().in_place()
         } else {
             Vec::new()
         };
@@ -92,7 +92,7 @@ impl ServerContext {
 
     /// Executes the move's next step, if there is one. Returns how soon to call this again, or
     /// `None` if there is nothing to do until the move's status changes.
-    fn take_step(&self, move_status: &MoveStatus) -> Option<Duration> {
+    fn execute_step(&self, move_status: &MoveStatus) -> Option<Duration> {
         let view = &move_status.view;
         match self.segment.move_gate().next_step(&view.log) {
             Some(Step::Receive(attempt)) => {
@@ -112,8 +112,9 @@ impl ServerContext {
             None if self.segment.move_gate().stage == Stage::Gone => {
                 // Pagers and local mappings can still exist here if an operator replaced this
                 // server without copying its memory.
-                self.own_pager().disconnect_pagers();
-                self.own_pager().revoke_in_place("its server was replaced");
+                self.unreplicated_pager().disconnect_pagers();
+                self.unreplicated_pager()
+                    .revoke_in_place("its server was replaced");
                 return None;
             }
             None => {
@@ -165,8 +166,8 @@ impl ServerContext {
     ///
     /// A process that never had the server's memory keeps running, because it might become the
     /// target of a move.
-    fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
-        let turn = self.moves.turn();
+    fn exit_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
+        let gate_guard = self.moves.lock_gate();
         let move_status = self.moves.move_status();
         let address = move_status.replaced_by.as_deref()?;
         if move_status.view.log.is_target {
@@ -178,7 +179,7 @@ impl ServerContext {
             // beyond the end of our log.
             Stage::Open | Stage::Closed => {
                 self.moves.set_gate(
-                    &turn,
+                    &gate_guard,
                     Gate {
                         stage: Stage::Gone,
                         attempt: move_status.view.log.index + 1,
@@ -208,13 +209,13 @@ impl ServerContext {
         // Wait for the requests before disconnecting the pagers, because a running request may
         // still need to recall blocks from them.
         self.connections.wait_for_requests(own);
-        self.own_pager().disconnect_pagers();
+        self.unreplicated_pager().disconnect_pagers();
     }
 
     /// Fails if a local program has mapped the segment directly, since such a mapping can't follow
     /// the memory to another process.
     fn check_in_place(&self) -> Result<(), Blocker> {
-        let pids = self.own_pager().in_place();
+        let pids = self.unreplicated_pager().in_place();
         if pids.is_empty() {
             return Ok(());
         }
@@ -224,7 +225,7 @@ impl ServerContext {
         })
     }
 
-    fn own_pager(&self) -> &Pager {
+    fn unreplicated_pager(&self) -> &Pager {
         self.pager
             .as_deref()
             .expect("only memory without replicas moves")

@@ -27,7 +27,7 @@ pub struct ServerOptions {
     pub op_log: Option<PathBuf>,
     /// Whether this is a restart within a process that has already served the segment. If so, the
     /// server starts even if it can't open its HTTP monitoring endpoint.
-    pub serves_again: bool,
+    pub is_restart: bool,
     /// The cluster versions that the server accepts and advertises. Defaults to all that this build
     /// supports.
     pub versions: VersionRange,
@@ -42,7 +42,7 @@ pub struct ServerOptions {
     pub on_removed: Option<OnRemoved>,
     /// Called when this server must restart because the cluster's size has changed. If unset, the
     /// server no longer takes part in the cluster.
-    pub on_grown: Option<OnGrown>,
+    pub on_resized: Option<OnResized>,
     /// Called when an existing cluster wants to move its only server to this process. If unset, the
     /// server declines.
     pub on_invited: Option<OnInvited>,
@@ -73,7 +73,7 @@ pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 /// The callback is also called if the cluster is upgraded to a version that this server doesn't
 /// support. The restart then fails with an error.
 #[derive(Clone)]
-pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
+pub struct OnResized(Arc<dyn Fn() + Send + Sync>);
 
 /// A callback that must restart the server with [`ServerOptions::is_invited`] set, so that it can
 /// join an existing cluster. It can be called more than once.
@@ -102,10 +102,10 @@ impl OnRemoved {
     }
 }
 
-impl OnGrown {
+impl OnResized {
     /// Wraps a function as the callback.
-    pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnGrown {
-        OnGrown(Arc::new(act))
+    pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnResized {
+        OnResized(Arc::new(act))
     }
 
     pub(crate) fn call(&self) {
@@ -142,9 +142,9 @@ impl fmt::Debug for OnRemoved {
     }
 }
 
-impl fmt::Debug for OnGrown {
+impl fmt::Debug for OnResized {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnGrown")
+        f.write_str("OnResized")
     }
 }
 

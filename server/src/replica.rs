@@ -180,8 +180,8 @@ pub(crate) struct Replicas {
     has_abandoned_lost_blocks: AtomicBool,
     gate: quiesce::QuiesceGate,
     /// See [`Replicas::begin_drain`]. `SeqCst`, to pair with the start of a request in
-    /// [`crate::connections::Activity`]: either a request sees this flag, or the shutdown waits for
-    /// it.
+    /// [`crate::connections::BusyMarker`]: either a request sees this flag, or the shutdown waits
+    /// for it.
     is_draining: AtomicBool,
     /// Set on shutdown. `Relaxed` suffices, because threads poll it.
     stopping: AtomicBool,
@@ -378,9 +378,9 @@ impl Replicas {
         if self.membership.read().members == *members {
             return;
         }
-        self.transport.follow(members);
+        self.transport.update_addresses(members);
         self.local_peers
-            .follow(&self.cluster, &self.segment, members, |server| {
+            .update_mappings(&self.cluster, &self.segment, members, |server| {
                 self.transport.is_neighbour(server)
             });
         let mut membership = self.membership.write();

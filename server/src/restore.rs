@@ -141,7 +141,7 @@ impl Restores {
             return Ok(());
         };
         let deadline = Instant::now() + self.revocation_time();
-        end_mappings(pager)?;
+        revoke_mappings(pager)?;
         // Recall the blocks too, because a pager might have died after its last mapping was gone
         // but while it still held blocks.
         let mut blocks = 0..self.segment.blocks();
@@ -273,7 +273,7 @@ impl Restores {
         };
         if is_first_write {
             if let Some(pager) = &self.pager {
-                end_mappings(pager)?;
+                revoke_mappings(pager)?;
             }
             let current = self.current.lock();
             if current.is_some() {
@@ -352,7 +352,7 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     Some(RequestError::new(status, message))
 }
 
-fn end_mappings(pager: &Pager) -> Result<(), RequestError> {
+fn revoke_mappings(pager: &Pager) -> Result<(), RequestError> {
     let revoked = pager.revoke_all("it is being restored from a snapshot");
     revoked.map_err(|error| RequestError::new(Status::Busy, error.to_string()))
 }
@@ -537,7 +537,7 @@ mod tests {
         let restores = Restores::new(Arc::clone(&scratch.segment), Arc::clone(&connections), None);
         let restorer = enter(&connections);
         let other = enter(&connections);
-        other.activity.begin();
+        other.busy.begin();
         let (sender, results) = channel();
         std::thread::scope(|scope| {
             let epoch = scratch.segment.restore_epoch();
@@ -558,7 +558,7 @@ mod tests {
             });
             let is_rejected = results.recv_timeout(DEADLOCK);
             // Ends the restore's wait, even if the request got no reply.
-            other.activity.end();
+            other.busy.end();
             assert_eq!(
                 is_rejected,
                 Ok(true),
@@ -572,7 +572,7 @@ mod tests {
         let connections = Connections::new(2, None, 0);
         let restorer = enter(&connections);
         let other = enter(&connections);
-        let activity = Arc::clone(&other.activity);
+        let activity = Arc::clone(&other.busy);
         activity.begin();
         drop(other);
         assert_eq!(activity.current(), None);

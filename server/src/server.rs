@@ -114,8 +114,8 @@ impl Server {
             let http = match http {
                 // On a restart, serving the memory without metrics is better than not serving it at
                 // all.
-                Err(error) if options.serves_again => {
-                    tracing::error!(%error, "the server runs without its HTTP endpoint");
+                Err(error) if options.is_restart => {
+                    tracing::error!(%error, "cannot open the HTTP endpoint: serving without it");
                     None
                 }
                 http => http?,
@@ -212,7 +212,7 @@ impl Server {
         let is_invited = options.is_invited;
         let on_moved = options.on_moved.clone();
         let join = move || match &context.replicas {
-            _ if context.is_removed => context.end_mappings_of_removed(),
+            _ if context.is_removed => context.revoke_mappings_after_removal(),
             Some(replicas) => replicas.run_membership(&context.metadata),
             None => context.run_moves(&config, is_invited, on_moved.as_ref()),
         };
@@ -318,10 +318,10 @@ impl Server {
         self.context.metadata.stop();
         self.context.watchdog.finish_reading_all();
         let connections = &self.context.connections;
-        let mut has_ended = connections.wait_until_none(LAST_REPLIES_TIMEOUT);
-        if !has_ended {
+        let mut have_all_exited = connections.wait_until_none(LAST_REPLIES_TIMEOUT);
+        if !have_all_exited {
             self.context.watchdog.shutdown_all();
-            has_ended = connections.wait_until_none(STOP_TIMEOUT);
+            have_all_exited = connections.wait_until_none(STOP_TIMEOUT);
         }
         for thread in self.threads.drain(..) {
             // If the thread panicked, it has already printed the reason.
@@ -348,15 +348,15 @@ impl Server {
         if let Some(pager) = &self.context.pager {
             pager.stop();
         }
-        if has_ended {
+        if have_all_exited {
             self.context.segment.mark_clean();
         }
-        has_ended
+        have_all_exited
     }
 
     /// Returns a health problem if the segment's file in `/dev/shm` has been deleted or replaced.
-    pub fn lost_name(&self) -> Option<Problem> {
-        self.context.lost_name()
+    pub fn segment_file_problem(&self) -> Option<Problem> {
+        self.context.segment_file_problem()
     }
 
     /// Makes sure that the next server can find the memory. If the segment's file was deleted or

@@ -14,7 +14,7 @@ use anyhow::Context;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
-use mcomp_server::{OnGrown, OnInvited, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
+use mcomp_server::{OnInvited, OnMoved, OnRemoved, OnResized, ReadyWait, Server, ServerOptions};
 use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{Problem, ProblemKind};
@@ -162,12 +162,12 @@ impl ServerProcess<'_> {
             id: self.id,
             listen: self.args.listen,
             op_log: self.args.op_log.clone(),
-            serves_again: self.has_started,
+            is_restart: self.has_started,
             versions: VersionRange::OWN,
             listeners: std::mem::take(&mut self.listeners),
             on_moved: Some(on_moved(moved_to, &daemon.signals)),
             on_removed: Some(on_removed(removed, &daemon.signals)),
-            on_grown: Some(on_grown(&daemon.signals)),
+            on_resized: Some(on_resized(&daemon.signals)),
             on_invited: Some(on_invited(&self.is_invited, &daemon.signals)),
             is_invited: self.is_invited.swap(false, Ordering::SeqCst),
         };
@@ -192,7 +192,7 @@ impl ServerProcess<'_> {
     /// segment file was deleted and we have to save the memory. Returns false if another stop
     /// signal abandons the wait.
     fn wait_for_requests(&mut self, server: &Server, is_exiting: bool) -> bool {
-        while (!is_exiting || server.lost_name().is_some())
+        while (!is_exiting || server.segment_file_problem().is_some())
             && !server.wait_for_requests(POLL_INTERVAL)
         {
             if self.daemon.signals.is_stop_requested() {
@@ -252,7 +252,7 @@ impl Service for Server {
             key.strip_prefix("snapshot.")
                 .is_none_or(|name| ["hold_max", "time_limit"].contains(&name))
         };
-        let lost_name = self.lost_name();
+        let lost_name = self.segment_file_problem();
         // If the segment's file was deleted from /dev/shm, a restart puts it back, so we restart
         // even if no setting has changed.
         let must_restart = changed.iter().any(concerns_server) || lost_name.is_some();
@@ -416,7 +416,7 @@ fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited 
 ///
 /// The callback also fires if the cluster is upgraded to a version that we don't support. The
 /// restart then fails, and the process exits with that error.
-fn on_grown(signals: &StopSignals) -> OnGrown {
+fn on_resized(signals: &StopSignals) -> OnResized {
     let waker = signals.waker();
-    OnGrown::new(move || waker.wake())
+    OnResized::new(move || waker.wake())
 }

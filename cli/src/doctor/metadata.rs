@@ -10,7 +10,9 @@ use std::path::Path;
 
 use indicatif::BinaryBytes;
 use mcomp_net::private::check_own;
-use mcomp_server::{MetadataError, check_log_of, check_noted_version, look_at_log, noted_version};
+use mcomp_server::{
+    MetadataError, check_log_of, check_log_opens, check_noted_version, noted_version,
+};
 use mcomp_shm::SegmentReader;
 use mcomp_wire::versions::VersionRange;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -256,7 +258,7 @@ fn version(path: &Path) -> Option<Finding> {
 
 /// Reports a metadata file that is corrupt.
 fn damage(path: &Path) -> Option<Finding> {
-    let error = look_at_log(path)
+    let error = check_log_opens(path)
         .err()
         .filter(|error| matches!(error, MetadataError::Damaged { .. }))?;
     let file = shell_quoted(path);

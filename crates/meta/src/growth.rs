@@ -111,7 +111,7 @@ impl MetadataState {
     fn enter_shape(&mut self, shape: ClusterSize) -> Result<CommandResult, CommandError> {
         if shape.n > self.space.n() {
             self.space = self.extended_space()?;
-            self.renew_allocator();
+            self.rebuild_allocator();
         }
         self.members.shape = shape;
         self.members.epoch += 1;
@@ -121,7 +121,7 @@ impl MetadataState {
 
     /// Rebuilds the allocator from the allocation table, after the usable address space has
     /// changed.
-    pub(crate) fn renew_allocator(&mut self) {
+    pub(crate) fn rebuild_allocator(&mut self) {
         let closed_slabs = self.allocator.closed_slabs();
         self.allocator = Allocator::new(self.space.k(), self.space.n());
         for run in self.taken_runs().into_iter().chain(self.closed_run()) {

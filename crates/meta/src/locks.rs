@@ -297,7 +297,7 @@ impl MetadataState {
     }
 
     /// Releases all locks of a session that has ended, and cancels its waits.
-    pub(crate) fn leave_all(
+    pub(crate) fn release_session_locks(
         &mut self,
         session: Uuid,
         locks: &BTreeSet<(String, u64)>,

@@ -34,7 +34,7 @@ impl MetadataState {
             addr, name, labels, ..
         } in publications
         {
-            self.take_name(addr, name, context);
+            self.assign_name(addr, name, context);
             self.set_labels(addr, labels);
             self.set_owner(addr, Owner::Cluster);
         }
@@ -81,7 +81,7 @@ impl MetadataState {
         let addr = self.addr_named(from)?;
         if from != to {
             self.check_replaceable(&to, Replaces::Anything)?;
-            self.take_name(addr, to, context);
+            self.assign_name(addr, to, context);
         }
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
@@ -133,7 +133,7 @@ impl MetadataState {
     }
 
     /// Sets the name of the allocation at `addr`. If another allocation has that name, it is freed.
-    fn take_name(&mut self, addr: u64, name: String, context: &mut ApplyContext) {
+    fn assign_name(&mut self, addr: u64, name: String, context: &mut ApplyContext) {
         if let Some(replaced) = self.names.get(&name).copied() {
             self.remove(replaced, context);
         }

@@ -33,7 +33,7 @@ impl MetadataState {
             [] => self
                 .take_anywhere(spec, policy)
                 .map_err(|error| self.alloc_error(error))?,
-            [(server, size)] => self.take_on(server, size)?,
+            [(server, size)] => self.allocate_on(server, size)?,
             _ => return self.take_extents(&spec.parts),
         };
         Ok(Placement {
@@ -107,7 +107,7 @@ impl MetadataState {
         })
     }
 
-    fn take_on(&mut self, server: u32, size: u64) -> Result<Run, CommandError> {
+    fn allocate_on(&mut self, server: u32, size: u64) -> Result<Run, CommandError> {
         self.allocator
             .allocate(size, FitPolicy::On(server))
             .map_err(|_| self.server_full(server, size))
@@ -118,7 +118,7 @@ impl MetadataState {
     fn take_extents(&mut self, parts: &[(u32, u64)]) -> Result<Placement, CommandError> {
         let mut extents: Vec<Extent> = Vec::with_capacity(parts.len());
         for &(server, size) in parts {
-            match self.take_on(server, size.max(BLOCK_SIZE)) {
+            match self.allocate_on(server, size.max(BLOCK_SIZE)) {
                 Ok(run) => extents.push(Extent {
                     addr: run.addr,
                     size,

@@ -1,6 +1,6 @@
 //! Removes the last server, which shrinks the address space.
 //!
-//! No allocation may overlap that server. Programs can also write to raw addresses without
+//! No allocation may overlap that server. Programs can also write to plain addresses without
 //! allocating, which only the memory itself reveals. So unless the operator chooses to discard such
 //! data, a removal starts with a *check*:
 //!
@@ -204,7 +204,7 @@ impl MetadataState {
 
     fn set_removal(&mut self, check: Option<RemovalCheck>) {
         self.members.removal = check;
-        self.renew_allocator();
+        self.rebuild_allocator();
         self.note_list_change();
     }
 

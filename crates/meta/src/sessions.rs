@@ -319,7 +319,7 @@ impl MetadataState {
             self.end_reference(*addr, context);
         }
         self.leave_allocations(&session, owner, context);
-        self.leave_all(id, &session.locks, context);
+        self.release_session_locks(id, &session.locks, context);
     }
 
     /// Transfers an ended session's allocations to `owner`, and frees those labelled as ephemeral.

@@ -25,7 +25,7 @@ pub(super) struct Identified {
 impl ServedConnection {
     /// Executes a control request and queues its reply. The reply to a metadata command may instead
     /// be sent later by another thread.
-    pub(super) fn control(
+    pub(super) fn handle_control(
         &mut self,
         kind: Kind,
         frame: &ReceivedFrame,
@@ -38,10 +38,10 @@ impl ServedConnection {
                 | Kind::AcceptLoss
                 | Kind::AcceptLostBlocks
         ) {
-            self.context.moves.hold()?;
+            self.context.moves.check_after_decision()?;
         }
         if kind == Kind::Command && self.can_defer() {
-            let command = self.command(frame)?;
+            let command = self.read_command(frame)?;
             let reply = self.defer_reply(frame.header, METADATA_TIMEOUT);
             self.context.metadata.submit(command, reply);
             return Ok(());
@@ -126,7 +126,7 @@ impl ServedConnection {
             Kind::IsMapped => {
                 let tag = decode(self.input.body(frame))?;
                 let ServerContext { moves, pager, .. } = &*self.context;
-                moves.check_present()?;
+                moves.check_not_gone()?;
                 let may_be_mapped = moves.check().is_err()
                     || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag));
                 encode(&may_be_mapped)
@@ -140,11 +140,11 @@ impl ServedConnection {
                     .map_or(0, |pager| pager.accept_loss());
                 encode(&(of_expired_pagers + self.context.segment.accept_lost_blocks()))
             }
-            Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
+            Kind::Command => encode(&self.context.metadata.command(self.read_command(frame)?)?),
             Kind::Query => {
                 let query = decode(self.input.body(frame))?;
                 if !matches!(query, Query::LocalMembers | Query::Consensus) {
-                    self.context.moves.check_present()?;
+                    self.context.moves.check_not_gone()?;
                 }
                 encode(&self.context.metadata.query(query)?)
             }
@@ -190,11 +190,11 @@ impl ServedConnection {
     /// server. Fails if the peer assumes a different number of servers, or if a server is being
     /// added or removed.
     fn check_servers(&self) -> Result<(), RequestError> {
-        let listed = self.listed;
+        let expected = self.expected_servers;
         let servers = self.context.servers();
-        if listed != 0 && listed != servers {
+        if expected != 0 && expected != servers {
             let message = format!(
-                "the cluster has {servers} servers, and the client knows {listed}: try again"
+                "the cluster has {servers} servers, and the client knows {expected}: try again"
             );
             return Err(RequestError::new(Status::WrongCluster, message));
         }
@@ -211,9 +211,9 @@ impl ServedConnection {
 
     /// Decodes a metadata command and checks that this peer is allowed to send it. A command that
     /// opens a session is rewritten to include the peer's IP address or local user ID.
-    fn command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
+    fn read_command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
         let mut request = decode_with(self.input.body(frame), CommandRequest::decode)?;
-        self.context.moves.check_present()?;
+        self.context.moves.check_not_gone()?;
         let action = match request.command {
             Command::OpenSession { token, ttl_ms } => {
                 let origin = match self.guard.origin {
@@ -245,9 +245,9 @@ impl ServedConnection {
                 return Err(RequestError::new(Status::Denied, message));
             }
             Command::AddServer { replicas, .. } | Command::RemoveServer { replicas, .. }
-                if replicas != self.context.copies() =>
+                if replicas != self.context.replica_count() =>
             {
-                let ours = self.context.copies();
+                let ours = self.context.replica_count();
                 let message = format!(
                     "each block has {ours} replicas here, and {replicas} in the mcomp.cfg of the \
                      client"

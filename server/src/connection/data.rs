@@ -29,7 +29,7 @@ use crate::session::reply_cache::{CachedReply, Lookup};
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// We split `FENCE_TIMEOUT` into this many steps, and check before each step whether the server's
 /// memory has moved to another process.
-const LATE_STEPS: u32 = 25;
+const FENCE_WAIT_STEPS: u32 = 25;
 /// How much longer a request waits after `FENCE_TIMEOUT`, while we catch up with the Raft leader.
 /// This applies only to unreplicated memory, where no other server could answer. The two timeouts
 /// together stay below the clients' default timeout.
@@ -66,7 +66,7 @@ pub(super) struct DataRequest<'a> {
 
 impl ServedConnection {
     /// Executes a data request and queues its reply.
-    pub(super) fn data(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
+    pub(super) fn handle_data(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         let header = frame.header;
         if self.context.segment.is_closed() {
             self.context.wait_for_memory_report();
@@ -94,13 +94,21 @@ impl ServedConnection {
             }
         }
         if let Some(fence) = fence {
-            wait_for_serial(&self.context, fence.number, &mut self.late_at);
+            wait_for_serial(&self.context, fence.number, &mut self.gave_up_waiting_at);
         }
         if let Some(generation) = generation {
-            wait_for_serial(&self.context, generation.get(), &mut self.late_at);
+            wait_for_serial(
+                &self.context,
+                generation.get(),
+                &mut self.gave_up_waiting_at,
+            );
         }
         if let Some(generation) = request.newest_generation() {
-            wait_for_serial(&self.context, generation.get(), &mut self.late_at);
+            wait_for_serial(
+                &self.context,
+                generation.get(),
+                &mut self.gave_up_waiting_at,
+            );
         }
         let rights = self.rights(generation, fence);
         if let (Request::Read { addr, .. }, Some(span)) =
@@ -227,33 +235,41 @@ impl ServedConnection {
 /// generation or a fencing token. Returns after a timeout in any case, and the request is then
 /// rejected when it is validated.
 #[inline]
-pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
+pub(super) fn wait_for_serial(
+    context: &ServerContext,
+    number: u64,
+    gave_up_waiting_at: &mut Option<Instant>,
+) {
     if !context.metadata.fences.has_applied(number) {
-        wait_while_late(context, number, late_at);
+        wait_for_lagging_log(context, number, gave_up_waiting_at);
     }
 }
 
 /// The slow path of [`wait_for_serial`]. If a server without replicas fails to catch up with the
-/// log, we record the time in `late_at`, so that the other requests of the same burst don't each
-/// wait for the full timeout again.
+/// log, we record the time in `gave_up_waiting_at`, so that the other requests of the same burst
+/// don't each wait for the full timeout again.
 #[cold]
-fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
+fn wait_for_lagging_log(
+    context: &ServerContext,
+    number: u64,
+    gave_up_waiting_at: &mut Option<Instant>,
+) {
     context.metadata.hurry();
-    if late_at.is_some_and(|at| at.elapsed() < FENCE_TIMEOUT) {
+    if gave_up_waiting_at.is_some_and(|at| at.elapsed() < FENCE_TIMEOUT) {
         return;
     }
     let fences = &context.metadata.fences;
-    for _ in 0..LATE_STEPS {
+    for _ in 0..FENCE_WAIT_STEPS {
         // Once the memory has moved to another process, no more log entries are applied here.
-        if context.moves.hold().is_err() {
+        if context.moves.check_after_decision().is_err() {
             return;
         }
-        if fences.wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS) {
+        if fences.wait_for_serial(number, FENCE_TIMEOUT / FENCE_WAIT_STEPS) {
             return;
         }
     }
     if context.replicas.is_none() && !context.metadata.catch_up(LATE_FENCE_TIMEOUT) {
-        *late_at = Some(Instant::now());
+        *gave_up_waiting_at = Some(Instant::now());
     }
 }
 
@@ -393,7 +409,7 @@ pub(super) fn execute_admitted(
     execute: impl FnOnce(Rights, &mut Vec<u8>) -> Result<(), DataError>,
 ) -> (Status, bool) {
     let body = out.len();
-    guard.activity.begin();
+    guard.busy.begin();
     let mut admitted = context
         .admit(guard, header, request, rights)
         .map(|()| rights);
@@ -404,7 +420,7 @@ pub(super) fn execute_admitted(
         admitted = admit_after_catching_up(context, guard, header, request, rights);
     }
     let result = admitted.and_then(|rights| execute(rights, out));
-    guard.activity.end();
+    guard.busy.end();
     match result {
         Ok(()) => (Status::Ok, true),
         Err(error) => {
@@ -427,10 +443,10 @@ fn admit_after_decision(
 ) -> Result<Rights, DataError> {
     // Don't count as busy while we wait, because the move's final copy pass can't start until all
     // running requests have finished.
-    guard.activity.end();
-    let held = context.moves.hold();
-    guard.activity.begin();
-    held.map_err(DataError::NotExecuted)?;
+    guard.busy.end();
+    let decided = context.moves.check_after_decision();
+    guard.busy.begin();
+    decided.map_err(DataError::NotExecuted)?;
     context.admit(guard, header, request, rights)?;
     Ok(rights)
 }
@@ -450,13 +466,13 @@ fn admit_after_catching_up(
     let fences = &context.metadata.fences;
     // A revoked fencing token never becomes valid again, so catching up wouldn't help in that case.
     if let Rights::Client { fence, known, .. } = &mut rights
-        && !fence.is_some_and(|fence| fences.has_ended(fence))
+        && !fence.is_some_and(|fence| fences.is_stale(fence))
     {
         // Don't count as busy while we catch up, because applying new fencing tokens waits for all
         // running requests and would therefore wait for us.
-        guard.activity.end();
+        guard.busy.end();
         let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
-        guard.activity.begin();
+        guard.busy.begin();
         if !has_caught_up && context.replicas.is_some() {
             let message = "the memory was leased, and this server cannot confirm that it still \
                            is: try another replica";

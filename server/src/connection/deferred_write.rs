@@ -32,8 +32,8 @@ pub(super) struct DeferredWrite {
 
 impl ServedConnection {
     /// Prepares a small replicated write whose reply another thread can send. Returns `None` if the
-    /// request doesn't qualify or would fail, in which case [`ServedConnection::data`] executes or
-    /// rejects it as usual.
+    /// request doesn't qualify or would fail, in which case [`ServedConnection::handle_data`]
+    /// executes or rejects it as usual.
     ///
     /// We box the result and never inline this function to keep the caller's stack frame small,
     /// because stack pages that a connection's thread has touched stay resident while it is idle.
@@ -58,7 +58,7 @@ impl ServedConnection {
         if self.context.oplog.is_some() {
             return None;
         }
-        self.guard.activity.begin();
+        self.guard.busy.begin();
         let admitted = self.context.admit(&self.guard, header, request, rights);
         let prepared = if admitted.is_ok()
             && let Ok(requester) = requester(rights, retry_id, request, replicas)
@@ -68,7 +68,7 @@ impl ServedConnection {
             None
         };
         let Some(prepared) = prepared else {
-            self.guard.activity.end();
+            self.guard.busy.end();
             return None;
         };
         let mut counters = ConnectionCounters::default();
@@ -88,7 +88,7 @@ impl ServedConnection {
             prepared,
             mut counters,
         } = *write;
-        let activity = Arc::clone(&self.guard.activity);
+        let busy = Arc::clone(&self.guard.busy);
         let totals = Arc::clone(&self.context.counters);
         let origin = self.guard.origin;
         let timed = self
@@ -101,7 +101,7 @@ impl ServedConnection {
             .as_ref()
             .expect("only replicated writes are deferred");
         replicas.begin(prepared, move |result| {
-            activity.end();
+            busy.end();
             let mut is_done = false;
             reply.send_body(|out| {
                 result.emit(out)?;
@@ -115,7 +115,7 @@ impl ServedConnection {
         });
         // Free large buffers if the budget is running low. `flush` normally does this, but it has
         // nothing to send after a deferred write.
-        if self.share.budget().is_pressed() {
+        if self.share.budget().is_running_low() {
             self.shrink_buffers();
         }
     }

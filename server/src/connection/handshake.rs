@@ -24,7 +24,7 @@ impl ServedConnection {
         self.register_role(last, &hello)?;
         let welcome = self.accept_hello(&hello);
         let welcome =
-            welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
+            welcome.map_err(|error| self.reject_and_close(last, error.status, &error.message))?;
         self.input.set_max_body(limits::MAX_BODY);
         self.reply_to_control(last, &encode(&welcome));
         // Turn MACs off only now. The reply above must carry one, because it proves to the peer
@@ -70,7 +70,7 @@ impl ServedConnection {
             };
             let reply = self.context.reply_header(&frame.header, Status::Ok);
             let step = admission.step(&frame.header, self.input.body(&frame), reply);
-            match step.map_err(|rejection| self.end_with(frame.header, &rejection))? {
+            match step.map_err(|rejection| self.close_with(frame.header, &rejection))? {
                 AdmissionStep::Challenge(challenge) => {
                     self.out.make_room(challenge.len());
                     self.out.bytes.extend_from_slice(&challenge);
@@ -84,7 +84,7 @@ impl ServedConnection {
                 }
                 AdmissionStep::NoSecret(hello) => {
                     let admitted = admit_without_secret(&self.stream, hello.role);
-                    admitted.map_err(|rejection| self.end_with(frame.header, &rejection))?;
+                    admitted.map_err(|rejection| self.close_with(frame.header, &rejection))?;
                     return Ok((hello, frame.header));
                 }
             }
@@ -117,7 +117,7 @@ impl ServedConnection {
             self.context.metadata.status.await_seeds();
         }
         if hello.features & features::PROGRESS != 0 {
-            self.context.moves.hold_session()?;
+            self.context.moves.check_session()?;
         }
         let mut resumed = false;
         if !hello.session.is_nil() {
@@ -144,7 +144,7 @@ impl ServedConnection {
             }
         }
         self.role = hello.role;
-        self.listed = hello.n;
+        self.expected_servers = hello.n;
         let segment = &self.context.segment;
         let features = self.agree_on(hello);
         let has_id = features & features::CLUSTER_ID != 0;

@@ -52,7 +52,7 @@ impl ServedConnection {
             return Ok(());
         };
         if let Err(error) = link.receive(self.input.body(frame)) {
-            return Err(self.reject_and_end(frame.header, error.status, &error.message));
+            return Err(self.reject_and_close(frame.header, error.status, &error.message));
         }
         self.emit_to_pager(frame.header)
     }
@@ -91,7 +91,7 @@ impl ServedConnection {
         };
         if let Err(error) = link.emit(room) {
             self.out.bytes.truncate(at);
-            return Err(self.reject_and_end(request, error.status, &error.message));
+            return Err(self.reject_and_close(request, error.status, &error.message));
         }
         self.encoder.frame(
             &mut self.out.bytes,

@@ -88,7 +88,7 @@ impl ServedConnection {
         }
         if self.pipelined.is_empty() {
             self.flush()?;
-            self.guard.activity.begin();
+            self.guard.busy.begin();
         }
         let received = Arc::new(self.input.lend());
         let begun = self.try_begin(frame, &received);
@@ -110,7 +110,7 @@ impl ServedConnection {
                     Arc::into_inner(received).expect("only a write that was begun shares it");
                 self.input.take_back(buffer);
                 if self.pipelined.is_empty() {
-                    self.guard.activity.end();
+                    self.guard.busy.end();
                 }
                 self.finish_writes();
             }
@@ -187,7 +187,7 @@ impl ServedConnection {
             .expect("only replicated writes are pipelined");
         let result = replicas.end_write(ops);
         if self.pipelined.is_empty() {
-            self.guard.activity.end();
+            self.guard.busy.end();
         }
         self.out.make_room(limits::MAX_MESSAGE);
         let out = &mut self.out.bytes;

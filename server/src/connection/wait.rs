@@ -20,7 +20,11 @@ impl ServedConnection {
     pub(super) fn notify(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let Notify { addr, generation } = decode(self.input.body(frame))?;
         if let Some(generation) = generation {
-            data::wait_for_serial(&self.context, generation.get(), &mut self.late_at);
+            data::wait_for_serial(
+                &self.context,
+                generation.get(),
+                &mut self.gave_up_waiting_at,
+            );
             self.context
                 .metadata
                 .fences
@@ -65,7 +69,7 @@ impl ServedConnection {
             wait.generation.map(|generation| generation.get()),
         ];
         for serial in serials.into_iter().flatten() {
-            data::wait_for_serial(&self.context, serial, &mut self.late_at);
+            data::wait_for_serial(&self.context, serial, &mut self.gave_up_waiting_at);
         }
         let deadline =
             Instant::now() + Duration::from_millis(wait.timeout_ms.min(limits::MAX_SLEEP_MS));

@@ -64,7 +64,7 @@ pub(super) struct ApplyBatch {
     effects: Vec<(u64, MemoryEffect)>,
     /// The complete metadata state, set when the effects of individual entries are unavailable, for
     /// example after a Raft snapshot.
-    whole: Option<MetadataState>,
+    full_state: Option<MetadataState>,
     /// All allocated address ranges, set when they can't be derived from `effects`.
     allocated: Option<Vec<Range<u64>>>,
     /// The pending check, if any, of whether a server is empty enough to be removed.
@@ -92,7 +92,7 @@ impl ApplyBatch {
             index,
             serial,
             effects,
-            whole: None,
+            full_state: None,
             allocated,
             removal,
             moves: None,
@@ -100,10 +100,10 @@ impl ApplyBatch {
         }
     }
 
-    pub(super) fn whole(state: &MetadataState) -> ApplyBatch {
+    pub(super) fn full_state(state: &MetadataState) -> ApplyBatch {
         let allocated = Some(state.allocated_ranges());
         ApplyBatch {
-            whole: Some(state.clone()),
+            full_state: Some(state.clone()),
             allocated,
             ..ApplyBatch::of(state, Vec::new())
         }
@@ -216,7 +216,7 @@ impl Applier {
             };
             match batch {
                 Ok(batch) => {
-                    let batch = self.join_waiting(batch);
+                    let batch = self.merge_queued(batch);
                     self.handle_batch(batch);
                 }
                 Err(RecvTimeoutError::Timeout) => self.continue_work(),
@@ -244,7 +244,7 @@ impl Applier {
 
     /// Merges the queued batches into `batch`. Applying a batch waits for all requests in progress,
     /// so if we applied them one at a time, we might never catch up.
-    fn join_waiting(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
+    fn merge_queued(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
         for _ in 0..QUEUE {
             let Ok(next) = self.batches.try_recv() else {
                 break;
@@ -265,10 +265,10 @@ impl Applier {
 
     fn apply_entries(&mut self, batch: ApplyBatch) {
         let applied = self.segment.applied_index(batch.log_id);
-        let effects = match batch.whole {
+        let effects = match batch.full_state {
             None => batch.effects,
             Some(state) => {
-                self.follow_recovery(state.restore_epoch());
+                self.adopt_recovery(state.restore_epoch());
                 self.pending.clear();
                 state
                     .guards()
@@ -279,16 +279,16 @@ impl Applier {
             }
         };
         if let Some(replicas) = &self.replicas {
-            replicas.follow_log(batch.log_id);
+            replicas.set_log_id(batch.log_id);
         }
         self.note_allocations(batch.allocated.as_deref(), &effects, batch.index, applied);
         self.fences
             .apply(batch.index, effects.iter().map(|(_, effect)| effect));
-        let has_ended = self.ends_own_memory(batch.log_id, &effects);
-        if has_ended {
+        let frees_memory = self.frees_own_memory(batch.log_id, &effects);
+        if frees_memory {
             self.segment.raise_ended_index(batch.log_id, batch.index);
         }
-        self.end_mappings(&effects, batch.index, applied);
+        self.revoke_mappings(&effects, batch.index, applied);
         if !effects.is_empty() {
             // When this returns, every request that was admitted under the old fence table has
             // finished.
@@ -309,19 +309,19 @@ impl Applier {
             }
         }
         self.removal
-            .follow(batch.removal.as_ref(), batch.log_id, batch.index);
+            .set_pending(batch.removal.as_ref(), batch.log_id, batch.index);
         self.last = AppliedLog {
             log_id: batch.log_id,
             index: batch.index,
             report: batch.report,
         };
-        self.prepare_pending(has_ended);
+        self.prepare_pending(frees_memory);
     }
 
     /// Revokes all mappings and raises the segment's restore epoch if `mcomp member recover` has
     /// started a new log since this memory was last used. The new epoch makes us reject requests
     /// from before the recovery.
-    fn follow_recovery(&self, restore_epoch: u64) {
+    fn adopt_recovery(&self, restore_epoch: u64) {
         if restore_epoch <= self.segment.restore_epoch() {
             return;
         }
@@ -355,13 +355,13 @@ impl Applier {
             (Some(replicas), _, Some(all)) => replicas.set_allocations(all),
             (Some(replicas), _, None) => {
                 for effect in effects_after(0) {
-                    replicas.follow_allocation(effect);
+                    replicas.update_allocated(effect);
                 }
             }
             (_, Some(uses), Some(all)) if last > applied => uses.set_allocations(all),
             (_, Some(uses), None) => {
                 for effect in effects_after(applied) {
-                    uses.follow(effect);
+                    uses.apply(effect);
                 }
             }
             _ => {}
@@ -405,7 +405,7 @@ impl Applier {
 
     /// Returns whether a batch might free allocations in this server's memory. A Raft snapshot can
     /// free any of them, and switching to a new log frees them all.
-    fn ends_own_memory(&self, log_id: u64, effects: &[(u64, MemoryEffect)]) -> bool {
+    fn frees_own_memory(&self, log_id: u64, effects: &[(u64, MemoryEffect)]) -> bool {
         let ends = |(_, effect): &(u64, MemoryEffect)| match *effect {
             MemoryEffect::End { addr, len, .. } => {
                 addr < self.own.end && self.own.start < addr + len
@@ -423,7 +423,7 @@ impl Applier {
     /// `effects` covers the entries up to `last`. The entries up to `applied` were already applied
     /// before a restart, and their leases might have expired since. So we don't revoke anything
     /// while replaying them, and check all mappings once when the replay is done.
-    fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
+    fn revoke_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
         let Some(pager) = &self.pager else {
             return;
         };
@@ -542,7 +542,7 @@ impl Applier {
     /// A pager whose lease has expired might never return its blocks. If we overwrite such a block
     /// completely, we simply take it away from the pager. If we overwrite only part of it, we have
     /// to wait for the pager, because the rest of the block belongs to other owners. The allocator
-    /// avoids this case, but can't do so if a program has mapped the block by raw address rather
+    /// avoids this case, but can't do so if a program has mapped the block by plain address rather
     /// than through an allocation.
     fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let _pin = self
@@ -594,7 +594,7 @@ mod tests {
             pager: None,
             is_removed: false,
             moves: MoveState::new(Arc::clone(&scratch.segment)),
-            on_grown: None,
+            on_resized: None,
             on_removed: None,
             on_moved: None,
             versions: Default::default(),
@@ -642,7 +642,7 @@ mod tests {
                 request: None,
             },
         );
-        let early = ApplyBatch::whole(&state);
+        let early = ApplyBatch::full_state(&state);
         state.skip(5);
         let zero = || vec![(5, MemoryEffect::Zero { addr: 0, len: 1 })];
         scratch
@@ -686,7 +686,10 @@ mod tests {
         let [early, late] = early_and_late_state();
         apply(
             &scratch,
-            vec![ApplyBatch::whole(&early), ApplyBatch::whole(&late)],
+            vec![
+                ApplyBatch::full_state(&early),
+                ApplyBatch::full_state(&late),
+            ],
         );
         assert_eq!(scratch.segment.ended_index(late.log_id()), 5);
     }
@@ -708,9 +711,9 @@ mod tests {
                 )],
             )
         };
-        apply(&scratch, vec![ApplyBatch::whole(&early), end()]);
+        apply(&scratch, vec![ApplyBatch::full_state(&early), end()]);
         let (mut restarted, _) = applier(&scratch);
-        restarted.apply_entries(ApplyBatch::whole(&early));
+        restarted.apply_entries(ApplyBatch::full_state(&early));
         assert_eq!(
             scratch.segment.ended_index(late.log_id()),
             5,

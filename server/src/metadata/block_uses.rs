@@ -1,7 +1,7 @@
 //! Maintains the per-block *allocated* and *freed* flags in a segment without replicas.
 //!
 //! A server can be removed only if it holds no data. Freeing an allocation leaves its bytes in
-//! place, so we need these flags to tell such leftovers from data that a program wrote by raw
+//! place, so we need these flags to tell such leftovers from data that a program wrote by plain
 //! address, outside of any allocation (see `crates/shm/src/written.rs`).
 
 use std::ops::Range;
@@ -28,7 +28,7 @@ impl BlockUses {
     }
 
     /// Updates the flags if `effect` allocates or frees memory.
-    pub(super) fn follow(&self, effect: &MemoryEffect) {
+    pub(super) fn apply(&self, effect: &MemoryEffect) {
         match *effect {
             MemoryEffect::Zero { addr, len } => {
                 self.allocate(self.own(addr / BLOCK_SIZE..(addr + len).div_ceil(BLOCK_SIZE)))
@@ -66,7 +66,7 @@ impl BlockUses {
     fn free(&self, blocks: Range<u64>) {
         let mut mapped = None;
         for block in blocks.filter(|block| self.segment.block_use(*block) == BlockUse::Allocated) {
-            // A program that has mapped the block by raw address, rather than through an
+            // A program that has mapped the block by plain address, rather than through an
             // allocation, can keep storing to it without updating the flags. Such a block might
             // hold live data, so we must not flag it as freed.
             let mapped = mapped.get_or_insert_with(|| self.pager.mapped_by_address());

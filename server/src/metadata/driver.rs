@@ -31,7 +31,7 @@ use super::version::VersionWatch;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
-use crate::options::{OnGrown, OnMoved, OnRemoved};
+use crate::options::{OnMoved, OnRemoved, OnResized};
 use crate::peers::backoff::interval_factor;
 use crate::replica::{NewOwner, Replicas};
 
@@ -60,7 +60,7 @@ pub(super) struct Driver {
     transport: RaftTransport,
     applied: Arc<AppliedTracker>,
     replicas: Option<Arc<Replicas>>,
-    on_grown: Option<OnGrown>,
+    on_resized: Option<OnResized>,
     on_moved: Option<OnMoved>,
     on_removed: Option<OnRemoved>,
     moves: Arc<MoveState>,
@@ -198,7 +198,7 @@ impl Driver {
     ) -> Driver {
         let MetadataContext {
             replicas,
-            on_grown,
+            on_resized,
             on_moved,
             on_removed,
             moves,
@@ -216,7 +216,7 @@ impl Driver {
             transport,
             applied,
             replicas,
-            on_grown,
+            on_resized,
             on_moved,
             on_removed,
             moves,
@@ -281,8 +281,8 @@ impl Driver {
     pub(super) fn begin(&mut self) -> Result<(), MetadataError> {
         self.node.set_time(boot_time_ms());
         self.version
-            .follow(&self.path, self.node.state().members().version)?;
-        self.apply(ApplyBatch::whole(self.node.state()));
+            .record(&self.path, self.node.state().members().version)?;
+        self.apply(ApplyBatch::full_state(self.node.state()));
         self.process_ready()?;
         self.update_log_status(false);
         Ok(())
@@ -307,9 +307,9 @@ impl Driver {
             if let Err(error) = result {
                 tracing::error!(%error, "this server takes no part in the metadata any more");
                 if matches!(error, MetadataError::Version { .. })
-                    && let Some(on_grown) = &self.on_grown
+                    && let Some(on_resized) = &self.on_resized
                 {
-                    on_grown.call();
+                    on_resized.call();
                 }
                 return;
             }
@@ -422,7 +422,7 @@ impl Driver {
                 // This fails only if the caller has timed out.
                 let _ = sender.try_send(Ok(ranges.collect()));
             }
-            DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
+            DriverEvent::FullState => self.apply(ApplyBatch::full_state(self.node.state())),
             DriverEvent::Recover(step, sender) => {
                 let report = self.recover(step)?;
                 let _ = sender.try_send(report);
@@ -431,9 +431,9 @@ impl Driver {
                 // If the cluster's version is too new for this build, we might be unable to decode
                 // the leader's messages, so this is our only chance to notice.
                 if list.version > self.version.versions.max {
-                    self.version.follow(&self.path, list.version)?;
+                    self.version.record(&self.path, list.version)?;
                 }
-                self.hear(&list, is_ready);
+                self.handle_polled_list(&list, is_ready);
             }
             DriverEvent::Connected(address, peer) => {
                 self.node.connected(&address, peer);
@@ -541,8 +541,8 @@ impl Driver {
     /// Handles a server list that we polled from another server. From it we can learn new
     /// addresses, that a recovery has started a newer log, or that this process has been removed or
     /// replaced.
-    fn hear(&mut self, list: &MembersReport, is_ready: bool) {
-        self.transport.follow(list);
+    fn handle_polled_list(&mut self, list: &MembersReport, is_ready: bool) {
+        self.transport.adopt_list(list);
         if self.is_removed_in(list) || self.is_id_removed_in(list) {
             return self.leave_removed(list, is_ready);
         }
@@ -780,9 +780,9 @@ impl Driver {
         // because otherwise the restarted server would come up with the old size and have to
         // restart again.
         if cluster_size(self.node.state().members()) != self.size
-            && let Some(on_grown) = &self.on_grown
+            && let Some(on_resized) = &self.on_resized
         {
-            on_grown.call();
+            on_resized.call();
         }
         self.transport.link(self.node.links());
         Ok(())
@@ -814,7 +814,7 @@ impl Driver {
         committed: Result<CommittedBatch, CorruptState>,
     ) -> Result<(), MetadataError> {
         self.version
-            .follow(&self.path, self.node.state().members().version)?;
+            .record(&self.path, self.node.state().members().version)?;
         self.distribute(committed.map_err(|source| corrupt(&self.path, source))?);
         Ok(())
     }
@@ -837,7 +837,7 @@ impl Driver {
         // waiting for it to be zeroed.
         if committed.is_new_state {
             self.must_resend = true;
-            self.apply(ApplyBatch::whole(self.node.state()));
+            self.apply(ApplyBatch::full_state(self.node.state()));
         } else if self.node.state().index() > self.batched_index {
             self.apply(ApplyBatch::of(self.node.state(), committed.effects));
         }
@@ -921,7 +921,7 @@ impl Driver {
             );
             return;
         }
-        self.transport.follow(members);
+        self.transport.adopt_list(members);
         // We update the replicas' membership here rather than in the applier, which might itself be
         // waiting for the replicas.
         if let Some(replicas) = &self.replicas {

@@ -180,7 +180,7 @@ impl FenceTable {
 
     /// Returns whether we know for certain that the token's lease or lock has been released or has
     /// expired.
-    pub(crate) fn has_ended(&self, fence: Fence) -> bool {
+    pub(crate) fn is_stale(&self, fence: Fence) -> bool {
         self.has_applied(fence.number) && !self.table.read().is_valid(fence)
     }
 
@@ -202,7 +202,7 @@ impl FenceTable {
         // We reject only tokens that are known to be stale, because a server that has just started
         // doesn't know any tokens yet. If it later learns of a conflicting lease, it revokes the
         // mapping.
-        if fence.is_some_and(|fence| self.has_ended(fence)) {
+        if fence.is_some_and(|fence| self.is_stale(fence)) {
             return Err(MappingFenced::StaleToken);
         }
         let table = self.table.read();

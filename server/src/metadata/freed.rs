@@ -8,9 +8,9 @@
 //! lease expires. So we watch each block that a pager holds exclusively at the time of the free,
 //! until it is either returned or poisoned.
 //!
-//! We leave all other blocks alone. Programs can use unallocated memory by raw address, and if they
-//! lose data there, reading it must keep failing. The watch list is not persistent, so a block that
-//! is still on it at shutdown stays poisoned until it gets a new owner.
+//! We leave all other blocks alone. Programs can use unallocated memory by plain address, and if
+//! they lose data there, reading it must keep failing. The watch list is not persistent, so a block
+//! that is still on it at shutdown stays poisoned until it gets a new owner.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -100,7 +100,7 @@ impl FreedBlocks {
             .copied()
             .filter(|block| self.segment.is_torn(*block));
         let mut poisoned: Vec<u64> = poisoned.take(STEP_BLOCKS).collect();
-        if !self.end_mappings(&poisoned) {
+        if !self.revoke_mappings(&poisoned) {
             return;
         }
         // Check again, because a pager might have announced its mappings in the meantime.
@@ -118,7 +118,7 @@ impl FreedBlocks {
     }
 
     /// Stops watching the blocks that their pager has returned, and those that a program has mapped
-    /// by raw address rather than through an allocation.
+    /// by plain address rather than through an allocation.
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
         self.watched.retain(|block| {
@@ -132,7 +132,7 @@ impl FreedBlocks {
     ///
     /// Returns `false` if `blocks` is empty, or if a pager has yet to tell this server what it
     /// maps.
-    fn end_mappings(&self, blocks: &[u64]) -> bool {
+    fn revoke_mappings(&self, blocks: &[u64]) -> bool {
         let Some(first) = blocks.first() else {
             return false;
         };

@@ -26,7 +26,7 @@ const OF_LEARNERS: Pace = Pace {
     report: Duration::from_secs(1),
     gone_after: Duration::from_secs(3),
 };
-const WHOLE: PeerState = PeerState {
+const HEALTHY: PeerState = PeerState {
     is_whole: true,
     has_memory: true,
 };
@@ -165,7 +165,9 @@ impl PeerStates {
         messages.extend(own.map(PeerMessage::Alive));
         if known.links.leads {
             let states = (0..).zip(known.states(self.own).map(Liveness::state));
-            let unwell = states.filter(|(_, state)| *state != Some(WHOLE)).collect();
+            let unwell = states
+                .filter(|(_, state)| *state != Some(HEALTHY))
+                .collect();
             messages.push(PeerMessage::Unwell {
                 servers: known.heard.len() as u32,
                 unwell,
@@ -186,7 +188,7 @@ impl PeerStates {
             return;
         }
         let mut known = self.known.lock();
-        let before = known.first_hand(server);
+        let before = known.reported_directly(server);
         let Some(heard) = known.heard.get_mut(server as usize) else {
             return;
         };
@@ -214,7 +216,7 @@ impl PeerStates {
         {
             return;
         }
-        let mut states = vec![Some(WHOLE); known.heard.len().min(servers as usize)];
+        let mut states = vec![Some(HEALTHY); known.heard.len().min(servers as usize)];
         for &(server, state) in unwell {
             if let Some(place) = states.get_mut(server as usize) {
                 *place = state;
@@ -232,7 +234,7 @@ impl PeerStates {
     /// Updates the set of servers that Raft connects us to directly. If the leader's list says that
     /// a newly connected server is alive, we treat it as alive but incomplete until its first
     /// report arrives.
-    pub(super) fn follow(&self, links: &Links) {
+    pub(super) fn set_links(&self, links: &Links) {
         let mut known = self.known.lock();
         let added: Vec<u32> = links
             .watched
@@ -241,7 +243,7 @@ impl PeerStates {
             .collect();
         for server in added {
             if server != self.own
-                && known.first_hand(server).is_none()
+                && known.reported_directly(server).is_none()
                 && let Some(listed) = known.listed(server)
             {
                 let heard = &mut known.heard[server as usize];
@@ -299,11 +301,11 @@ impl PeerTable {
                 // as a cluster member yet, so fall back to its list.
                 Liveness::from_report(self.listed(server))
             } else if self.links.watched.contains(&server) || sender == Some(server) {
-                Liveness::from_report(self.first_hand(server))
+                Liveness::from_report(self.reported_directly(server))
             } else if has_list {
                 Liveness::from_report(self.listed(server))
             } else {
-                self.first_hand(server)
+                self.reported_directly(server)
                     .map_or(Liveness::Unknown, Liveness::Alive)
             }
         })
@@ -311,7 +313,7 @@ impl PeerTable {
 
     /// Returns the state that `server` itself last reported, unless it has been unresponsive for
     /// too long.
-    fn first_hand(&self, server: u32) -> Option<PeerState> {
+    fn reported_directly(&self, server: u32) -> Option<PeerState> {
         let heard = self.heard.get(server as usize)?;
         let is_recent = heard.at?.elapsed() < self.pace(server).gone_after;
         if is_recent { heard.state } else { None }
@@ -357,11 +359,11 @@ mod tests {
     #[test]
     fn a_learner_believes_only_the_list_of_its_leader() {
         let states = PeerStates::new(4, 5);
-        states.follow(&following(Some(0)));
-        states.heard_from(0, Some(WHOLE));
+        states.set_links(&following(Some(0)));
+        states.heard_from(0, Some(HEALTHY));
         assert_eq!(
             states.known_others(),
-            [(0, Some(WHOLE))],
+            [(0, Some(HEALTHY))],
             "there is no list yet"
         );
 
@@ -369,10 +371,10 @@ mod tests {
         states.receive_list(1, u32::MAX, &[]);
         assert_eq!(
             states.all()[..4],
-            [Some(WHOLE), Some(WHOLE), None, Some(REBUILDING)]
+            [Some(HEALTHY), Some(HEALTHY), None, Some(REBUILDING)]
         );
 
-        states.follow(&following(Some(1)));
+        states.set_links(&following(Some(1)));
         assert_eq!(
             states.all()[2..4],
             [None, None],
@@ -383,10 +385,10 @@ mod tests {
     #[test]
     fn a_new_leader_calls_no_server_whole_before_its_report() {
         let states = PeerStates::new(1, 4);
-        states.set_own(WHOLE);
-        states.follow(&following(Some(0)));
+        states.set_own(HEALTHY);
+        states.set_links(&following(Some(0)));
         states.receive_list(0, 4, &[(3, None)]);
-        states.follow(&Links {
+        states.set_links(&Links {
             watched: (0..4).collect(),
             leader: Some(1),
             leads: true,
@@ -398,7 +400,7 @@ mod tests {
                 2,
                 Some(PeerState {
                     is_whole: false,
-                    ..WHOLE
+                    ..HEALTHY
                 }),
             ),
             (3, None),
@@ -406,7 +408,7 @@ mod tests {
         assert_eq!(
             states.report(),
             [
-                PeerMessage::Alive(WHOLE),
+                PeerMessage::Alive(HEALTHY),
                 PeerMessage::Unwell { servers: 4, unwell }
             ]
         );

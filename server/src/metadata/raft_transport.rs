@@ -113,7 +113,7 @@ impl RaftTransport {
 
     /// Adopts a server list if it is newer than the one we have, and reconnects to any peers whose
     /// addresses have changed.
-    pub(super) fn follow(&self, list: &MembersReport) {
+    pub(super) fn adopt_list(&self, list: &MembersReport) {
         let mut state = self.state.lock();
         if self.context.connector.book.learn(list) {
             self.renew_senders(&mut state);
@@ -126,7 +126,7 @@ impl RaftTransport {
         if state.links != *links {
             state.is_complete &= state.links.servers == links.servers;
             state.links.clone_from(links);
-            self.context.states.follow(links);
+            self.context.states.set_links(links);
         }
         if !state.is_complete {
             self.renew_senders(&mut state);
@@ -211,14 +211,14 @@ impl RaftTransport {
 
     /// Returns whether `peer` is the process that currently acts as its server. During a move, the
     /// incoming or the outgoing process has the same server ID but doesn't count.
-    pub(super) fn is_present(&self, peer: RaftPeer) -> bool {
+    pub(super) fn is_current(&self, peer: RaftPeer) -> bool {
         let book = &self.context.connector.book;
         book.has_disk(peer.server, peer.disk)
             || self
                 .state
                 .lock()
                 .sender_to(peer)
-                .is_some_and(|sender| book.is_present(peer.server, &sender.address))
+                .is_some_and(|sender| book.is_current(peer.server, &sender.address))
     }
 
     pub(super) fn states(&self) -> &PeerStates {

@@ -78,7 +78,7 @@ impl RemovalChecker {
     /// Starts, continues or cancels the scan according to `check`, the removal check that is
     /// pending as of log entry `index`. The caller must already have applied all frees up to that
     /// entry.
-    pub(super) fn follow(&mut self, check: Option<&RemovalCheck>, log_id: u64, index: u64) {
+    pub(super) fn set_pending(&mut self, check: Option<&RemovalCheck>, log_id: u64, index: u64) {
         if self.is_removed {
             return;
         }
@@ -162,7 +162,7 @@ impl RemovalChecker {
         let is_whole = self
             .replicas
             .as_ref()
-            .is_none_or(|replicas| replicas.is_whole());
+            .is_none_or(|replicas| replicas.can_vote_on_all_blocks());
         is_whole
             && self.segment.memory_state() == MemoryState::Accepted
             && !self.segment.is_restoring()
@@ -175,7 +175,7 @@ impl RemovalChecker {
         }
     }
 
-    /// Returns the first block that a program has mapped by raw address rather than through an
+    /// Returns the first block that a program has mapped by plain address rather than through an
     /// allocation. That block counts as written, because the program can store to it at any time.
     fn first_mapped(&self) -> Option<u64> {
         let mapped = self.pager.as_ref()?.mapped_by_address();

@@ -39,7 +39,7 @@ pub(super) fn run(
     wakes: &Receiver<()>,
     has_log: bool,
 ) {
-    let hear = |(server, address): &(u32, String)| {
+    let poll = |(server, address): &(u32, String)| {
         let Some((list, is_ready)) = ask(connector, *server, address) else {
             return false;
         };
@@ -59,7 +59,7 @@ pub(super) fn run(
             if is_stopping() {
                 break;
             }
-            hear(seed);
+            poll(seed);
         }
     }
     let _ = driver.send(DriverEvent::SeedsAsked);
@@ -68,22 +68,22 @@ pub(super) fn run(
     while wakes.recv_timeout(delay) != Err(RecvTimeoutError::Disconnected) {
         delay = INTERVAL;
         let summary = status.summary();
-        if connector.has_met_stray_founder() && summary.leads {
-            invite_founder(connector, &status.roster().list);
+        if connector.take_stray_bootstrap() && summary.leads {
+            invite_server_zero(connector, &status.roster().list);
         }
         if !needs_list(&summary) {
             continue;
         }
         let seeds = connector.book.seeds(connector.disk());
-        let most = MAX_ASKED
+        let count = MAX_ASKED
             .div_ceil(interval_factor(seeds.len() as u32) as usize)
             .min(seeds.len());
-        for seed in seeds.iter().cycle().skip(next).take(most) {
+        for seed in seeds.iter().cycle().skip(next).take(count) {
             if is_stopping() {
                 break;
             }
             next += 1;
-            let has_replied = hear(seed);
+            let has_replied = poll(seed);
             // One reply is normally enough. A leader keeps asking, because the first servers to
             // reply might be its own followers on an obsolete log.
             if has_replied && !summary.leads {
@@ -96,7 +96,7 @@ pub(super) fn run(
             && let Some(seed) = connector.book.kept().first()
             && !is_stopping()
         {
-            hear(seed);
+            poll(seed);
         }
         next %= seeds.len().max(1);
     }
@@ -107,11 +107,11 @@ pub(super) fn run(
 /// This happens if server 0 loses both its disk and its memory while its mcomp.cfg still lists it
 /// as the only server. The first invitation makes it abandon its new cluster, and the next one
 /// gives it our addresses.
-fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
+fn invite_server_zero(connector: &PeerConnector, list: &MembersReport) {
     if let Some(address) = list.address(0)
         && let Err(error) = connector.invite(address, 0, list)
     {
-        tracing::debug!(address, %error, "server 0 does not return to this cluster");
+        tracing::debug!(address, %error, "cannot invite server 0 back to this cluster");
     }
 }
 

@@ -99,7 +99,7 @@ impl LogStore {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let unfinished = path.with_extension("new");
-        let unusable = |source| MetadataError::Folder {
+        let folder_error = |source| MetadataError::Folder {
             path: path.to_owned(),
             source,
         };
@@ -108,7 +108,7 @@ impl LogStore {
         } else {
             open_own(path, OFlags::empty())
         };
-        let file = file.map_err(|error| unusable(error.into()))?;
+        let file = file.map_err(|error| folder_error(error.into()))?;
         let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
         let create = || {
             Ok(Database::builder()
@@ -139,7 +139,7 @@ impl LogStore {
         if is_new {
             let renamed =
                 std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
-            renamed.map_err(unusable)?;
+            renamed.map_err(folder_error)?;
         }
         let recovered = catch_panic(|| store.read())
             .map_err(|error| failed(path, error))?
@@ -398,7 +398,7 @@ impl<'a> Tables<'a> {
 ///
 /// # Errors
 /// The error that a server would report when starting with this file.
-pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
+pub fn check_log_opens(path: &Path) -> Result<(), MetadataError> {
     let bytes = std::fs::read(path).map_err(|source| MetadataError::Folder {
         path: path.to_owned(),
         source,
@@ -743,7 +743,7 @@ mod tests {
             }
             std::fs::write(&path, &damaged).unwrap();
             let _ = std::fs::remove_file(path.with_extension("journal"));
-            let checked = look_at_log(&path);
+            let checked = check_log_opens(&path);
             let opened = LogStore::open(&path).map(drop);
             errors += u32::from(checked.is_err() || opened.is_err());
         }

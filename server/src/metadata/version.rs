@@ -43,7 +43,7 @@ impl VersionWatch {
 
     /// Records the `active` cluster version for the log at `path`, and fails if this build doesn't
     /// support it. `active` is 0 while the server has no log, in which case we do nothing.
-    pub(super) fn follow(&mut self, path: &Path, active: u16) -> Result<(), MetadataError> {
+    pub(super) fn record(&mut self, path: &Path, active: u16) -> Result<(), MetadataError> {
         if active == 0 {
             return Ok(());
         }

@@ -49,7 +49,7 @@ impl ServerContext {
         problems.extend(self.snapshot_problem());
         problems.extend(self.unresponsive_program());
         problems.extend(self.rejected_reload());
-        problems.extend(self.lost_name());
+        problems.extend(self.segment_file_problem());
         problems.extend(self.shortage());
         problems.sort_by_key(|problem| problem.kind);
         problems
@@ -329,7 +329,7 @@ impl ServerContext {
 
     /// Reports a problem if the segment's file in `/dev/shm` has been deleted or replaced, in which
     /// case a new server process wouldn't find the memory.
-    pub(crate) fn lost_name(&self) -> Option<Problem> {
+    pub(crate) fn segment_file_problem(&self) -> Option<Problem> {
         if !self.segment.has_lost_name() {
             return None;
         }
@@ -460,7 +460,7 @@ impl ServerContext {
         let mut reported = Vec::new();
         let peers = &self.metadata.peers;
         while !self.is_stopping() {
-            if !is_loss_logged && let Some(problem) = self.lost_name() {
+            if !is_loss_logged && let Some(problem) = self.segment_file_problem() {
                 tracing::error!("{problem}");
                 is_loss_logged = true;
             }

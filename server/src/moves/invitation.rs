@@ -66,7 +66,7 @@ impl ServerContext {
             let is_empty =
                 self.segment.move_gate().stage == Stage::Empty && self.moves.log().index == 0;
             if is_empty && self.servers() == 1 && self.replicas.is_none() {
-                self.metadata.ask_server_of(&list);
+                self.metadata.adopt_invitation(&list);
             }
             return Ok(());
         }
@@ -85,7 +85,7 @@ impl ServerContext {
             let counts = self.metadata.status.summary().counts;
             self.segment.bytes_used() == 0 && counts.allocations == 0 && counts.sessions == 0
         };
-        let _turn = self.moves.turn();
+        let _gate_guard = self.moves.lock_gate();
         let state = self.segment.memory_state();
         if let Some(on_invited) = &self.on_invited
             && is_unused()
@@ -95,7 +95,7 @@ impl ServerContext {
             if is_unused() {
                 tracing::warn!(
                     "this process belongs to another cluster: it abandons the empty cluster that \
-                     it has founded"
+                     it has bootstrapped"
                 );
                 on_invited.call();
                 return Ok(());

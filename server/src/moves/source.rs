@@ -17,7 +17,7 @@ use crate::outgoing_copy::{OutgoingCopy, Pass};
 
 /// How long we wait for the thread that applies log entries before we give up on closing the
 /// memory. Clients are still being served during this wait.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+const GATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerContext {
     /// Executes one of the requests with which a move's target copies our memory, and returns the
@@ -62,7 +62,7 @@ impl ServerContext {
     }
 
     /// Discards the state of the outgoing copy if it belongs to this connection, which has closed.
-    pub(crate) fn end_copy_of(&self, connection: u64) {
+    pub(crate) fn discard_copy_of(&self, connection: u64) {
         let Some(copy) = self
             .outgoing
             .lock()
@@ -77,7 +77,7 @@ impl ServerContext {
 
     /// Discards the outgoing copy unless it belongs to the given move attempt. If the copy is
     /// locked right now, we leave it to be discarded when its connection closes.
-    pub(super) fn end_copy_unless(&self, attempt: Option<u64>) {
+    pub(super) fn discard_copy_unless(&self, attempt: Option<u64>) {
         if let Some(mut outgoing) = self.outgoing.try_lock() {
             outgoing.take_if(|copy| Some(copy.attempt) != attempt);
         }
@@ -101,7 +101,7 @@ impl ServerContext {
             self.segment.blocks(),
         ));
         let written_bytes = self.segment.bytes_used();
-        self.moves.note_beginning(attempt, written_bytes);
+        self.moves.note_copy_started(attempt, written_bytes);
         Ok(written_bytes / BLOCK_SIZE)
     }
 
@@ -134,7 +134,7 @@ impl ServerContext {
     /// Makes the next copy pass resend the blocks that mappings without userfaultfd may have
     /// modified, since we can't detect their stores. Returns whether there are any such blocks.
     fn forget_plain_blocks(&self, copy: &mut OutgoingCopy) -> bool {
-        let Some(blocks) = self.own_pager().take_plain_blocks() else {
+        let Some(blocks) = self.unreplicated_pager().take_plain_blocks() else {
             return false;
         };
         copy.forget(blocks);
@@ -150,15 +150,15 @@ impl ServerContext {
         }
         // This recall is best effort. If a pager doesn't return a block, or fetches it again, it
         // simply keeps the block, because the target inherits our record of who holds what.
-        let _ = self.own_pager().recall_all();
-        let turn = self
+        let _ = self.unreplicated_pager().recall_all();
+        let gate_guard = self
             .moves
-            .turn_within(TURN_TIMEOUT)
+            .try_lock_gate_for(GATE_LOCK_TIMEOUT)
             .ok_or(Blocker::Zeroing)?;
         let open = self.segment.move_gate();
         let closed = self.closed_gate(copy.attempt)?;
         self.cuts.interrupt("the server is being moved", || {
-            if !self.moves.close(&turn, closed) {
+            if !self.moves.close(&gate_guard, closed) {
                 return Err(Blocker::Restoring);
             }
             // Check for local mappings again now that the memory is closed. A program acquires its
@@ -166,11 +166,11 @@ impl ServerContext {
             // that was allowed in.
             let checked = self.check_in_place();
             if checked.is_err() {
-                self.moves.set_gate(&turn, open);
+                self.moves.set_gate(&gate_guard, open);
             }
             checked
         })?;
-        drop(turn);
+        drop(gate_guard);
         self.quiesce(copy.connection);
         mutant::freeze_at("move-closed");
         copy.pass = Pass::Last;

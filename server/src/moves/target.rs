@@ -16,7 +16,7 @@ use mcomp_wire::{BLOCK_SIZE, Kind, Status};
 
 use super::blocker::{self, Blocker};
 use crate::context::ServerContext;
-use crate::move_state::Turn;
+use crate::move_state::GateGuard;
 
 /// The timeout for connecting to the source, and also for catching up with the metadata log.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,12 +54,12 @@ impl ServerContext {
     /// or stale. We then report the empty segment to the log as new, which reveals that the
     /// server's memory was lost.
     pub(super) fn discard_memory(&self) -> Result<(), Blocker> {
-        let turn = self.moves.turn();
+        let gate_guard = self.moves.lock_gate();
         let attempt = self.segment.move_gate().attempt;
         if self.moves.next_step() == Some(Step::Discard) {
-            self.empty_memory(&turn, attempt)?;
+            self.wipe_memory(&gate_guard, attempt)?;
             self.moves.set_gate(
-                &turn,
+                &gate_guard,
                 Gate {
                     stage: Stage::Empty,
                     attempt,
@@ -79,9 +79,9 @@ impl ServerContext {
         let written: u64 = link.call(Kind::MoveCopy, &begin)?;
         // Wipe our memory only now. By accepting the request, the source has shown that ours is not
         // the only copy of the server's data.
-        self.empty_memory(&self.turn_of(attempt)?, attempt)?;
+        self.wipe_memory(&self.lock_gate_for_receiving(attempt)?, attempt)?;
         self.moves
-            .note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
+            .note_copy_started(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
         self.copy_until_closed(link, attempt)?;
         self.copy_pass(link, attempt)?;
         let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish)?;
@@ -90,14 +90,14 @@ impl ServerContext {
         if !self.metadata.catch_up(CONNECT_TIMEOUT) {
             return Err(Blocker::NoLeader);
         }
-        let turn = self.turn_of(attempt)?;
+        let gate_guard = self.lock_gate_for_receiving(attempt)?;
         self.segment.inherit(&words).map_err(Blocker::Inherit)?;
         self.progress_records.reload(remote_ip(link));
-        self.own_pager().reload_pagers();
+        self.unreplicated_pager().reload_pagers();
         self.segment.set_life(ReplicaState::Complete);
         self.segment.set_memory_state(MemoryState::Accepted);
         self.moves.set_gate(
-            &turn,
+            &gate_guard,
             Gate {
                 stage: Stage::Complete,
                 attempt,
@@ -109,21 +109,21 @@ impl ServerContext {
 
     /// Acquires the lock for changing the move's gate. Fails if this attempt no longer needs us to
     /// receive the memory.
-    fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, Blocker> {
-        let turn = self.moves.turn();
+    fn lock_gate_for_receiving(&self, attempt: u64) -> Result<GateGuard<'_>, Blocker> {
+        let gate_guard = self.moves.lock_gate();
         if self.moves.next_step() != Some(Step::Receive(attempt)) {
             return Err(Blocker::AlreadyDecided { attempt });
         }
-        Ok(turn)
+        Ok(gate_guard)
     }
 
     /// Closes our memory, disconnects everyone who uses it, and wipes it so that it looks like a
     /// new segment.
-    fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), Blocker> {
+    fn wipe_memory(&self, gate_guard: &GateGuard<'_>, attempt: u64) -> Result<(), Blocker> {
         self.cuts
             .interrupt("the memory is replaced by a move", || {
                 self.moves.set_gate(
-                    turn,
+                    gate_guard,
                     Gate {
                         stage: Stage::Incoming,
                         attempt,
@@ -144,7 +144,7 @@ impl ServerContext {
         self.segment.set_restoring(false);
         self.segment.wipe();
         self.progress_records.reload(None);
-        self.own_pager().reload_pagers();
+        self.unreplicated_pager().reload_pagers();
         Ok(())
     }
 

@@ -176,7 +176,7 @@ impl AddressBook {
     /// Whether the process at `address` currently acts as `server`, as opposed to being the target
     /// of a move or a process that has been replaced. Also true if we have no address for that
     /// server.
-    pub(crate) fn is_present(&self, server: u32, address: &str) -> bool {
+    pub(crate) fn is_current(&self, server: u32, address: &str) -> bool {
         self.known
             .lock()
             .list
@@ -235,7 +235,7 @@ impl AddressBook {
     /// Returns the address that mcomp.cfg currently lists for the server that a peer claims to be,
     /// provided that the claimed disk ID matches the log. We re-read the file, because that server
     /// may have changed its address since we started.
-    pub(crate) fn renew_seed(&self, claim: &Identify) -> Option<String> {
+    pub(crate) fn reload_seed(&self, claim: &Identify) -> Option<String> {
         if claim.server == self.own || !self.has_disk(claim.server, claim.disk) {
             return None;
         }

@@ -83,8 +83,8 @@ pub(crate) struct PeerConnector {
     /// stale ID is closed later anyway.
     disk: Arc<AtomicU64>,
     /// Set when server 0 appears to have bootstrapped a cluster of its own; see
-    /// [`PeerConnector::has_met_stray_founder`]. Relaxed, because it guards no other data.
-    stray_founder: Arc<AtomicBool>,
+    /// [`PeerConnector::take_stray_bootstrap`]. Relaxed, because it guards no other data.
+    stray_bootstrap: Arc<AtomicBool>,
     pub(crate) book: Arc<AddressBook>,
     keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
@@ -115,7 +115,7 @@ impl PeerConnector {
             id,
             token,
             disk: Arc::default(),
-            stray_founder: Arc::default(),
+            stray_bootstrap: Arc::default(),
             book,
             keyring,
             tls,
@@ -191,7 +191,7 @@ impl PeerConnector {
         };
         let reply = connection.call(Kind::Identify, &claim);
         if reply.is_err() {
-            self.note_stray(peer);
+            self.note_stray_bootstrap(peer);
         }
         let disk = reply?;
         connection
@@ -217,7 +217,7 @@ impl PeerConnector {
         if addresses.iter().any(confirms) {
             return true;
         }
-        let seed = self.book.renew_seed(claim);
+        let seed = self.book.reload_seed(claim);
         seed.is_some_and(|seed| !addresses.contains(&seed) && confirms(&seed))
     }
 
@@ -254,12 +254,12 @@ impl PeerConnector {
     /// Whether, since the last call, server 0 has turned out to belong to another cluster or has
     /// failed to confirm our identity. Either suggests that it has lost its log and bootstrapped a
     /// cluster of its own.
-    pub(crate) fn has_met_stray_founder(&self) -> bool {
-        self.stray_founder.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_stray_bootstrap(&self) -> bool {
+        self.stray_bootstrap.swap(false, Ordering::Relaxed)
     }
 
-    fn note_stray(&self, peer: u32) {
-        self.stray_founder.fetch_or(peer == 0, Ordering::Relaxed);
+    fn note_stray_bootstrap(&self, peer: u32) {
+        self.stray_bootstrap.fetch_or(peer == 0, Ordering::Relaxed);
     }
 
     /// Replaces the fallback addresses that we would use after losing our log, and saves them in
@@ -366,7 +366,7 @@ impl PeerConnector {
         let own = self.segment.log_id();
         let theirs = connection.handshake().welcome.cluster_id();
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
-            self.note_stray(peer);
+            self.note_stray_bootstrap(peer);
             let endpoint = connection.endpoint().clone();
             let message = format!(
                 "it belongs to another cluster named {:?}",

@@ -35,7 +35,7 @@ impl LocalPeers {
     /// Maps the segments of the members on this machine that satisfy `is_wanted`, and unmaps all
     /// others. Unmapping matters because our mapping keeps a dead server's memory allocated, and
     /// that server might need the space for its new segment.
-    pub(super) fn follow(
+    pub(super) fn update_mappings(
         &self,
         cluster: &str,
         own: &Segment,

@@ -83,7 +83,7 @@ impl Replicas {
                     self.transport.is_neighbour(server) && !self.transport.suspects(server, now)
                 };
                 self.local_peers
-                    .follow(&self.cluster, &self.segment, &members, is_alive);
+                    .update_mappings(&self.cluster, &self.segment, &members, is_alive);
                 self.sleep(POLL_INTERVAL);
                 if self.is_stopping() || !self.is_member() {
                     break;
@@ -169,7 +169,9 @@ impl Replicas {
             // Read the epoch before checking the other servers. If one of them loses its memory
             // afterwards, the epoch changes and invalidates our report.
             let epoch = self.membership.read().epoch;
-            if self.is_whole() && self.transport.all_serve(&nearby, || self.is_stopping()) {
+            if self.can_vote_on_all_blocks()
+                && self.transport.all_serve(&nearby, || self.is_stopping())
+            {
                 let command = Command::CopiesReceived {
                     server: self.id,
                     memory,
@@ -190,7 +192,7 @@ impl Replicas {
     }
 
     /// Returns whether this server can vote on all of its blocks.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn can_vote_on_all_blocks(&self) -> bool {
         self.is_member() && self.has_memory()
     }
 

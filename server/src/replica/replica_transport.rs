@@ -53,7 +53,7 @@ pub(super) struct ReplicaTransport {
 struct ReplicaSender {
     peer: u32,
     /// The server's address according to mcomp.cfg.
-    listed: String,
+    configured_address: String,
     connector: PeerConnector,
     liveness: Liveness,
     /// Leaf lock. It also holds the connection while no thread is sending.
@@ -113,13 +113,13 @@ impl ReplicaTransport {
         connector: &PeerConnector,
     ) -> ReplicaTransport {
         let sender = |peer: u32| {
-            let listed = config.servers()[peer as usize].address.to_string();
+            let configured_address = config.servers()[peer as usize].address.to_string();
             let queue = Mutex::default();
             let changed = Condvar::new();
             let liveness = Liveness::new(Instant::now());
             Arc::new(ReplicaSender {
                 peer,
-                listed,
+                configured_address,
                 connector: connector.clone(),
                 liveness,
                 queue,
@@ -153,9 +153,13 @@ impl ReplicaTransport {
     }
 
     /// Updates the servers' addresses from `members`, and reconnects where they have changed.
-    pub(super) fn follow(&self, members: &MembersReport) {
+    pub(super) fn update_addresses(&self, members: &MembersReport) {
         for sender in self.senders.iter().flatten() {
-            sender.follow(members.address(sender.peer).unwrap_or(&sender.listed));
+            sender.set_address(
+                members
+                    .address(sender.peer)
+                    .unwrap_or(&sender.configured_address),
+            );
         }
     }
 
@@ -284,9 +288,14 @@ impl ReplicaTransport {
 
 impl ReplicaSender {
     /// Switches to `address`, dropping the current connection if the address has changed.
-    fn follow(&self, address: &str) {
+    fn set_address(&self, address: &str) {
         let mut queue = self.queue.lock();
-        if queue.moved_to.as_deref().unwrap_or(&self.listed) != address {
+        if queue
+            .moved_to
+            .as_deref()
+            .unwrap_or(&self.configured_address)
+            != address
+        {
             queue.moved_to = Some(address.to_owned());
             let closed_without_the_lock = queue.disconnect();
             drop(queue);
@@ -463,7 +472,7 @@ impl ReplicaSender {
             .lock()
             .moved_to
             .clone()
-            .unwrap_or_else(|| self.listed.clone())
+            .unwrap_or_else(|| self.configured_address.clone())
     }
 
     /// Sends heartbeats, delayed frames, and whatever other threads couldn't send because the
@@ -610,7 +619,7 @@ mod tests {
         let liveness = Liveness::new(Instant::now());
         let sender = ReplicaSender {
             peer: 0,
-            listed: String::new(),
+            configured_address: String::new(),
             connector,
             liveness,
             queue,

@@ -54,7 +54,7 @@ pub(crate) struct Requester {
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
-    /// Whether the request is tied to a specific allocation, as opposed to using raw addresses.
+    /// Whether the request is tied to a specific allocation, as opposed to using plain addresses.
     pub(crate) is_owned: bool,
 }
 
@@ -103,7 +103,7 @@ impl Requester {
 impl Replicas {
     /// Sets the ID of the current Raft log, with which we tag log indexes and fencing tokens from
     /// now on.
-    pub(crate) fn follow_log(&self, log_id: u64) {
+    pub(crate) fn set_log_id(&self, log_id: u64) {
         self.log_id.store(log_id, Ordering::Relaxed);
     }
 

@@ -56,7 +56,7 @@ impl Replicas {
     }
 
     /// Updates the bitmap of allocated blocks if `effect` allocates or frees memory.
-    pub(crate) fn follow_allocation(&self, effect: &MemoryEffect) {
+    pub(crate) fn update_allocated(&self, effect: &MemoryEffect) {
         let (blocks, is_allocated) = match *effect {
             MemoryEffect::Zero { addr, len } => {
                 (addr / BLOCK_SIZE..(addr + len).div_ceil(BLOCK_SIZE), true)

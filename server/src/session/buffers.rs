@@ -83,7 +83,7 @@ impl SendBuffer {
             // rejected buffers until the end, so that the allocator can't return the same address
             // again.
             let mut rejected = Vec::new();
-            while begins_badly(&self.bytes) {
+            while is_slow_to_copy(&self.bytes) {
                 let mut other = Vec::with_capacity(planned);
                 other.extend_from_slice(&self.bytes);
                 rejected.push(std::mem::replace(&mut self.bytes, other));
@@ -104,7 +104,7 @@ impl SendBuffer {
 /// Whether a buffer starts in the last 31 bytes of a page, which makes sending slow. The kernel
 /// usually copies sent bytes to the start of a page, and some CPUs, including AMD Zen 3, copy much
 /// more slowly between such addresses. Sending 64 KiB took 87 µs instead of 46 µs.
-fn begins_badly(bytes: &[u8]) -> bool {
+fn is_slow_to_copy(bytes: &[u8]) -> bool {
     bytes.as_ptr().addr() % PAGE > PAGE - 32
 }
 
@@ -147,7 +147,7 @@ impl Budget {
 
     /// Whether more than half of the budget is reserved. If so, connections free their large
     /// buffers as soon as they are done with them.
-    pub(crate) fn is_pressed(&self) -> bool {
+    pub(crate) fn is_running_low(&self) -> bool {
         !self.has_spare(0)
     }
 
@@ -283,14 +283,14 @@ mod tests {
             .map(|_| {
                 let mut out = SendBuffer::new(budget.share(ORIGIN));
                 out.make_room(MIN / 2);
-                let begins_badly = begins_badly(&out.bytes);
-                (out, Vec::<u8>::with_capacity(8), begins_badly)
+                let is_slow_to_copy = is_slow_to_copy(&out.bytes);
+                (out, Vec::<u8>::with_capacity(8), is_slow_to_copy)
             })
             .collect();
         assert_eq!(
             buffers
                 .iter()
-                .filter(|(.., begins_badly)| *begins_badly)
+                .filter(|(.., is_slow_to_copy)| *is_slow_to_copy)
                 .count(),
             0
         );
@@ -310,13 +310,13 @@ mod tests {
         let budget = Budget::new(100);
         let mut one = budget.share(ORIGIN);
         let mut two = one.another();
-        assert!(one.grow_to(60) && budget.is_pressed() && !budget.has_spare(0));
+        assert!(one.grow_to(60) && budget.is_running_low() && !budget.has_spare(0));
         assert!(
             !two.grow_to(28) && two.grow_to(27),
             "one eighth remains for others"
         );
         one.shrink_to(10);
-        assert!(!budget.is_pressed() && budget.has_spare(13) && !budget.has_spare(14));
+        assert!(!budget.is_running_low() && budget.has_spare(13) && !budget.has_spare(14));
         two.force_to(200);
         assert!(!one.grow_to(11) && one.grow_to(10));
         drop((one, two));

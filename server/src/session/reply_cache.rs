@@ -29,7 +29,7 @@ use uuid::Uuid;
 const MAX_WAITING: usize = 1024;
 
 /// How long a reconnecting client waits for its old connection's thread to release the session.
-const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cached replies of one client session.
 ///
@@ -219,7 +219,7 @@ impl ReplyCaches {
         origin: PeerOrigin,
         stream: Stream,
     ) -> Option<(ReplyCache, bool)> {
-        let deadline = Instant::now() + TAKE_TIMEOUT;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         let mut table = self.table.lock();
         self.sweep(&mut table);
         while let Some(SessionSlot::Served(old)) = table.get(&(origin, id)) {

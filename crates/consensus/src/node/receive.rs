@@ -19,7 +19,7 @@ impl Node {
         self.note_call(from, &message);
         self.note_request(from, &message);
         match message {
-            PeerMessage::Raft(message) if self.hears(from, &message) => {
+            PeerMessage::Raft(message) if self.accepts_from(from, &message) => {
                 self.step(from, *message)?
             }
             PeerMessage::Forward(request) => self.propose(Some(request)),
@@ -86,7 +86,7 @@ impl Node {
     /// While we have no log, we accept messages only from disk IDs that we are connected to.
     /// Suppose that server 0 bootstraps, loses its disk, and bootstraps again after we tell it that
     /// we are new. A delayed message from its old disk must not give us the first log.
-    fn hears(&self, from: RaftPeer, message: &RaftMessage) -> bool {
+    fn accepts_from(&self, from: RaftPeer, message: &RaftMessage) -> bool {
         if message.to != self.peer().raft_id() {
             return false;
         }

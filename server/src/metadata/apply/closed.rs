@@ -43,19 +43,19 @@ impl Applier {
     /// the memory is open.
     pub(super) fn handle_batch(&mut self, mut batch: ApplyBatch) {
         let moves = Arc::clone(&self.moves);
-        let turn = moves.turn();
+        let gate_guard = moves.lock_gate();
         if let Some(view) = batch.moves.take() {
-            moves.follow(&turn, view);
+            moves.set_view(&gate_guard, view);
         }
-        let has_all = self.mode == ApplyMode::Applying || batch.whole.is_some();
+        let has_all = self.mode == ApplyMode::Applying || batch.full_state.is_some();
         match moves.next_step() {
-            Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&turn, gate),
+            Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&gate_guard, gate),
             Some(Step::Set(gate)) if has_all => {
                 // Bring the fences and the `ended` index up to date before we open the memory, so
                 // that the very first request or direct read respects all leases and frees.
                 self.apply_fences(&batch);
                 self.segment.raise_ended_index(batch.log_id, batch.index);
-                moves.set_gate(&turn, gate);
+                moves.set_gate(&gate_guard, gate);
             }
             _ => {}
         }
@@ -72,7 +72,7 @@ impl Applier {
     /// Resumes the work left over from earlier batches, unless a move has closed the memory.
     pub(super) fn continue_work(&mut self) {
         let moves = Arc::clone(&self.moves);
-        let _turn = moves.turn();
+        let _gate_guard = moves.lock_gate();
         if self.mode == ApplyMode::Applying && moves.may_apply() {
             self.prepare_pending(false)
         } else {
@@ -81,7 +81,7 @@ impl Applier {
     }
 
     fn apply_fences(&self, batch: &ApplyBatch) {
-        match &batch.whole {
+        match &batch.full_state {
             Some(state) => self.fences.apply(batch.index, state.guards().iter()),
             None => self
                 .fences
@@ -99,7 +99,7 @@ impl Applier {
         if !self.moves.may_apply() && !matches!(self.moves.next_step(), Some(Step::Set(_))) {
             self.mode = ApplyMode::Skipping;
         } else if self.mode.due().is_none_or(|due| due <= Instant::now()) {
-            let _ = self.events.try_send(DriverEvent::WholeState);
+            let _ = self.events.try_send(DriverEvent::FullState);
             self.mode = ApplyMode::Asked(Instant::now());
         }
     }

@@ -101,7 +101,7 @@ impl Leaf {
     }
 
     /// Returns a mask of the words that are entirely free.
-    pub(super) fn whole(&self) -> u64 {
+    pub(super) fn fully_free(&self) -> u64 {
         // Each byte holds a length from 0 to 64, so bit 6 is set only for 64. The multiplication
         // gathers that bit from all eight bytes into the top byte.
         let whole = (u64::from_le_bytes(self.parts.longest) >> 6) & 0x0101_0101_0101_0101;

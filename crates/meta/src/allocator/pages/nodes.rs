@@ -122,13 +122,13 @@ impl Nodes {
     /// [`FREE`] or [`TAKEN`] in place of the node's index.
     pub(super) fn summary(&self, number: u32, level: u32) -> ChildSummary {
         at!(self, number, level, node => {
-            node.parts.summary(node.whole(), || node.is_taken(), level, number)
+            node.parts.summary(node.fully_free(), || node.is_taken(), level, number)
         })
     }
 
     /// Returns a mask of the node's children that are entirely free.
-    pub(super) fn whole(&self, number: u32, level: u32) -> u64 {
-        at!(self, number, level, node => node.whole())
+    pub(super) fn fully_free(&self, number: u32, level: u32) -> u64 {
+        at!(self, number, level, node => node.fully_free())
     }
 
     /// Calls [`ChildSummaries::first_run`](super::node::ChildSummaries::first_run) on node
@@ -143,7 +143,7 @@ impl Nodes {
     ) -> Option<Start> {
         let size = pages_of(level - 1);
         at!(self, number, level, node => {
-            node.parts.first_run(count, parts, node.whole(), size, carry)
+            node.parts.first_run(count, parts, node.fully_free(), size, carry)
         })
     }
 

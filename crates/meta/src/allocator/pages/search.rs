@@ -134,7 +134,7 @@ impl PageTree {
                 return base;
             }
             if order >= below {
-                let whole = self.nodes.whole(number, level);
+                let whole = self.nodes.fully_free(number, level);
                 return base
                     + (bits::first_group(whole, order - below).expect("the node has this order")
                         << below);

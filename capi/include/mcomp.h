@@ -125,11 +125,11 @@ void mcomp_cancel(int is_cancelled);
  * someone calls mcomp_free. Returns MCOMP_NO if the name is taken, and MCOMP_FULL if there isn't
  * enough space.
  *
- * *addr receives a raw address in the whole cluster. Calls with raw addresses are unchecked: once
- * the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open. */
+ * *addr receives a plain address in the whole cluster. Calls with plain addresses are unchecked:
+ * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
 
-/* Looks up the raw address and the size of the allocation `name`. Returns MCOMP_NO if there is no
+/* Looks up the plain address and the size of the allocation `name`. Returns MCOMP_NO if there is no
  * such allocation. */
 int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t *size);
 
@@ -146,7 +146,7 @@ int mcomp_free(const mcomp *cluster, const char *name);
  * if that is possible nearby. If there are fewer rows or 4 KiB blocks than servers, the last
  * servers get nothing.
  *
- * An allocation that is split over several servers has no raw address, so pass NULL as `addr` to
+ * An allocation that is split over several servers has no plain address, so pass NULL as `addr` to
  * mcomp_find. Its handles and mappings work as usual. */
 int mcomp_alloc_on(const mcomp *cluster, const char *name, uint64_t rows, uint64_t row_bytes,
                    const uint32_t *servers, size_t count);

@@ -551,7 +551,7 @@ impl Cluster {
         reconnect_epoch: u32,
     ) -> Result<PooledConnection<'_>, Error> {
         let pool = self.pool(server);
-        pool.cancellation().check_again()?;
+        pool.cancellation().check_if_already_cancelled()?;
         let mut connection = pool.checkout(reconnect_epoch)?;
         connection.set_prefix(self.prefix);
         if !pool.is_epoch_checked() {

@@ -213,7 +213,7 @@ impl Cluster {
             self.cancellation(),
         );
         if found.is_err() {
-            self.cancellation().check_again()?;
+            self.cancellation().check_if_already_cancelled()?;
         }
         found.map_err(|error| {
             pool.label()

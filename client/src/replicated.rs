@@ -58,7 +58,7 @@ impl Cluster {
             let cluster = self.clone();
             let helpers = HelperThreads::new(self.cancellation());
             let probe = move || {
-                helpers.join();
+                helpers.register_current_thread();
                 cluster.probe(server);
             };
             // If we can't start a thread, a later call will try again.

@@ -246,7 +246,7 @@ impl ServedConnection {
         if self.context.is_stopping() {
             return Err(ConnectionEnd::Stopping);
         }
-        let growth = self.input.growth();
+        let growth = self.input.next_growth();
         if growth > 0 && !self.share.grow_to(self.buffer_bytes() + growth) {
             self.collect_replies();
             // Freeing the buffers of finished pipelined writes may release enough budget.
@@ -322,7 +322,10 @@ impl ServedConnection {
             .staging
             .as_ref()
             .map_or(0, |staging| staging.len_bytes());
-        self.input.grown() + self.pipelined.buffer_bytes() + staging + self.peer_inbox.bytes()
+        self.input.excess_bytes()
+            + self.pipelined.buffer_bytes()
+            + staging
+            + self.peer_inbox.bytes()
     }
 
     /// Frees large buffers that are not in use.
@@ -390,7 +393,9 @@ impl ServedConnection {
     /// room. The other thread must never block, and a peer might send many requests before it reads
     /// any reply.
     fn can_defer(&self) -> bool {
-        self.out.bytes.is_empty() && self.stream.open_socket().is_some() && self.stream.has_room()
+        self.out.bytes.is_empty()
+            && self.stream.plaintext_socket().is_some()
+            && self.stream.has_room()
     }
 
     /// Lends our frame encoder to a [`DeferredReply`], so that another thread can answer `request`.
@@ -530,7 +535,7 @@ impl ServedConnection {
         // restart.
         let mut unread = [0; 4096];
         for _ in 0..DISCARD_READS {
-            if self.stream.socket_state() != SocketState::Bytes
+            if self.stream.socket_state() != SocketState::Readable
                 || self.stream.discard(&mut unread).is_err()
             {
                 return;

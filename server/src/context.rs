@@ -290,7 +290,7 @@ impl ServerContext {
     /// memory that was lost.
     pub(crate) fn memory_state(&self) -> MemoryState {
         match &self.replicas {
-            Some(_) if self.segment.life() == ReplicaState::Unknown => MemoryState::New,
+            Some(_) if self.segment.replica_state() == ReplicaState::Unknown => MemoryState::New,
             _ => self.segment.memory_state(),
         }
     }
@@ -432,7 +432,7 @@ impl ServerContext {
                 .admit(guard.id, request.modifies())
                 .map_err(DataError::NotExecuted)?;
         }
-        if self.replicas.is_some() && self.segment.life() != ReplicaState::Complete {
+        if self.replicas.is_some() && self.segment.replica_state() != ReplicaState::Complete {
             self.admit_without_memory(rights)
                 .map_err(DataError::NotExecuted)?;
         }
@@ -480,7 +480,7 @@ impl ServerContext {
     /// replica that starts with new memory learns the epoch when it joins the other replicas.
     #[inline]
     pub(crate) fn knows_restore_epoch(&self) -> bool {
-        self.replicas.is_none() || self.segment.life() != ReplicaState::Unknown
+        self.replicas.is_none() || self.segment.replica_state() != ReplicaState::Unknown
     }
 
     /// Returns the number of replicas of each block, which is 1 for unreplicated memory.
@@ -526,7 +526,7 @@ impl ServerContext {
                     )
                 }
             }
-            AcceptError::FullForOne { origin, max } => {
+            AcceptError::FullForOrigin { origin, max } => {
                 let limit = "limits.max_connections_per_address";
                 format!(
                     "{origin} has all the {max} connections that {limit} allows: close some, or \

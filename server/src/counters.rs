@@ -232,7 +232,7 @@ impl LiveCounters {
     pub(crate) fn failed_outside_cut(&self, reason: &str) {
         let mut last = self.last_snapshot.lock();
         last.has_failed = true;
-        limits::cut_message(reason).clone_into(&mut last.error);
+        limits::truncate_message(reason).clone_into(&mut last.error);
     }
 
     /// Counts a finished snapshot cut. `failure` is the reason if the snapshot failed. That text
@@ -244,7 +244,7 @@ impl LiveCounters {
         match failure {
             None => self.snapshots_ok.fetch_add(1, Ordering::Relaxed),
             Some(reason) => {
-                limits::cut_message(reason).clone_into(&mut last.error);
+                limits::truncate_message(reason).clone_into(&mut last.error);
                 self.snapshots_aborted.fetch_add(1, Ordering::Relaxed)
             }
         };

@@ -231,7 +231,7 @@ impl CutParticipant {
             epoch: self.segment.epoch(),
             segment: Uuid::from_bytes(self.segment.segment_id()),
             restore_epoch: self.segment.restore_epoch(),
-            is_whole: self
+            has_all_blocks: self
                 .replicas
                 .as_ref()
                 .is_none_or(|replicas| replicas.can_vote_on_all_blocks()),

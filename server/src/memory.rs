@@ -407,7 +407,7 @@ impl Memory {
         let mut message_bytes = 0;
         let mut writer = None;
         counters.count(Kind::Batch, 0, 0);
-        for (generation, request) in batch.owned_requests() {
+        for (generation, request) in batch.requests_with_generations() {
             count_item(&request, counters);
             let mut has_failed = false;
             emit_reply_item(request.kind(), out, |out| {

@@ -36,7 +36,7 @@ impl ServerContext {
     /// replace lost memory. Call this before the first client can connect.
     pub(crate) fn close_new_memory(&self) {
         if self.replicas.is_none()
-            && self.segment.life() == ReplicaState::Unknown
+            && self.segment.replica_state() == ReplicaState::Unknown
             && !self.segment.is_closed()
         {
             self.segment.set_memory_state(MemoryState::New);
@@ -46,13 +46,14 @@ impl ServerContext {
     /// Whether we can serve a newly created segment without waiting for the metadata log to confirm
     /// that no earlier memory was lost.
     pub(crate) fn may_serve_early(&self, config: &Config) -> bool {
-        self.segment.life() == ReplicaState::Unknown && is_new_on_one_machine(config, self.id)
+        self.segment.replica_state() == ReplicaState::Unknown
+            && is_new_on_one_machine(config, self.id)
     }
 
     /// Tries to report our segment's ID to the metadata log, and opens the memory unless the log
     /// shows that an earlier segment was lost. Returns true once the report has committed.
     pub(crate) fn try_memory_report(&self, serves_early: bool) -> bool {
-        let is_new = self.segment.life() == ReplicaState::Unknown;
+        let is_new = self.segment.replica_state() == ReplicaState::Unknown;
         match (self.metadata.status.log(), self.segment.memory_state()) {
             // Another process currently acts as this server, so the log must keep that process's
             // segment rather than ours.
@@ -150,7 +151,7 @@ impl ServerContext {
         }
         // Mark the segment as complete before opening it. If we are killed between the two steps,
         // the next server simply reports the segment again.
-        self.segment.set_life(ReplicaState::Complete);
+        self.segment.set_replica_state(ReplicaState::Complete);
         self.set_memory_state(MemoryState::Accepted);
     }
 

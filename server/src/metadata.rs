@@ -250,7 +250,7 @@ impl OpenLog {
         if log_id != 0 && segment.log_id() != 0 && log_id != segment.log_id() {
             return Err(MetadataError::OtherCluster { path });
         }
-        let is_new_memory = segment.life() == ReplicaState::Unknown;
+        let is_new_memory = segment.replica_state() == ReplicaState::Unknown;
         // Memory that replaces lost memory also looks new, but it proves that the cluster has run
         // before.
         let has_run = is_invited || !is_new_memory || segment.memory_state() == MemoryState::Lost;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_meta::MetadataState;
-use mcomp_moves::{Gate, LogView, Stage, Step};
+use mcomp_moves::{Gate, LogView, MoveAction, Stage};
 use mcomp_net::Stream;
 use mcomp_shm::Segment;
 use mcomp_wire::Status;
@@ -143,7 +143,7 @@ impl MoveState {
         self.tracked.lock().move_status.view.log
     }
 
-    pub(crate) fn next_step(&self) -> Option<Step> {
+    pub(crate) fn next_step(&self) -> Option<MoveAction> {
         self.segment.move_gate().next_step(&self.log())
     }
 

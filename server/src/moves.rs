@@ -18,7 +18,7 @@ mod target;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_moves::{Gate, Stage, Step};
+use mcomp_moves::{Gate, MoveAction, Stage};
 use mcomp_pager::Pager;
 use mcomp_wire::meta::{Command, CommandRequest};
 use mcomp_wire::moves::MoveProgress;
@@ -95,20 +95,20 @@ impl ServerContext {
     fn execute_step(&self, move_status: &MoveStatus) -> Option<Duration> {
         let view = &move_status.view;
         match self.segment.move_gate().next_step(&view.log) {
-            Some(Step::Receive(attempt)) => {
+            Some(MoveAction::Receive(attempt)) => {
                 self.record_outcome(attempt, self.receive_memory(attempt, &view.source));
             }
-            Some(Step::ProposeSwitch(attempt)) => {
+            Some(MoveAction::ProposeSwitch(attempt)) => {
                 self.record_outcome(attempt, self.propose_decision(attempt, Decision::Switch));
             }
-            Some(Step::ProposeCancel(attempt)) => {
+            Some(MoveAction::ProposeCancel(attempt)) => {
                 return Some(self.cancel_if_overdue(attempt, move_status.since));
             }
-            Some(Step::Discard) => {
+            Some(MoveAction::Discard) => {
                 let attempt = self.segment.move_gate().attempt;
                 self.record_outcome(attempt, self.discard_memory());
             }
-            Some(Step::Set(_)) => return None,
+            Some(MoveAction::Set(_)) => return None,
             None if self.segment.move_gate().stage == Stage::Gone => {
                 // Pagers and local mappings can still exist here if an operator replaced this
                 // server without copying its memory.

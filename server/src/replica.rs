@@ -256,7 +256,7 @@ impl Replicas {
         if members.epoch > 0 && id < placement.shape().servers() {
             relocate::relocate_copies(&segment, id, placement.replicas(), members);
         }
-        let layout = segment.arrangement(placement.replicas());
+        let layout = segment.replica_layout(placement.replicas());
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random numbers");
         let full_pages = Arc::default();
@@ -393,13 +393,13 @@ impl Replicas {
         self.is_last_closed
             .store(members.open_removal().is_some(), Ordering::Relaxed);
         let layout = relocate::layout_of(members, self.segment_parts);
-        if membership.own.is_some() && self.segment.arrangement(self.replicas).is_none() {
+        if membership.own.is_some() && self.segment.replica_layout(self.replicas).is_none() {
             // We started before the log had any entries, so `start` couldn't record the layout.
-            self.segment.set_arrangement(layout);
+            self.segment.set_replica_layout(layout);
         }
         let has_layout = self
             .segment
-            .arrangement(self.replicas)
+            .replica_layout(self.replicas)
             .is_none_or(|known| known == layout);
         // If we lost our log and are receiving it again, its entries can be older than what this
         // memory has already seen. We must not vote until it has caught up.
@@ -443,7 +443,8 @@ impl Replicas {
     /// Returns whether this server has joined the replica set and knows whether its memory needs a
     /// rebuild.
     pub(crate) fn is_member(&self) -> bool {
-        self.segment.life() != ReplicaState::Unknown && self.membership.read().own.is_some()
+        self.segment.replica_state() != ReplicaState::Unknown
+            && self.membership.read().own.is_some()
     }
 
     /// Returns the server that stores the replica with index `replica` of `home`'s blocks.
@@ -516,8 +517,8 @@ impl Replicas {
             epoch: membership.epoch,
             restore_epoch: self.segment.restore_epoch(),
             cut_epoch: membership.held.unwrap_or_else(|| self.segment.epoch()),
-            is_held: membership.held.is_some(),
-            reads_yours: false,
+            is_paused: membership.held.is_some(),
+            can_read_segment: false,
         }
     }
 
@@ -545,7 +546,7 @@ impl Replicas {
 
     fn envelope_to(&self, to: u32, envelope: Envelope) -> Envelope {
         Envelope {
-            reads_yours: self.local_peers.segment(to).is_some(),
+            can_read_segment: self.local_peers.segment(to).is_some(),
             ..envelope
         }
     }

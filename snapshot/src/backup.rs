@@ -253,7 +253,7 @@ impl Backups {
         } else {
             None
         };
-        let error = limits::cut_message(&error.unwrap_or_default()).to_owned();
+        let error = limits::truncate_message(&error.unwrap_or_default()).to_owned();
         Some(BackupStatus {
             verified_us,
             missing: missing.len() as u64,

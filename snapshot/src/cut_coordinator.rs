@@ -397,7 +397,7 @@ impl CutCoordinator {
         }
         let body = control::encode(&CutEnd {
             cut: self.id,
-            failure: failure.map(|failure| limits::cut_message(failure).to_owned()),
+            failure: failure.map(|failure| limits::truncate_message(failure).to_owned()),
         });
         let mut sent = Vec::new();
         for server in &mut self.servers {
@@ -486,7 +486,7 @@ fn sources(
         }
         let source = participants
             .clone()
-            .find(|candidate| candidate.prepared.is_whole && can_copy(candidate.server));
+            .find(|candidate| candidate.prepared.has_all_blocks && can_copy(candidate.server));
         source.cloned().ok_or_else(|| {
             unavailable(
                 home,
@@ -585,7 +585,7 @@ impl Drop for CutCoordinator {
 /// Tells all reachable servers about a snapshot that failed while no cut was open, so that the
 /// failure shows up in their health reports.
 pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
-    let failure = Some(limits::cut_message(&error.to_string()).to_owned());
+    let failure = Some(limits::truncate_message(&error.to_string()).to_owned());
     let body = control::encode(&CutEnd {
         cut: Uuid::nil(),
         failure,

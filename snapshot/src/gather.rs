@@ -120,7 +120,7 @@ impl CopyStream {
         request: &SnapshotCollect,
         events: &SyncSender<GatherEvent>,
     ) -> Result<(), CallError> {
-        self.connection.set_most_at_once(STEP_BYTES);
+        self.connection.set_max_read_size(STEP_BYTES);
         self.connection
             .start(Kind::SnapshotCollect, &control::encode(request))?;
         let mut received = SnapshotCollected {
@@ -138,7 +138,7 @@ impl CopyStream {
                     GatherEvent::Chunk(read_chunk(body)?)
                 }
                 Some(Kind::SnapshotPoison) => {
-                    let SnapshotPoison { runs } = control::decode(body)?;
+                    let SnapshotPoison { ranges: runs } = control::decode(body)?;
                     count_poisoned(&runs, first..first + k, &mut received.poisoned_blocks)?;
                     GatherEvent::PoisonedBlocks(runs)
                 }

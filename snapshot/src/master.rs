@@ -14,7 +14,7 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
-use mcomp_wire::lineage::{MadeSnapshot, Position, SnapshotEvent, SnapshotRecords};
+use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords};
 use mcomp_wire::{Role, Status};
 use uuid::Uuid;
 
@@ -361,7 +361,7 @@ impl SnapshotAttempt<'_> {
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
         // not build on it.
         let is_elsewhere =
-            |made: &MadeSnapshot| entries.iter().all(|entry| entry.name != made.name);
+            |made: &CompletedSnapshot| entries.iter().all(|entry| entry.name != made.name);
         let had_stand_in = records
             .and_then(|records| records.newest.as_ref())
             .is_some_and(is_elsewhere);
@@ -608,7 +608,7 @@ fn lineage(
 /// Records a new snapshot in the cluster's metadata, so that a later restore can notice if the
 /// snapshot is missing from every listing.
 fn record(metadata: &Cluster, meta: &Meta) {
-    let made = MadeSnapshot {
+    let made = CompletedSnapshot {
         name: meta.name().to_string(),
         position: meta.position(),
     };

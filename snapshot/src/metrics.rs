@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use mcomp_net::http::{HttpResponse, MetricsPage, MonitorEndpoint};
+use mcomp_net::http::{HttpResponse, HttpTimeouts, MetricsPage, MonitorEndpoint};
 use mcomp_net::{KeptListeners, ListenError, ListenScope};
 
 use crate::SnapshotError;
@@ -38,10 +38,10 @@ pub(crate) fn serve(
             },
         })?;
 
-    let timeouts = [
-        config.limits().handshake_timeout,
-        config.limits().write_timeout,
-    ];
+    let timeouts = HttpTimeouts {
+        receive: config.limits().handshake_timeout,
+        send: config.limits().write_timeout,
+    };
     let service = Arc::clone(service);
     let respond = move |path: &str| match path {
         "/metrics" => page(&service).into(),

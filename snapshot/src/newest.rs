@@ -24,7 +24,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use mcomp_wire::lineage::{MadeSnapshot, Position};
+use mcomp_wire::lineage::{CompletedSnapshot, Position};
 use uuid::Uuid;
 
 use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
@@ -66,7 +66,7 @@ pub(crate) enum RestoreTrigger {
 pub(crate) struct Survey {
     pub(crate) cluster_id: u64,
     /// The newest snapshot according to the cluster's metadata.
-    pub(crate) recorded: Option<MadeSnapshot>,
+    pub(crate) recorded: Option<CompletedSnapshot>,
     /// The position of the most recently restored snapshot.
     pub(crate) restored: Option<Position>,
     /// The listings, in order of preference. Each file is read from the first location that has a
@@ -208,7 +208,7 @@ impl Survey {
     fn choose_among<F>(
         &self,
         newest_first: &[(&SnapshotEntry, &Meta)],
-        recorded: Option<&MadeSnapshot>,
+        recorded: Option<&CompletedSnapshot>,
         copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
     ) -> Result<Choice<F>, NoChoice> {
         let mut passed_over = Vec::new();

@@ -341,7 +341,7 @@ impl<'a> Recovery<'a> {
 fn blocker(text: &str, remedy: &Remedy) -> RestoreBlocker {
     let is_waiting = matches!(remedy, Remedy::SkipUnavailable(_));
     RestoreBlocker {
-        text: limits::cut_message(text).to_owned(),
+        text: limits::truncate_message(text).to_owned(),
         remedy: remedy.to_string(),
         is_waiting,
     }

@@ -293,7 +293,7 @@ impl PeerConnection {
                         header,
                         Kind::SnapshotPoison,
                         flags::MORE,
-                        &SnapshotPoison { runs },
+                        &SnapshotPoison { ranges: runs },
                     )?;
                 }
                 CollectedItem::Nothing => {}
@@ -467,7 +467,7 @@ impl Service {
             is_overdue,
             backup: self.backups.status(),
             recovery: self.recovery.status(),
-            unreadable: mcomp_wire::limits::cut_message(&unreadable).to_owned(),
+            unreadable: mcomp_wire::limits::truncate_message(&unreadable).to_owned(),
         }
     }
 

@@ -54,7 +54,7 @@ impl SnapshotStats {
         counts.aborted += 1;
         counts.is_running = false;
         counts.is_disk_error = is_disk_error;
-        limits::cut_message(reason).clone_into(&mut counts.last_error);
+        limits::truncate_message(reason).clone_into(&mut counts.last_error);
     }
 
     pub(crate) fn forget_error(&self) {

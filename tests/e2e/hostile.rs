@@ -166,8 +166,8 @@ fn only_servers_send_messages_of_servers() {
         epoch: 0,
         restore_epoch: 1,
         cut_epoch: 0,
-        is_held: false,
-        reads_yours: false,
+        is_paused: false,
+        can_read_segment: false,
     }
     .emit(&mut messages);
     let claim = |server| {

@@ -118,7 +118,7 @@ impl Peer {
 
     /// Whether the server has closed the connection.
     pub(crate) fn is_closed(&self) -> bool {
-        self.stream.socket_state() == SocketState::End
+        self.stream.socket_state() == SocketState::Closed
     }
 
     fn over(stream: Stream) -> Peer {
@@ -302,7 +302,7 @@ impl Peer {
     pub(crate) fn step(&mut self) -> Option<Frame> {
         let frame = self.take_frame();
         if frame.is_none() {
-            self.input.set_most_at_once(4 << 10);
+            self.input.set_max_read_size(4 << 10);
             assert!(
                 self.input.fill(&mut self.stream).expect("more comes") > 0,
                 "the far side has closed"
@@ -335,7 +335,7 @@ impl Peer {
 
     /// Whether there are received bytes that were not returned yet.
     pub(crate) fn has_bytes(&self) -> bool {
-        self.input.is_mid_frame() || self.stream.socket_state() != SocketState::Nothing
+        self.input.is_mid_frame() || self.stream.socket_state() != SocketState::Empty
     }
 
     /// Waits for any byte, and returns whether the server has closed the connection.

@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 
 use indicatif::BinaryBytes;
-use mcomp_shm::{Capacity, Limiter, rooms};
+use mcomp_shm::{Capacity, Limiter, capacities};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::environment::{Environment, Local};
@@ -29,7 +29,7 @@ const MIB: u64 = 1 << 20;
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let need = MemoryNeed::of(environment);
     let mut findings: Vec<Finding> = folder_problem().into_iter().collect();
-    let capacities = rooms();
+    let capacities = capacities();
     if !capacities
         .iter()
         .any(|capacity| capacity.limiter == Limiter::Shm)

@@ -158,7 +158,7 @@ impl Cluster {
     fn reacquire_all(&self, references: &Mutex<Vec<Weak<Reference>>>) {
         // This doesn't wait for anything. It gives this thread a cancellation flag of its own, so
         // that we keep retrying even if the program cancels its calls.
-        HelperThreads::new(self.cancellation()).join();
+        HelperThreads::new(self.cancellation()).register_current_thread();
         let mut references = std::mem::take(&mut *references.lock());
         while let Some(weak) = references.pop() {
             let Some(reference) = weak.upgrade() else {

@@ -214,7 +214,7 @@ impl Cluster {
         let helpers = HelperThreads::new(self.cancellation());
         let thread_helpers = helpers.clone();
         let thread = thread::spawn(c"mcomp-session", move || {
-            thread_helpers.join();
+            thread_helpers.register_current_thread();
             session.send_heartbeats();
             if session.lost.load(Ordering::Relaxed) {
                 on_lost();
@@ -498,7 +498,7 @@ impl Session {
     /// Frees this session's unnamed, unleased allocations that carry `label`. See
     /// [`RenewedSession::discard`](super::RenewedSession::discard).
     pub(super) fn discard(&self, label: (String, String)) {
-        Cancellation::begin_anew();
+        Cancellation::reset_thread();
         let inner = &self.inner;
         let command = Command::Discard { label };
         inner.numbers.lock().cleanups.push_back(command.clone());
@@ -734,7 +734,7 @@ impl SessionInner {
     ) -> Result<(u64, CommandReply), Error> {
         // Give the command a brief chance even if the program has cancelled its calls. This lets a
         // cancelled call release what it has acquired, as long as the servers reply promptly.
-        Cancellation::begin_anew();
+        Cancellation::reset_thread();
         let number = self.next_number(command.may_wait(), deadline)?;
         let request = self.request(number, command);
         let result = self.send(&request, deadline);

@@ -101,7 +101,7 @@ impl Barrier {
     fn withdraw(&self, cluster: &Cluster, mut count: u64, full: u64) -> Result<bool, Error> {
         // The wait might have failed because it was cancelled. Don't let that cancel this cleanup
         // before it has started.
-        Cancellation::begin_anew();
+        Cancellation::reset_thread();
         while count < full {
             let exchanged = cluster.compare_exchange(self.addr, count, count.saturating_sub(1))?;
             if exchanged.swapped {

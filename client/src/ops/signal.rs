@@ -166,7 +166,7 @@ fn result_of_batch(body: &[u8], label: &ServerLabel) -> Result<Result<(), Error>
         .items()
         .map(|reply| match Status::from_wire(reply.status) {
             Status::Ok => Ok(()),
-            status => Err(label.rejected(status, limits::sentence(reply.body))),
+            status => Err(label.rejected(status, limits::decode_message(reply.body))),
         });
     match (results.next(), results.next(), results.next()) {
         (Some(Err(error)), None, None) => Ok(Err(error)),

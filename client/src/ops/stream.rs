@@ -85,7 +85,7 @@ impl Cluster {
             let writer_helpers = helpers.clone();
             let write_result = &mut write_result;
             let writer = move || {
-                writer_helpers.join();
+                writer_helpers.register_current_thread();
                 *write_result = pinned.write_buffers(&full, &empty_sender);
             };
             scope.spawn(c"mcomp-copy", writer).map_err(no_thread)?;
@@ -131,7 +131,7 @@ impl Cluster {
             let helpers = HelperThreads::new(self.cancellation());
             let reader_helpers = helpers.clone();
             let reader = move || {
-                reader_helpers.join();
+                reader_helpers.register_current_thread();
                 send_chunks(chunks, &sender);
             };
             scope.spawn(c"mcomp-copy", reader).map_err(no_thread)?;

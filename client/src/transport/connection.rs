@@ -454,7 +454,7 @@ impl SessionConnection {
                 }
                 Err(CallError::Rejected {
                     status,
-                    message: limits::sentence(body),
+                    message: limits::decode_message(body),
                 })
             }
         }
@@ -547,7 +547,7 @@ impl SessionConnection {
         let stream = self.socket.stream();
         // Any bytes waiting on an idle connection can only be an error frame, after which the
         // server closes the connection.
-        !stream.is_own() || stream.socket_state() != SocketState::Nothing
+        !stream.is_own() || stream.socket_state() != SocketState::Empty
     }
 
     /// Closes the connection. If it is intact and idle, we also send BYE, so that the server can

@@ -144,7 +144,7 @@ impl SingleFlight {
         );
         while queue.is_asking {
             self.request_ended
-                .wait_for(&mut queue, cancellation.step(MAX_WAIT));
+                .wait_for(&mut queue, cancellation.max_wait(MAX_WAIT));
             if let Some(result) = queue.take_result(ticket) {
                 return result;
             }

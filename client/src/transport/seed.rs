@@ -145,7 +145,7 @@ pub(crate) fn ask_all<S: Sync, T: Send>(
             // If we can't spawn a thread, the reply stays `None`, and we ask this target ourselves
             // below.
             let _ = scope.spawn(c"mcomp-ask", move || {
-                helpers.join();
+                helpers.register_current_thread();
                 *reply = Some(ask(target));
                 drop(end);
             });

@@ -176,7 +176,7 @@ impl MetadataState {
     }
 
     fn record(&mut self, event: SnapshotEvent) -> Result<CommandReply, CommandError> {
-        if !event.is_sound() {
+        if !event.is_valid() {
             return Err(invalid(
                 "the record has an invalid name, or too many ancestors",
             ));

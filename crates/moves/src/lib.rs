@@ -86,7 +86,7 @@ pub struct LogView {
 
 /// What a process must do next in a move. The numbers identify the move attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MoveAction {
     /// Copy the memory from the source.
     Receive(u64),
     /// Propose the log entry that makes this process, the target, the server.
@@ -135,7 +135,7 @@ impl Gate {
 
     /// Returns what the process must do next, or `None` if it must wait for the log or the gate to
     /// change.
-    pub fn next_step(self, log: &LogView) -> Option<Step> {
+    pub fn next_step(self, log: &LogView) -> Option<MoveAction> {
         // We are still replaying the log after a restart. Our attempt has not been announced in
         // this view yet, and we must not mistake that for a cancellation.
         if log.index < self.attempt {
@@ -147,23 +147,23 @@ impl Gate {
                 let has_moved = log.switched >= self.attempt;
                 Some(self.step_to(if has_moved { Stage::Gone } else { Stage::Open }))
             }
-            Stage::Closed => Some(Step::ProposeCancel(self.attempt)),
+            Stage::Closed => Some(MoveAction::ProposeCancel(self.attempt)),
             Stage::Complete if log.switched == self.attempt => Some(self.step_to(Stage::Open)),
-            Stage::Complete if !is_decided => Some(Step::ProposeSwitch(self.attempt)),
-            _ if log.is_target => log.undecided.map(Step::Receive),
+            Stage::Complete if !is_decided => Some(MoveAction::ProposeSwitch(self.attempt)),
+            _ if log.is_target => log.undecided.map(MoveAction::Receive),
             // We were replaced while still open, so an operator has chosen to abandon this memory.
-            Stage::Open if log.is_leaving => Some(Step::Set(Gate {
+            Stage::Open if log.is_leaving => Some(MoveAction::Set(Gate {
                 stage: Stage::Gone,
                 attempt: log.index,
             })),
             Stage::Gone | Stage::Incoming | Stage::Complete if log.is_server && is_decided => {
-                Some(Step::Discard)
+                Some(MoveAction::Discard)
             }
             _ => None,
         }
     }
 
-    fn step_to(self, stage: Stage) -> Step {
-        Step::Set(Gate { stage, ..self })
+    fn step_to(self, stage: Stage) -> MoveAction {
+        MoveAction::Set(Gate { stage, ..self })
     }
 }

@@ -67,14 +67,14 @@ impl Cancellation {
     /// Forgets that this thread's last wait was cancelled, so that its next wait runs for one
     /// polling interval before checking again. This gives a cancelled call a brief chance to clean
     /// up.
-    pub fn begin_anew() {
+    pub fn reset_thread() {
         WAS_CANCELLED.set(false);
     }
 
     /// Checks for cancellation, but only if this thread's previous check was positive. Call this
     /// before blocking, so that an already cancelled call fails immediately.
     #[inline]
-    pub fn check_again(&self) -> Result<(), Cancelled> {
+    pub fn check_if_already_cancelled(&self) -> Result<(), Cancelled> {
         if self.0.is_some() && WAS_CANCELLED.get() {
             self.check()
         } else {
@@ -85,7 +85,7 @@ impl Cancellation {
     /// Returns how long the next system call is allowed to block, given the time `left` until the
     /// deadline. If the call can be cancelled, this is at most one polling interval.
     #[inline]
-    pub fn step(&self, left: Duration) -> Duration {
+    pub fn max_wait(&self, left: Duration) -> Duration {
         if self.0.is_some() {
             left.min(INTERVAL)
         } else {
@@ -101,10 +101,10 @@ impl Cancellation {
         deadline: Instant,
         mut wait: impl FnMut(Duration) -> Option<T>,
     ) -> Result<Option<T>, Cancelled> {
-        self.check_again()?;
+        self.check_if_already_cancelled()?;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let value = wait(self.step(left));
+            let value = wait(self.max_wait(left));
             if value.is_some() || Instant::now() >= deadline {
                 return Ok(value);
             }
@@ -142,7 +142,7 @@ impl HelperThreads {
 
     /// Registers the current thread as a helper, so that its waits are aborted when the call is
     /// cancelled.
-    pub fn join(&self) {
+    pub fn register_current_thread(&self) {
         CALL.set(Some(Arc::clone(&self.is_cancelled)));
     }
 
@@ -240,7 +240,7 @@ mod tests {
         std::thread::scope(|scope| {
             let (send, receive) = channel();
             scope.spawn(|| {
-                helpers.join();
+                helpers.register_current_thread();
                 let _ = send.send(1);
                 let _ = send.send(
                     cancellation

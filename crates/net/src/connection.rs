@@ -159,7 +159,7 @@ impl Connection {
             cancellation: cancellation.clone(),
         };
         connection.set_request_timeout(timeouts.connect)?;
-        let mut welcome = connection.shake_hands(hello, credentials.keyring)?;
+        let mut welcome = connection.perform_handshake(hello, credentials.keyring)?;
         // Ignore any feature that the server offers but we didn't request.
         welcome.features &= hello.features;
         connection.encoder.checksum = welcome.features & features::CHECKSUM != 0;
@@ -171,7 +171,7 @@ impl Connection {
         Ok(connection)
     }
 
-    fn shake_hands(
+    fn perform_handshake(
         &mut self,
         hello: &Hello,
         keyring: Option<&Keyring>,
@@ -299,15 +299,15 @@ impl Connection {
         self.timeouts.request = timeout;
         self.stream.set_timeout(Some(
             self.cancellation
-                .step(timeout)
+                .max_wait(timeout)
                 .max(Duration::from_millis(1)),
         ))
     }
 
     /// Limits each receive system call to `bytes`, so that copying a large reply doesn't keep other
     /// threads on the same core waiting for long.
-    pub fn set_most_at_once(&mut self, bytes: usize) {
-        self.input.set_most_at_once(bytes);
+    pub fn set_max_read_size(&mut self, bytes: usize) {
+        self.input.set_max_read_size(bytes);
     }
 
     /// Sets how long to busy-poll for a reply before blocking. The default is zero.
@@ -460,7 +460,7 @@ impl Connection {
         match Status::from_wire(received.header.status) {
             Status::Ok => Ok(received),
             status => {
-                let message = limits::sentence(self.input.body(&received));
+                let message = limits::decode_message(self.input.body(&received));
                 Err(CallError::Rejected { status, message })
             }
         }
@@ -468,7 +468,7 @@ impl Connection {
 
     /// Waits until `deadline` for the next frame, and returns it regardless of its status.
     pub fn receive_any(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
-        self.cancellation.check_again()?;
+        self.cancellation.check_if_already_cancelled()?;
         loop {
             if let Some(received) = self.take()? {
                 return Ok(received);
@@ -517,7 +517,7 @@ impl Connection {
         kind: Kind,
         target: &mut [u8],
     ) -> Result<Option<ReceivedFrame>, CallError> {
-        self.cancellation.check_again()?;
+        self.cancellation.check_if_already_cancelled()?;
         let corrects = self.handshake.welcome.features & features::CORRECTIONS != 0;
         let is_match = |header: &Header| {
             let status = Status::from_wire(header.status);
@@ -544,7 +544,7 @@ impl Connection {
                 continue;
             }
             let stream = &mut BusyPollSocket::new(&mut self.stream, self.spin);
-            match self.input.fill_around(stream, target, is_match) {
+            match self.input.fill_direct(stream, target, is_match) {
                 Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { header, received }) => {
                     self.receive_rest(deadline, &mut target[received..])?;
@@ -555,7 +555,7 @@ impl Connection {
                         Ok(None)
                     };
                 }
-                Ok(FillResult::End) => return Err(closed().into()),
+                Ok(FillResult::Closed) => return Err(closed().into()),
                 Err(error) => self.resume_after(error, deadline)?,
             }
         }
@@ -588,14 +588,14 @@ impl Connection {
             // Usually there are no corrections, so read just a header. Whatever follows might be
             // the reply to another large read, and must stay in the socket to be received directly
             // into its own target.
-            match self.input.fill_around(
+            match self.input.fill_direct(
                 &mut BusyPollSocket::new(&mut self.stream, self.spin),
                 &mut [],
                 is_last,
             ) {
                 Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { .. }) => return Ok(None),
-                Ok(FillResult::End) => return Err(closed().into()),
+                Ok(FillResult::Closed) => return Err(closed().into()),
                 Err(error) => self.resume_after(error, deadline)?,
             }
         };
@@ -723,7 +723,7 @@ fn resume_after(
         return Err(CallError::Lost(error));
     }
     cancellation.check()?;
-    let is_step = cancellation.step(timeout) < timeout && Instant::now() < deadline;
+    let is_step = cancellation.max_wait(timeout) < timeout && Instant::now() < deadline;
     if is_step {
         Ok(())
     } else {

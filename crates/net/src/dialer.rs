@@ -108,7 +108,7 @@ impl<'a> Dialer<'a> {
             let timeout = FULL_QUEUE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
             let (stream, endpoint) = self.connect_unix(address, now + timeout);
             if !stream.as_ref().is_err_and(should_try_tcp) {
-                match self.shake_hands(stream, &endpoint, &self.hello, deadline) {
+                match self.handshake(stream, &endpoint, &self.hello, deadline) {
                     // The handshake showed that the listener may be another user's relay instead of
                     // the server. Fall back to TCP.
                     Err(error) if error.has_no_listener() => {}
@@ -164,7 +164,7 @@ impl<'a> Dialer<'a> {
         let stream = dial::tcp(found, deadline, &self.cancellation)
             .map(Arc::new)
             .map(Stream::Tcp);
-        self.shake_hands(
+        self.handshake(
             stream,
             &address.tcp(),
             &Hello {
@@ -175,7 +175,7 @@ impl<'a> Dialer<'a> {
         )
     }
 
-    fn shake_hands(
+    fn handshake(
         &self,
         stream: io::Result<Stream>,
         endpoint: &Endpoint,

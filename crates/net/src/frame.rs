@@ -45,15 +45,15 @@ pub struct ReceiveBuffer {
     /// waiting.
     filled: bool,
     /// Maximum number of bytes to read in one `recv`.
-    max_at_once: usize,
+    max_read_size: usize,
     verifier: Option<FrameVerifier>,
 }
 
-/// Result of [`ReceiveBuffer::fill_around`].
+/// Result of [`ReceiveBuffer::fill_direct`].
 #[derive(Clone, Copy, Debug)]
 pub enum FillResult {
     /// The peer has closed the connection.
-    End,
+    Closed,
     /// The received bytes went into the receive buffer, and the target doesn't contain a usable
     /// body.
     Buffer,
@@ -95,7 +95,7 @@ impl ReceiveBuffer {
             max_body,
             last: 0,
             filled: false,
-            max_at_once: usize::MAX,
+            max_read_size: usize::MAX,
             verifier: None,
         }
     }
@@ -107,8 +107,8 @@ impl ReceiveBuffer {
 
     /// Limits each `recv` to `bytes`, so that copying a large frame doesn't keep other threads on
     /// the same core waiting for long.
-    pub fn set_most_at_once(&mut self, bytes: usize) {
-        self.max_at_once = bytes;
+    pub fn set_max_read_size(&mut self, bytes: usize) {
+        self.max_read_size = bytes;
     }
 
     /// Requires a valid MAC on all subsequent frames.
@@ -231,7 +231,7 @@ impl ReceiveBuffer {
     /// If `wanted` accepts the frame's header and the body is exactly as long as `target`, this
     /// returns the header and the number of body bytes received so far. Otherwise, it copies
     /// everything that it has read into this buffer.
-    pub fn fill_around(
+    pub fn fill_direct(
         &mut self,
         stream: &mut impl Read,
         target: &mut [u8],
@@ -249,7 +249,7 @@ impl ReceiveBuffer {
             }
         };
         if received == 0 {
-            return Ok(FillResult::End);
+            return Ok(FillResult::Closed);
         }
         if received >= HEADER_LEN
             && let Ok(header) = Header::parse(&head)
@@ -291,13 +291,13 @@ impl ReceiveBuffer {
     /// Returns by how many bytes the next [`ReceiveBuffer::fill`] will enlarge the buffer, so that
     /// the caller can reserve the memory first. Growth up to the standard 16 KiB isn't counted.
     #[inline]
-    pub fn growth(&self) -> usize {
+    pub fn next_growth(&self) -> usize {
         self.target_len()
             .saturating_sub(self.buffer.len().max(SMALL))
     }
 
     /// Returns by how many bytes the buffer exceeds the standard 16 KiB.
-    pub fn grown(&self) -> usize {
+    pub fn excess_bytes(&self) -> usize {
         self.buffer.len().saturating_sub(SMALL)
     }
 
@@ -305,10 +305,10 @@ impl ReceiveBuffer {
     pub fn shrink(&mut self) {
         if self.start == self.end && self.buffer.len() > SMALL {
             let verifier = self.verifier.take();
-            let max_at_once = self.max_at_once;
+            let max_read_size = self.max_read_size;
             *self = ReceiveBuffer {
                 verifier,
-                max_at_once,
+                max_read_size,
                 ..ReceiveBuffer::new(self.max_body)
             };
         }
@@ -326,7 +326,7 @@ impl ReceiveBuffer {
             Some(_) if self.wanted() > SMALL => self.start + self.wanted() - self.end,
             _ => self.last.max(SMALL).min(self.buffer.len() - self.end),
         };
-        let max = max.min(self.max_at_once);
+        let max = max.min(self.max_read_size);
         loop {
             match stream.read(&mut self.buffer[self.end..self.end + max]) {
                 Ok(received) => {
@@ -556,7 +556,7 @@ mod tests {
         let second = frame(2, &[8; 100]);
         let mut stream = Trickle(&[first, second].concat(), usize::MAX);
         let mut input = ReceiveBuffer::new(1 << 20);
-        input.set_most_at_once(10_000);
+        input.set_max_read_size(10_000);
         for length in [300_000, 100] {
             let received = loop {
                 match input.take().unwrap() {
@@ -637,12 +637,12 @@ mod tests {
                 }
             };
             lent.push((id, input.lend(), received));
-            assert_eq!(input.grown(), 0);
+            assert_eq!(input.excess_bytes(), 0);
             if id == 2 {
                 // The buffer has no memory of its own now, so it reuses the returned allocation.
                 let (_, buffer, _) = lent.swap_remove(0);
                 input.take_back(buffer);
-                assert!(input.grown() > 0);
+                assert!(input.excess_bytes() > 0);
             }
         }
         for (id, buffer, received) in &lent {
@@ -664,11 +664,11 @@ mod tests {
             while input.take().unwrap().is_some() {
                 taken += 1;
             }
-            let announced = input.grown() + input.growth();
+            let announced = input.excess_bytes() + input.next_growth();
             if input.fill(&mut stream).unwrap() == 0 {
                 break;
             }
-            assert_eq!(input.grown(), announced, "after {taken} frames");
+            assert_eq!(input.excess_bytes(), announced, "after {taken} frames");
         }
         assert_eq!(taken, sizes.len());
     }
@@ -683,7 +683,7 @@ mod tests {
         let mut target = vec![0; 70_000];
         let wants = |id| move |header: &Header| header.request_id == id;
         let around = input
-            .fill_around(&mut stream, &mut target, wants(2))
+            .fill_direct(&mut stream, &mut target, wants(2))
             .unwrap();
         assert!(matches!(around, FillResult::Buffer), "{around:?}");
         let got = input.take().unwrap().unwrap();
@@ -701,7 +701,7 @@ mod tests {
         );
         assert!(!input.is_mid_frame());
         let around = input
-            .fill_around(&mut stream, &mut target, wants(3))
+            .fill_direct(&mut stream, &mut target, wants(3))
             .unwrap();
         let FillResult::Body { header, received } = around else {
             panic!("{around:?}")
@@ -711,8 +711,8 @@ mod tests {
         stream.read_exact(&mut target[received..]).unwrap();
         assert_eq!(target, [3; 70_000]);
         assert!(matches!(
-            input.fill_around(&mut stream, &mut target, wants(4)),
-            Ok(FillResult::End)
+            input.fill_direct(&mut stream, &mut target, wants(4)),
+            Ok(FillResult::Closed)
         ));
     }
 
@@ -728,6 +728,6 @@ mod tests {
                 max: 512
             })
         ));
-        assert_eq!(input.grown(), 0);
+        assert_eq!(input.excess_bytes(), 0);
     }
 }

@@ -10,7 +10,7 @@ mod response;
 
 use httparse::{EMPTY_HEADER, Error, Request, Status};
 
-pub use endpoint::MonitorEndpoint;
+pub use endpoint::{HttpTimeouts, MonitorEndpoint};
 pub use metrics::{Metric, MetricsPage};
 pub use response::{HttpResponse, reason_phrase};
 

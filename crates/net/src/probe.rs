@@ -54,7 +54,7 @@ pub fn probe(
             connection.close();
             Acceptance::Accepted
         }
-        Err(error) if is_invalid_for_all(&error) => Acceptance::Unknown,
+        Err(error) if is_peer_certificate_invalid(&error) => Acceptance::Unknown,
         Err(error) => match handshake_error(&endpoint, error, timeouts) {
             ConnectError::Rejected {
                 status: Status::Denied,
@@ -68,7 +68,7 @@ pub fn probe(
 
 /// Whether the handshake failed because the peer's certificate is invalid regardless of our
 /// credentials, for example because it has expired or was issued for another host.
-fn is_invalid_for_all(error: &CallError) -> bool {
+fn is_peer_certificate_invalid(error: &CallError) -> bool {
     let CallError::Lost(error) = error else {
         return false;
     };

@@ -75,7 +75,7 @@ pub fn connect(
     deadline: Instant,
     cancellation: &Cancellation,
 ) -> io::Result<Stream> {
-    cancellation.check_again()?;
+    cancellation.check_if_already_cancelled()?;
     let socket = loop {
         match try_connect(name, &is_trusted) {
             Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => {

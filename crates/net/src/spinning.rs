@@ -25,7 +25,7 @@ impl<'a> BusyPollSocket<'a> {
     /// Spins until the socket is readable or closed, or until `spin` has elapsed.
     fn poll(&self) {
         let until = Instant::now() + self.spin;
-        while self.stream.socket_state() == SocketState::Nothing && Instant::now() < until {
+        while self.stream.socket_state() == SocketState::Empty && Instant::now() < until {
             spin_loop();
         }
     }

@@ -75,11 +75,11 @@ impl From<UnixStream> for Stream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketState {
     /// No data is available, so a read would block.
-    Nothing,
+    Empty,
     /// Data is available to read.
-    Bytes,
+    Readable,
     /// The connection has been closed or has failed.
-    End,
+    Closed,
 }
 
 /// Evaluates an expression with `$socket` bound to a [`Stream`]'s socket, whichever variant it is.
@@ -137,11 +137,11 @@ impl Stream {
     /// Performs the server's TLS handshake on an accepted connection, or does nothing if it doesn't
     /// use TLS. Call this before reading the first frame. On failure, we have already tried to tell
     /// the peer why.
-    pub fn shake_hands(&mut self) -> io::Result<()> {
+    pub fn handshake(&mut self) -> io::Result<()> {
         let Stream::Tls(tls) = self else {
             return Ok(());
         };
-        let done = tls.shake_hands();
+        let done = tls.handshake();
         if done.is_err() {
             self.drain();
         }
@@ -251,7 +251,7 @@ impl Stream {
     ///
     /// Without this limit, the kernel keeps retransmitting with exponential backoff. After a
     /// one-minute network outage, it could take another minute to notice that the network is back.
-    pub fn set_unconfirmed(&self, max: Duration) -> io::Result<()> {
+    pub fn set_tcp_user_timeout(&self, max: Duration) -> io::Result<()> {
         match self {
             Stream::Tcp(socket) => SockRef::from(&**socket).set_tcp_user_timeout(Some(max)),
             Stream::Tls(tls) => SockRef::from(&**tls.socket()).set_tcp_user_timeout(Some(max)),
@@ -261,7 +261,7 @@ impl Stream {
 
     /// Sets the send buffer size of a Unix socket, up to the system's limit. Does nothing for TCP,
     /// where the kernel tunes the buffer automatically.
-    pub fn set_unix_room(&self, bytes: usize) -> io::Result<()> {
+    pub fn set_unix_send_buffer(&self, bytes: usize) -> io::Result<()> {
         match self {
             Stream::Unix(socket) => SockRef::from(&**socket).set_send_buffer_size(bytes),
             Stream::Tcp(_) | Stream::Tls(_) => Ok(()),
@@ -277,14 +277,14 @@ impl Stream {
     /// Checks whether the socket is readable or closed, without blocking or consuming any data.
     pub fn socket_state(&self) -> SocketState {
         if self.has_buffered() {
-            return SocketState::Bytes;
+            return SocketState::Readable;
         }
         let mut byte = [0u8; 1];
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         match on!(self, socket => recv(socket, &mut byte, flags)) {
-            Ok((_, 1..)) => SocketState::Bytes,
-            Err(Errno::AGAIN | Errno::INTR) => SocketState::Nothing,
-            Ok(_) | Err(_) => SocketState::End,
+            Ok((_, 1..)) => SocketState::Readable,
+            Err(Errno::AGAIN | Errno::INTR) => SocketState::Empty,
+            Ok(_) | Err(_) => SocketState::Closed,
         }
     }
 
@@ -335,7 +335,7 @@ impl Stream {
     /// bytes written. With TLS, this always writes nothing, because a TLS record must be written in
     /// full.
     pub fn write_now(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let Some(socket) = self.open_socket() else {
+        let Some(socket) = self.plaintext_socket() else {
             return Ok(0);
         };
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
@@ -402,7 +402,7 @@ impl Stream {
 
     /// Returns the raw socket if the caller can write to it directly. Returns `None` for TLS, where
     /// all data must go through the encryption layer.
-    pub fn open_socket(&self) -> Option<BorrowedFd<'_>> {
+    pub fn plaintext_socket(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Stream::Tcp(socket) => Some(socket.as_fd()),
             Stream::Unix(socket) => Some(socket.as_fd()),
@@ -500,9 +500,9 @@ mod tests {
         let mut far = Stream::from(far);
         assert!(!near.has_ended());
         far.write_all(b"last words").unwrap();
-        assert!(!near.has_ended() && near.socket_state() == SocketState::Bytes);
+        assert!(!near.has_ended() && near.socket_state() == SocketState::Readable);
         far.finish_writing();
-        assert!(near.has_ended() && near.socket_state() == SocketState::Bytes);
+        assert!(near.has_ended() && near.socket_state() == SocketState::Readable);
     }
 
     #[test]
@@ -542,14 +542,14 @@ mod tests {
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let handle = socket.try_clone().unwrap();
         Stream::from(socket)
-            .set_unconfirmed(Duration::from_secs(2))
+            .set_tcp_user_timeout(Duration::from_secs(2))
             .unwrap();
         assert_eq!(
             SockRef::from(&handle).tcp_user_timeout().unwrap(),
             Some(Duration::from_secs(2))
         );
         Stream::from(UnixStream::pair().unwrap().0)
-            .set_unconfirmed(Duration::from_secs(2))
+            .set_tcp_user_timeout(Duration::from_secs(2))
             .unwrap();
     }
 

@@ -162,13 +162,15 @@ impl Program {
     pub(crate) fn revoke(&self, base: u64, reason: &str) {
         self.notify(&PagerMessage::Revoked {
             base,
-            reason: limits::cut_message(reason).to_owned(),
+            reason: limits::truncate_message(reason).to_owned(),
         });
     }
 
     /// Tells the program that all its mappings on this connection are rejected or revoked.
     pub(crate) fn end(&self, reason: &str) {
-        self.notify(&PagerMessage::Ended(limits::cut_message(reason).to_owned()));
+        self.notify(&PagerMessage::Ended(
+            limits::truncate_message(reason).to_owned(),
+        ));
     }
 
     /// Returns the poll events for socket activity and for process exit. Call

@@ -4,7 +4,7 @@
 //! value with the highest ballot that it has accepted. A replica that has lost this state could
 //! break its promises, so it must not vote ([`Replica::votes`]).
 
-use crate::history::{Proposal, Recalled, Search, Steps};
+use crate::history::{OpStatus, Proposal, Search, Steps};
 use crate::register::Value;
 use crate::{Ballot, OpId, mutant};
 
@@ -46,8 +46,8 @@ pub trait Replica {
     ) {
     }
     /// Searches the replica's history for the result of an earlier operation.
-    fn search(&mut self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
-        Recalled::Unknown
+    fn search(&mut self, _search: Search<OutputOf<Self>>) -> OpStatus<OutputOf<Self>> {
+        OpStatus::Unknown
     }
 }
 
@@ -226,11 +226,11 @@ impl<V: Value> Replica for InMemoryReplica<V> {
         }
     }
 
-    fn search(&mut self, mut search: Search<V::Output>) -> Recalled<V::Output> {
+    fn search(&mut self, mut search: Search<V::Output>) -> OpStatus<V::Output> {
         let found = self
             .history
             .as_ref()
             .and_then(|steps| search.resume(0, steps));
-        found.unwrap_or(Recalled::Unknown)
+        found.unwrap_or(OpStatus::Unknown)
     }
 }

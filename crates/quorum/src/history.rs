@@ -97,7 +97,7 @@ impl<A, I: ExactSizeIterator<Item = (OpId, A)>> Proposal<I> {
 
 /// The answer to whether a value already includes an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Recalled<A> {
+pub enum OpStatus<A> {
     /// The operation was executed, with this result.
     Done(A),
     /// The operation has not been executed, and can be executed now.
@@ -228,9 +228,9 @@ impl<A: Clone> Steps<A> {
             self.results_of(step)
         };
         match candidates.iter().find(|(of, _)| *of == id) {
-            Some((_, reply)) => Finding::End(Recalled::Done(reply.clone())),
-            None if id.number > step.floor => Finding::End(Recalled::New),
-            None if step.parent == Ballot::ZERO => Finding::End(Recalled::Unknown),
+            Some((_, reply)) => Finding::End(OpStatus::Done(reply.clone())),
+            None if id.number > step.floor => Finding::End(OpStatus::New),
+            None if step.parent == Ballot::ZERO => Finding::End(OpStatus::Unknown),
             None => Finding::Parent {
                 parent: step.parent,
                 expired_parts: step.expired_parts,
@@ -280,7 +280,7 @@ pub struct Search<A> {
 
 #[derive(Debug)]
 enum Finding<A> {
-    End(Recalled<A>),
+    End(OpStatus<A>),
     Parent { parent: Ballot, expired_parts: u64 },
 }
 
@@ -300,7 +300,7 @@ impl<A: Clone> Search<A> {
     /// Returns `None` if we get no further than that replica did.
     pub fn shortcut(
         gap: Gap,
-        history: impl FnOnce(&mut Search<A>) -> Recalled<A>,
+        history: impl FnOnce(&mut Search<A>) -> OpStatus<A>,
     ) -> Option<Shortcut<A>> {
         // Pass an empty mask of parts, so that we never conclude that a later operation forbids
         // this one. Only the asking replica knows the real mask, so it decides.
@@ -313,10 +313,10 @@ impl<A: Clone> Search<A> {
             },
         );
         let (result, parent) = match history(&mut search) {
-            Recalled::Done(result) => (Some(result), Ballot::ZERO),
-            Recalled::New => (None, Ballot::ZERO),
-            Recalled::Unknown if search.wanted < gap.ballot => (None, search.wanted),
-            Recalled::Unknown => return None,
+            OpStatus::Done(result) => (Some(result), Ballot::ZERO),
+            OpStatus::New => (None, Ballot::ZERO),
+            OpStatus::Unknown if search.wanted < gap.ballot => (None, search.wanted),
+            OpStatus::Unknown => return None,
         };
         Some(Shortcut {
             result,
@@ -335,7 +335,7 @@ impl<A: Clone> Search<A> {
 
     /// Skips the current gap using another replica's findings. Returns `None` if there is no answer
     /// yet; the caller must then scan its history again, starting from the newest record.
-    pub fn skip(&mut self, shortcut: &Shortcut<A>) -> Option<Recalled<A>> {
+    pub fn skip(&mut self, shortcut: &Shortcut<A>) -> Option<OpStatus<A>> {
         let Shortcut {
             result,
             parent,
@@ -344,8 +344,8 @@ impl<A: Clone> Search<A> {
         self.early.clear();
         self.expired_parts |= expired_parts;
         self.follow(match result {
-            Some(result) => Finding::End(Recalled::Done(result)),
-            None if parent == Ballot::ZERO => Finding::End(Recalled::New),
+            Some(result) => Finding::End(OpStatus::Done(result)),
+            None if parent == Ballot::ZERO => Finding::End(OpStatus::New),
             None => Finding::Parent {
                 parent,
                 expired_parts,
@@ -355,7 +355,7 @@ impl<A: Clone> Search<A> {
 
     /// Continues the search through `steps`, which must be older than all records searched so far.
     /// Returns `None` if the search needs still older ones.
-    pub fn resume(&mut self, block: u64, steps: &Steps<A>) -> Option<Recalled<A>> {
+    pub fn resume(&mut self, block: u64, steps: &Steps<A>) -> Option<OpStatus<A>> {
         for step in steps.steps.iter().rev().filter(|step| step.block == block) {
             if let Some(recalled) = self.visit(step.ballot, steps.finding(step, self.id)) {
                 return Some(recalled);
@@ -364,12 +364,12 @@ impl<A: Clone> Search<A> {
         None
     }
 
-    fn visit(&mut self, ballot: Ballot, finding: Finding<A>) -> Option<Recalled<A>> {
+    fn visit(&mut self, ballot: Ballot, finding: Finding<A>) -> Option<OpStatus<A>> {
         let is_wanted = ballot == self.wanted;
         mutant!(SkipGap, is_wanted = ballot <= self.wanted);
         mutant!(
             AnyBranch,
-            is_wanted = is_wanted || matches!(finding, Finding::End(Recalled::Done(_)))
+            is_wanted = is_wanted || matches!(finding, Finding::End(OpStatus::Done(_)))
         );
         if is_wanted {
             return self.follow(finding);
@@ -377,16 +377,16 @@ impl<A: Clone> Search<A> {
         if ballot < self.wanted {
             self.early.entry(ballot).or_insert(finding);
         }
-        (self.early.len() > MAX_OUT_OF_ORDER).then_some(Recalled::Unknown)
+        (self.early.len() > MAX_OUT_OF_ORDER).then_some(OpStatus::Unknown)
     }
 
     /// Follows parent links through the buffered findings. Returns `None` on reaching an ancestor
     /// that we have not seen yet.
-    fn follow(&mut self, mut finding: Finding<A>) -> Option<Recalled<A>> {
+    fn follow(&mut self, mut finding: Finding<A>) -> Option<OpStatus<A>> {
         loop {
             match finding {
-                Finding::End(Recalled::New) if self.has_expired() => {
-                    return Some(Recalled::Unknown);
+                Finding::End(OpStatus::New) if self.has_expired() => {
+                    return Some(OpStatus::Unknown);
                 }
                 Finding::End(recalled) => return Some(recalled),
                 Finding::Parent {
@@ -467,7 +467,7 @@ mod tests {
         )
     }
 
-    fn search(from: u64, number: u64, steps: &[(u64, u64, u64)]) -> Option<Recalled<u64>> {
+    fn search(from: u64, number: u64, steps: &[(u64, u64, u64)]) -> Option<OpStatus<u64>> {
         begin(from, number).resume(0, &recorded(steps))
     }
 
@@ -487,7 +487,7 @@ mod tests {
                 recorded(&indexes.map(|index| steps[index]).collect::<Vec<_>>())
             });
             let in_other =
-                |search: &mut Search<u64>| search.resume(0, &other).unwrap_or(Recalled::Unknown);
+                |search: &mut Search<u64>| search.resume(0, &other).unwrap_or(OpStatus::Unknown);
             for (from, number) in [5, 8]
                 .into_iter()
                 .flat_map(|from| (5..90).step_by(5).map(move |n| (from, n)))
@@ -512,13 +512,13 @@ mod tests {
         let mut steps = [(2, 1, 20), (3, 2, 15), (4, 2, 40), (5, 4, 50), (4, 2, 40)];
         for _ in 0..steps.len() {
             steps.rotate_left(1);
-            assert_eq!(search(5, 20, &steps), Some(Recalled::Done(20)));
+            assert_eq!(search(5, 20, &steps), Some(OpStatus::Done(20)));
             assert_eq!(
                 search(5, 15, &steps),
-                Some(Recalled::New),
+                Some(OpStatus::New),
                 "step 3 is no ancestor"
             );
-            assert_eq!(search(3, 15, &steps), Some(Recalled::Done(15)));
+            assert_eq!(search(3, 15, &steps), Some(OpStatus::Done(15)));
             assert_eq!(search(5, 10, &steps), None, "step 1 is missing");
         }
     }

@@ -96,7 +96,7 @@ pub use coordinator::{
     Ticket,
 };
 pub use group::{MAX_REPLICAS, ReplicaGroup, ReplicaSet};
-pub use history::{Gap, Origin, Proposal, Recalled, Search, Shortcut, Steps};
+pub use history::{Gap, OpStatus, Origin, Proposal, Search, Shortcut, Steps};
 pub use mcomp_mutant::mutant;
 pub use one_round_read::{ReplicaVersion, is_chosen};
 pub use op_id::OpId;

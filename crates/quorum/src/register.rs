@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-use crate::history::{Origin, Proposal, Recalled, Search};
+use crate::history::{OpStatus, Origin, Proposal, Search};
 use crate::{Ballot, OpId, mutant};
 
 /// The number of recent results that a block's value keeps for deduplicating retries.
@@ -230,17 +230,17 @@ impl<O: Object> Register<O> {
         &self,
         id: OpId,
         parts: u64,
-        history: impl FnOnce(Search<O::Output>) -> Recalled<O::Output>,
-    ) -> Recalled<O::Output> {
+        history: impl FnOnce(Search<O::Output>) -> OpStatus<O::Output>,
+    ) -> OpStatus<O::Output> {
         if let Some(reply) = self.results.find(id) {
-            return Recalled::Done(reply);
+            return OpStatus::Done(reply);
         }
-        mutant!(ShortMemory, return Recalled::New);
+        mutant!(ShortMemory, return OpStatus::New);
         if id.number > self.expired_up_to {
-            return Recalled::New;
+            return OpStatus::New;
         }
         if self.origin.parent == Ballot::ZERO {
-            return Recalled::Unknown;
+            return OpStatus::Unknown;
         }
         history(Search::new(id, parts, self.origin))
     }
@@ -248,7 +248,7 @@ impl<O: Object> Register<O> {
     /// Executes an operation, unless it might already have been executed. A retry gets the original
     /// result if this value still stores it.
     pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
-        self.apply_knowing(id, op, |_| Recalled::Unknown)
+        self.apply_knowing(id, op, |_| OpStatus::Unknown)
     }
 
     /// Like [`Register::apply`], but consults `history` for old operations, as [`Register::recall`]
@@ -257,14 +257,14 @@ impl<O: Object> Register<O> {
         &mut self,
         id: OpId,
         op: &O::Op,
-        history: impl FnOnce(Search<O::Output>) -> Recalled<O::Output>,
+        history: impl FnOnce(Search<O::Output>) -> OpStatus<O::Output>,
     ) -> Applied<O::Output> {
         let recalled = self.recall(id, O::parts(op), history);
-        mutant!(NoOpId, recalled = Recalled::New);
+        mutant!(NoOpId, recalled = OpStatus::New);
         match recalled {
-            Recalled::Done(reply) => return Applied::Done(reply),
-            Recalled::Unknown => return Applied::RetryExpired,
-            Recalled::New => {}
+            OpStatus::Done(reply) => return Applied::Done(reply),
+            OpStatus::Unknown => return Applied::RetryExpired,
+            OpStatus::New => {}
         }
         let is_admitted = self.object.admits(op);
         mutant!(AdmitAll, is_admitted = true);

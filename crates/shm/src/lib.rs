@@ -118,7 +118,7 @@ pub use cut_read::BlockMeta;
 pub use error::{BlockError, CutError, ReadError, ShmError, Torn};
 pub use export::{MissingProgram, PageTables};
 pub use file::object::FileId;
-pub use file::preflight::{Capacity, Limiter, cgroups, free_memory, rooms};
+pub use file::preflight::{Capacity, Limiter, capacities, cgroups, free_memory};
 pub use gate::MemoryState;
 pub use layout::{
     BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES,

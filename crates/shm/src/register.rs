@@ -63,7 +63,7 @@ impl Segment {
     }
 
     /// Returns whether the cluster has accepted this memory, and whether it is still being rebuilt.
-    pub fn life(&self) -> ReplicaState {
+    pub fn replica_state(&self) -> ReplicaState {
         match self.header().replica_state.load(Acquire) {
             ReplicaState::COMPLETE => ReplicaState::Complete,
             ReplicaState::REBUILDING => ReplicaState::Rebuilding,
@@ -72,7 +72,7 @@ impl Segment {
     }
 
     /// Records whether the cluster has accepted this memory, and whether it is still being rebuilt.
-    pub fn set_life(&self, state: ReplicaState) {
+    pub fn set_replica_state(&self, state: ReplicaState) {
         let word = match state {
             ReplicaState::Unknown => 0,
             ReplicaState::Complete => ReplicaState::COMPLETE,
@@ -94,7 +94,7 @@ impl Segment {
 
     /// Whether the block has been rebuilt from other replicas since this server lost its memory.
     #[inline]
-    pub fn is_filled(&self, block: u64) -> bool {
+    pub fn is_rebuilt(&self, block: u64) -> bool {
         self.map.entry(block).flags.load(Acquire) & FLAG_REBUILT != 0
     }
 

@@ -4,7 +4,8 @@
 //! Freeing an allocation leaves its bytes in place, but sets the *freed* flag on its blocks. The
 //! flag is cleared by the block's next write (module `change`), or when a remote pager gets write
 //! access (module `holders`). It thus distinguishes leftovers of an allocation from data that a
-//! program wrote to a raw address. A missing flag is harmless: the block merely counts as written.
+//! program wrote to a plain address. A missing flag is harmless: the block merely counts as
+//! written.
 //!
 //! The *allocated* flag lets a server discover frees whose individual log entries it never saw.
 
@@ -15,7 +16,7 @@ use crate::sync::atomic::Ordering::Relaxed;
 /// How an unreplicated block came by its contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BlockUse {
-    /// The block was written through raw addresses outside any allocation, or we don't know.
+    /// The block was written through plain addresses outside any allocation, or we don't know.
     #[default]
     Plain,
     /// The block belongs to a live allocation.

@@ -491,7 +491,7 @@ pub struct CutPrepared {
     pub restore_epoch: u64,
     /// Whether the server has all its blocks. This is false for a replica that is still being
     /// rebuilt.
-    pub is_whole: bool,
+    pub has_all_blocks: bool,
 }
 
 /// The body of CUT_SWITCH, with which the snapshot master tells a server to enter a new snapshot
@@ -685,7 +685,7 @@ pub struct SnapshotCollect {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPoison {
     /// The address ranges of the unreadable blocks. Each range consists of whole blocks.
-    pub runs: Vec<Range<u64>>,
+    pub ranges: Vec<Range<u64>>,
 }
 
 /// The final frame of the reply to [`SnapshotCollect`]. Its totals let the master check that it has

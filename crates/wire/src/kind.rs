@@ -151,7 +151,7 @@ numbered! {
         RestoreRevoke = 0x3c "restore_revoke",
         /// Sent during a restore to poison the blocks that were unreadable when the snapshot was
         /// taken, so that they are unreadable again.
-        RestorePoison = 0x3d "restore_mark",
+        RestorePoison = 0x3d "restore_poison",
         /// Asks the snapshot master to take a snapshot. It streams SNAPSHOT_PROGRESS frames, and
         /// finishes with a [`crate::control::SnapshotCreated`].
         SnapshotCreate = 0x40 "snapshot_create",
@@ -166,7 +166,7 @@ numbered! {
         /// A [`crate::Chunk`] of memory within the streamed reply to SNAPSHOT_COLLECT.
         SnapshotChunk = 0x44 "snapshot_chunk",
         /// A list of poisoned (unreadable) blocks within the streamed reply to SNAPSHOT_COLLECT.
-        SnapshotPoison = 0x45 "snapshot_marks",
+        SnapshotPoison = 0x45 "snapshot_poison",
         /// Asks a snapshot process for the names of all snapshot files in its folder.
         SnapshotNames = 0x46 "snapshot_names",
         /// Asks a snapshot process for a byte range of a snapshot file in its folder. The body is a

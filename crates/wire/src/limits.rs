@@ -173,14 +173,14 @@ pub const MAX_MACHINE_NAME: usize = 64;
 pub const MAX_REPORTED_MAPPINGS: usize = 512;
 
 /// Truncates an error message to at most [`MAX_MESSAGE`] bytes, at a character boundary.
-pub fn cut_message(message: &str) -> &str {
+pub fn truncate_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]
 }
 
 /// Decodes the error message in a reply's body, truncated to [`MAX_MESSAGE`] bytes. Invalid UTF-8
 /// and characters that are unsafe to print become U+FFFD, because applications print the client
 /// library's errors without escaping them.
-pub fn sentence(body: &[u8]) -> String {
+pub fn decode_message(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(MAX_MESSAGE)]);
     text.replace(crate::printable::is_unsafe, "\u{fffd}")
 }

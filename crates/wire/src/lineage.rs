@@ -51,7 +51,7 @@ impl Position {
 
 /// A completed snapshot, as recorded in the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MadeSnapshot {
+pub struct CompletedSnapshot {
     /// The name of the snapshot file.
     pub name: String,
     /// The snapshot's position in the cluster's history.
@@ -72,7 +72,7 @@ pub struct Rollback {
 pub struct SnapshotRecords {
     /// The newest snapshot. If a restore can't find this file, it knows that the snapshots it did
     /// find aren't the latest.
-    pub newest: Option<MadeSnapshot>,
+    pub newest: Option<CompletedSnapshot>,
     /// The current timeline: the log index of the last restore, or 0 if there has been none.
     pub timeline: u64,
     /// The snapshot whose restore started the current timeline, then the one whose restore started
@@ -89,7 +89,7 @@ pub struct SnapshotRecords {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotEvent {
     /// A snapshot has been completed.
-    Made(MadeSnapshot),
+    Made(CompletedSnapshot),
     /// A restore has written all memory, and is about to let clients back in.
     Restored {
         /// The ID of the timeline that this restore starts, which is the current log index.
@@ -106,9 +106,9 @@ pub enum SnapshotEvent {
 
 impl SnapshotEvent {
     /// Whether the event is within the size limits, and any file name in it is printable ASCII.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         match self {
-            SnapshotEvent::Made(MadeSnapshot { name, .. }) => {
+            SnapshotEvent::Made(CompletedSnapshot { name, .. }) => {
                 name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic())
             }
             SnapshotEvent::Restored { ancestors, .. } => ancestors.len() <= MAX_ANCESTORS,
@@ -158,7 +158,7 @@ mod tests {
             ..Position::default()
         };
         let made = |index| {
-            SnapshotEvent::Made(MadeSnapshot {
+            SnapshotEvent::Made(CompletedSnapshot {
                 name: "a.mcs".into(),
                 position: position(index),
             })

@@ -78,8 +78,8 @@ pub struct MappingSpec {
     pub bytes: Range<u64>,
     /// The lease's fencing token, if the memory is leased.
     pub fence: Option<Fence>,
-    /// Whether the program mapped an allocation, as opposed to raw addresses. If so, the mapping is
-    /// revoked when the memory is reused for another allocation.
+    /// Whether the program mapped an allocation, as opposed to plain addresses. If so, the mapping
+    /// is revoked when the memory is reused for another allocation.
     pub is_allocation: bool,
     /// An ID chosen by the program, or 0 for none. Other processes can send it in an IS_MAPPED
     /// request to find out whether the mapping still exists.

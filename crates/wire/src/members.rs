@@ -102,7 +102,7 @@ pub struct ServerMove {
 }
 
 /// The state of the check that precedes the removal of the highest-numbered server. Programs can
-/// write to raw addresses without allocating them, so each replica of that server's memory is
+/// write to plain addresses without allocating them, so each replica of that server's memory is
 /// searched for blocks with such data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalCheck {

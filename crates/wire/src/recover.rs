@@ -2,7 +2,7 @@
 //! copy after Raft has lost its quorum.
 //!
 //! The command sends each [`RecoverStep`] in a RECOVER request, and the server answers with a
-//! [`LogReport`]. The steps go out in the order `Look`, `Leave`, `Follow`, `Found`. This module
+//! [`LogReport`]. The steps go out in the order `Look`, `Leave`, `Follow`, `Bootstrap`. This module
 //! also has the functions with which the command and the servers interpret those reports.
 
 use serde::{Deserialize, Serialize};
@@ -29,10 +29,10 @@ pub enum RecoverStep {
     },
     /// Tells the server with the best surviving log to bootstrap the new log from it. The list
     /// contains every server's reply to [`RecoverStep::Leave`].
-    Found(Vec<LogReport>),
+    Bootstrap(Vec<LogReport>),
     /// Tells a server which process is going to bootstrap the new log, so that it asks there first
     /// for the server list. Its own list might not contain that process. This step is sent before
-    /// `Found`.
+    /// `Bootstrap`.
     Follow {
         /// The ID of the server that will bootstrap the new log.
         server: u32,

@@ -34,11 +34,11 @@ pub struct Envelope {
     /// snapshot.
     pub cut_epoch: u64,
     /// Whether the sender is paused for a snapshot, and therefore starts no new operations.
-    pub is_held: bool,
+    pub is_paused: bool,
     /// Whether the sender runs on the receiver's machine and can read the receiver's segment
     /// directly. If so, the receiver can send it [`ReplicaMessage::AcceptFromSegment`] instead of
     /// block contents.
-    pub reads_yours: bool,
+    pub can_read_segment: bool,
 }
 
 impl Envelope {
@@ -47,7 +47,7 @@ impl Envelope {
 
     /// Appends the encoded envelope to `out`.
     pub fn emit(&self, out: &mut Vec<u8>) {
-        let flags = u64::from(self.is_held) | (u64::from(self.reads_yours) << 1);
+        let flags = u64::from(self.is_paused) | (u64::from(self.can_read_segment) << 1);
         put(out, u64::from(self.from) | (flags << 32));
         put(out, self.epoch);
         put(out, self.restore_epoch);
@@ -64,8 +64,8 @@ impl Envelope {
         if flags > 3 {
             return Err(Malformed::Reserved);
         }
-        let is_held = flags & 1 != 0;
-        let reads_yours = flags & 2 != 0;
+        let is_paused = flags & 1 != 0;
+        let can_read_segment = flags & 2 != 0;
         let epoch = rest.u64()?;
         let restore_epoch = rest.u64()?;
         let cut_epoch = rest.u64()?;
@@ -75,8 +75,8 @@ impl Envelope {
                 epoch,
                 restore_epoch,
                 cut_epoch,
-                is_held,
-                reads_yours,
+                is_paused,
+                can_read_segment,
             },
             BlockMessages(rest),
         ))
@@ -92,7 +92,7 @@ pub struct BlockMessage<'a> {
     /// matched.
     pub attempt: u64,
     /// The request or reply itself.
-    pub word: ReplicaMessage<'a>,
+    pub payload: ReplicaMessage<'a>,
 }
 
 /// The requests that a block's coordinator (its Paxos proposer) sends to the other replicas, and
@@ -352,7 +352,7 @@ impl BlockMessage<'_> {
             9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len())
         };
         Self::MIN
-            + match &self.word {
+            + match &self.payload {
                 ReplicaMessage::GetBallot
                 | ReplicaMessage::GetState
                 | ReplicaMessage::Accepted
@@ -382,7 +382,7 @@ impl BlockMessage<'_> {
     /// Returns those contents, if any, so that the caller can send them without copying them into
     /// `out`.
     pub fn emit_head(&self, out: &mut Vec<u8>) -> Option<&[u8; BLOCK_LEN]> {
-        let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.word {
+        let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.payload {
             ReplicaMessage::GetBallot => (GET_BALLOT, &[], None),
             ReplicaMessage::Prepare(ballot) => (PREPARE, &[*ballot], None),
             ReplicaMessage::Accept(ballot, value) => (ACCEPT, &[*ballot], Some(value)),
@@ -422,7 +422,7 @@ impl BlockMessage<'_> {
                 None,
             ),
         };
-        let results = match &self.word {
+        let results = match &self.payload {
             ReplicaMessage::AcceptFromSegment(_, step)
             | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
             ReplicaMessage::Shortcut(_, _, shortcut) => shortcut.results,
@@ -624,7 +624,7 @@ impl<'a> BodyReader<'a> {
                 page,
             })
         };
-        let word = match code {
+        let payload = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
             PREPARE => ReplicaMessage::Prepare(self.ballot()?),
             ACCEPT => ReplicaMessage::Accept(self.ballot()?, value(self)?),
@@ -652,7 +652,7 @@ impl<'a> BodyReader<'a> {
         Ok(BlockMessage {
             block,
             attempt,
-            word,
+            payload,
         })
     }
 }
@@ -696,7 +696,7 @@ impl RetryId {
 mod tests {
     use super::*;
 
-    fn words(results: &[u8]) -> Vec<ReplicaMessage<'_>> {
+    fn payloads(results: &[u8]) -> Vec<ReplicaMessage<'_>> {
         const PAGE_OF_SEVENS: &[u8; BLOCK_LEN] = &[7; BLOCK_LEN];
         let value = BlockValue {
             clock: 5,
@@ -778,14 +778,14 @@ mod tests {
             epoch: 3,
             restore_epoch: 4,
             cut_epoch: 5,
-            is_held: true,
-            reads_yours: true,
+            is_paused: true,
+            can_read_segment: true,
         }
         .emit(&mut body);
         BlockMessage {
             block: 6,
             attempt: 7,
-            word: ReplicaMessage::Prepare(0x0809),
+            payload: ReplicaMessage::Prepare(0x0809),
         }
         .emit(&mut body);
         let word = |number: u64| number.to_le_bytes();
@@ -839,16 +839,16 @@ mod tests {
             epoch: 3,
             restore_epoch: 4,
             cut_epoch: 5,
-            is_held: false,
-            reads_yours: true,
+            is_paused: false,
+            can_read_segment: true,
         };
-        let sent: Vec<BlockMessage<'_>> = words(&value)
+        let sent: Vec<BlockMessage<'_>> = payloads(&value)
             .into_iter()
             .zip(10..)
-            .map(|(word, block)| BlockMessage {
+            .map(|(payload, block)| BlockMessage {
                 block,
                 attempt: 1,
-                word,
+                payload,
             })
             .collect();
         let mut body = Vec::new();

@@ -16,7 +16,7 @@ use crate::session::progress_records::InUse;
 impl ServedConnection {
     /// Performs the TLS handshake, if the connection uses TLS.
     pub(super) fn secure(&mut self) -> Result<(), ConnectionEnd> {
-        Ok(self.stream.shake_hands()?)
+        Ok(self.stream.handshake()?)
     }
 
     pub(super) fn shake_hands(&mut self) -> Result<(), ConnectionEnd> {

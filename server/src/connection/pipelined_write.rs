@@ -73,7 +73,7 @@ impl ServedConnection {
             && !self.input.is_mid_frame()
             // TLS is excluded, because the socket's state doesn't tell us whether the next request
             // can be read without blocking.
-            && self.stream.open_socket().is_some()
+            && self.stream.plaintext_socket().is_some()
     }
 
     /// Starts a pipelined write. Returns false if the write has to take the ordinary path instead.
@@ -157,7 +157,7 @@ impl ServedConnection {
 
     #[cold]
     fn has_nothing_to_receive(&self) -> bool {
-        self.stream.socket_state() != SocketState::Bytes
+        self.stream.socket_state() != SocketState::Readable
     }
 
     /// Waits for all pipelined writes to finish, and queues their replies.

@@ -99,7 +99,7 @@ impl ServedConnection {
                 &mut body,
             );
             if status != Status::Ok {
-                return Err((status, limits::sentence(&body)));
+                return Err((status, limits::decode_message(&body)));
             }
             let value = u64::from_le_bytes(body.try_into().expect("the bytes of the read"));
             if wait.until.is_met_by(value) || left.is_zero() || self.context.is_stopping() {

@@ -39,7 +39,7 @@ impl ServedConnection {
             0
         };
         let has_macs = self.encoder.signer.is_some() && no_mac == 0;
-        let is_plain = checksum == 0 && !has_macs && self.stream.open_socket().is_some();
+        let is_plain = checksum == 0 && !has_macs && self.stream.plaintext_socket().is_some();
         let is_direct = is_plain && self.context.replicas.is_none();
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
         let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) {
@@ -103,7 +103,7 @@ impl ServedConnection {
         let changed = self.send_with(|this| {
             let socket = this
                 .stream
-                .open_socket()
+                .plaintext_socket()
                 .expect("the handshake has checked it");
             this.context.segment.send(span, &this.out.bytes, socket)
         })?;

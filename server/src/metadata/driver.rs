@@ -489,7 +489,7 @@ impl Driver {
                     .keep_seeds(std::iter::once((server, address)).chain(connector.book.kept()));
                 Ok(())
             }
-            RecoverStep::Found(reports) => self
+            RecoverStep::Bootstrap(reports) => self
                 .node
                 .recover(unix_ms(), &reports)
                 .map_err(|error| error.to_string()),
@@ -517,7 +517,7 @@ impl Driver {
             Stage::Open | Stage::Empty | Stage::Incoming => Contents::Empty,
         };
         let layout = match &self.replicas {
-            Some(replicas) if self.has_memory() => segment.arrangement(replicas.count()),
+            Some(replicas) if self.has_memory() => segment.replica_layout(replicas.count()),
             _ => None,
         };
         let (n, step) = layout.map_or((segment.servers(), 0), |layout| (layout.n, layout.step));
@@ -535,7 +535,7 @@ impl Driver {
 
     /// Returns whether the cluster has ever accepted this segment as the server's memory.
     fn has_memory(&self) -> bool {
-        self.segment.life() != ReplicaState::Unknown
+        self.segment.replica_state() != ReplicaState::Unknown
     }
 
     /// Handles a server list that we polled from another server. From it we can learn new

@@ -182,7 +182,7 @@ impl ServerContext {
     /// of the servers is up.
     fn is_memory_unrecorded(&self) -> bool {
         self.replicas.is_none()
-            && self.segment.life() == ReplicaState::Unknown
+            && self.segment.replica_state() == ReplicaState::Unknown
             && !self.segment.is_closed()
     }
 

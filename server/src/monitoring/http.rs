@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use mcomp_config::LimitsConfig;
 use mcomp_net::Listener;
-use mcomp_net::http::{HttpResponse, MonitorEndpoint};
+use mcomp_net::http::{HttpResponse, HttpTimeouts, MonitorEndpoint};
 use mcomp_wire::printable;
 use mcomp_wire::{Problem, is_ready};
 
@@ -34,7 +34,10 @@ impl Http {
     ) -> io::Result<Http> {
         let server = Arc::new(OnceLock::new());
         let attached = Arc::clone(&server);
-        let timeouts = [limits.handshake_timeout, limits.write_timeout];
+        let timeouts = HttpTimeouts {
+            receive: limits.handshake_timeout,
+            send: limits.write_timeout,
+        };
         let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| {
             respond(attached.get(), path)
         })?;

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use mcomp_moves::{Gate, Stage, Step};
+use mcomp_moves::{Gate, MoveAction, Stage};
 use mcomp_net::{CallError, Connection, is_local};
 use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, MemoryState, ReplicaState, mutant};
 use mcomp_wire::control::encode;
@@ -56,7 +56,7 @@ impl ServerContext {
     pub(super) fn discard_memory(&self) -> Result<(), Blocker> {
         let gate_guard = self.moves.lock_gate();
         let attempt = self.segment.move_gate().attempt;
-        if self.moves.next_step() == Some(Step::Discard) {
+        if self.moves.next_step() == Some(MoveAction::Discard) {
             self.wipe_memory(&gate_guard, attempt)?;
             self.moves.set_gate(
                 &gate_guard,
@@ -94,7 +94,7 @@ impl ServerContext {
         self.segment.inherit(&words).map_err(Blocker::Inherit)?;
         self.progress_records.reload(remote_ip(link));
         self.unreplicated_pager().reload_pagers();
-        self.segment.set_life(ReplicaState::Complete);
+        self.segment.set_replica_state(ReplicaState::Complete);
         self.segment.set_memory_state(MemoryState::Accepted);
         self.moves.set_gate(
             &gate_guard,
@@ -111,7 +111,7 @@ impl ServerContext {
     /// receive the memory.
     fn lock_gate_for_receiving(&self, attempt: u64) -> Result<GateGuard<'_>, Blocker> {
         let gate_guard = self.moves.lock_gate();
-        if self.moves.next_step() != Some(Step::Receive(attempt)) {
+        if self.moves.next_step() != Some(MoveAction::Receive(attempt)) {
             return Err(Blocker::AlreadyDecided { attempt });
         }
         Ok(gate_guard)

@@ -385,7 +385,7 @@ impl PeerConnector {
         }
         // Failing to set this socket option is harmless. We would only take longer to reconnect
         // after a network outage.
-        let _ = connection.stream().set_unconfirmed(timeout);
+        let _ = connection.stream().set_tcp_user_timeout(timeout);
         Ok(connection)
     }
 }

@@ -480,7 +480,7 @@ impl Replicas {
     ) {
         let mut message_bytes = 0;
         let mut group = ItemGroup::default();
-        for (index, (generation, request)) in batch.owned_requests().enumerate() {
+        for (index, (generation, request)) in batch.requests_with_generations().enumerate() {
             let requester = requester.of_item(index);
             if let Some(Err(error)) = generation.map(check_item) {
                 group.push(request, Err(error));

@@ -147,7 +147,7 @@ impl OutgoingFrame {
 /// Converts an `Accept` message into one that tells the receiver to read the value from our
 /// segment. Other messages are unchanged.
 fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
-    let word = match message.word {
+    let payload = match message.payload {
         ReplicaMessage::Accept(ballot, value) => {
             ReplicaMessage::AcceptFromSegment(ballot, to_step(Ballot::from_bits(ballot), &value))
         }
@@ -155,9 +155,9 @@ fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
             ballot,
             to_step(Ballot::from_bits(ballot), &value),
         ),
-        word => word,
+        payload => payload,
     };
-    BlockMessage { word, ..message }
+    BlockMessage { payload, ..message }
 }
 
 /// Calls `send` with the bytes of `frames` as IO slices. The common case of a single contiguous
@@ -198,8 +198,8 @@ mod tests {
             epoch: 2,
             restore_epoch: 3,
             cut_epoch: 4,
-            is_held: false,
-            reads_yours: false,
+            is_paused: false,
+            can_read_segment: false,
         };
         let mut copied = OutgoingFrame::new(&envelope, 0);
         let mut sharing = OutgoingFrame::new(&envelope, 0);
@@ -222,7 +222,7 @@ mod tests {
             let message = BlockMessage {
                 block,
                 attempt: 9,
-                word: ReplicaMessage::Accept(5, value),
+                payload: ReplicaMessage::Accept(5, value),
             };
             copied.push(&message);
             sharing.push_sharing(&message, &contents);
@@ -230,7 +230,7 @@ mod tests {
                 let message = BlockMessage {
                     block,
                     attempt: 9,
-                    word: ReplicaMessage::GetBallot,
+                    payload: ReplicaMessage::GetBallot,
                 };
                 copied.push(&message);
                 sharing.push(&message);

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use mcomp_quorum::{Gap, OpId, Proposal, RESULTS, Recalled, Search, Shortcut, Steps};
+use mcomp_quorum::{Gap, OpId, OpStatus, Proposal, RESULTS, Search, Shortcut, Steps};
 use parking_lot::Mutex;
 
 use super::block_contents::BlockOpReply;
@@ -94,7 +94,7 @@ impl History {
         &self,
         block: u64,
         search: &mut Search<BlockOpReply>,
-    ) -> Recalled<BlockOpReply> {
+    ) -> OpStatus<BlockOpReply> {
         let mut last_gap = None;
         loop {
             let recalled = self.search_pages(block, search, usize::MAX);
@@ -103,7 +103,7 @@ impl History {
             // the previous one.
             let is_earlier = last_gap.is_none_or(|last| gap < last);
             last_gap = Some(gap);
-            if recalled != Recalled::Unknown || !is_earlier {
+            if recalled != OpStatus::Unknown || !is_earlier {
                 return recalled;
             }
             let Some(shortcut) = self.shortcuts.get(&(block, gap)) else {
@@ -122,11 +122,11 @@ impl History {
         block: u64,
         search: &mut Search<BlockOpReply>,
         pages: usize,
-    ) -> Recalled<BlockOpReply> {
+    ) -> OpStatus<BlockOpReply> {
         let mut full = self.full.iter().rev().take(pages).map_while(Weak::upgrade);
         let in_open = search.resume(block, &self.open);
         let found = in_open.or_else(|| full.find_map(|page| search.resume(block, &page)));
-        found.unwrap_or(Recalled::Unknown)
+        found.unwrap_or(OpStatus::Unknown)
     }
 
     /// Moves the current page to the queue of full pages. If that evicts the oldest page, we reuse

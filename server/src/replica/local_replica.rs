@@ -1,6 +1,6 @@
 //! The Paxos acceptor state of a single block, stored in this server's segment.
 
-use mcomp_quorum::{Ballot, Gap, OpId, Proposal, Recalled, Register, Replica, Search};
+use mcomp_quorum::{Ballot, Gap, OpId, OpStatus, Proposal, Register, Replica, Search};
 use mcomp_shm::{Accepted, REGISTER_BYTES, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::replica::{BLOCK_LEN, BlockValue};
@@ -99,9 +99,9 @@ impl Replica for LocalReplica<'_> {
 
     fn votes(&self) -> bool {
         self.is_member
-            && match self.segment.life() {
+            && match self.segment.replica_state() {
                 ReplicaState::Complete => true,
-                ReplicaState::Rebuilding => self.segment.is_filled(self.block),
+                ReplicaState::Rebuilding => self.segment.is_rebuilt(self.block),
                 ReplicaState::Unknown => false,
             }
     }
@@ -151,12 +151,12 @@ impl Replica for LocalReplica<'_> {
         }
     }
 
-    fn search(&mut self, mut search: Search<BlockOpReply>) -> Recalled<BlockOpReply> {
+    fn search(&mut self, mut search: Search<BlockOpReply>) -> OpStatus<BlockOpReply> {
         let Some((history, block)) = &self.history else {
-            return Recalled::Unknown;
+            return OpStatus::Unknown;
         };
         let recalled = history.search(*block, &mut search);
-        if recalled == Recalled::Unknown {
+        if recalled == OpStatus::Unknown {
             self.gaps.push(search.gap());
         }
         recalled

@@ -423,18 +423,18 @@ impl Replicas {
                         ReplicaRequest::Accept(_, register) => Some(&register.object().bytes),
                         _ => None,
                     };
-                    with_request(&ask, |word| {
+                    with_request(&ask, |payload| {
                         for replica in to.iter() {
-                            let word = match word {
+                            let payload = match payload {
                                 ReplicaMessage::Accept(ballot, value) if !urgent.has(replica) => {
                                     ReplicaMessage::AcceptLazy(ballot, value)
                                 }
-                                word => word,
+                                payload => payload,
                             };
                             let message = BlockMessage {
                                 block,
                                 attempt,
-                                word,
+                                payload,
                             };
                             out.push_with_contents(self.server(home, replica), &message, contents);
                         }

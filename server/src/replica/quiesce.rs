@@ -136,7 +136,7 @@ impl Replicas {
             {
                 let mut out = self.outgoing(&membership);
                 for message in messages.flatten() {
-                    if message.word.changes_replica() {
+                    if message.payload.changes_replica() {
                         self.handle(&membership, &envelope, &message, &mut out);
                     }
                 }
@@ -164,7 +164,7 @@ impl Replicas {
         let Some(epoch) = membership.held else {
             return false;
         };
-        if envelope.is_held && envelope.cut_epoch == epoch {
+        if envelope.is_paused && envelope.cut_epoch == epoch {
             return false;
         }
         let mut deferred = self.gate.deferred.lock();
@@ -259,7 +259,7 @@ impl Replicas {
                     let message = BlockMessage {
                         block: first,
                         attempt,
-                        word: ReplicaMessage::GetDigest,
+                        payload: ReplicaMessage::GetDigest,
                     };
                     out.push(self.server(home, replica), &message);
                 }

@@ -52,7 +52,7 @@ impl Replicas {
             let Some(member) = self.join(metadata) else {
                 return;
             };
-            if self.segment.life() == ReplicaState::Unknown {
+            if self.segment.replica_state() == ReplicaState::Unknown {
                 if member.lost_memory && !self.learn_restore_epoch() {
                     // We are shutting down. Leave the state unknown so that the next start asks
                     // again; otherwise it would assume that it knows the restore epoch.
@@ -63,14 +63,14 @@ impl Replicas {
                 } else {
                     ReplicaState::Complete
                 };
-                self.segment.set_life(state);
+                self.segment.set_replica_state(state);
             }
             tracing::info!(
                 incarnation = member.incarnation,
                 lost_memory = member.lost_memory,
                 "joined the replicas"
             );
-            if self.segment.life() == ReplicaState::Rebuilding {
+            if self.segment.replica_state() == ReplicaState::Rebuilding {
                 self.rebuild();
             }
             if self.placement.receiver() == Some(self.id) {
@@ -198,7 +198,7 @@ impl Replicas {
 
     /// Returns whether this server's memory is complete, with no blocks left to rebuild.
     pub(crate) fn has_memory(&self) -> bool {
-        self.segment.life() == ReplicaState::Complete
+        self.segment.replica_state() == ReplicaState::Complete
     }
 
     /// Returns whether any of our blocks has lost a majority of its replicas, in which case the
@@ -243,7 +243,7 @@ impl Replicas {
 
     /// Returns the progress of the rebuild in percent, or `None` if we aren't rebuilding.
     pub(crate) fn rebuilding_percent(&self) -> Option<u64> {
-        let is_rebuilding = self.segment.life() == ReplicaState::Rebuilding;
+        let is_rebuilding = self.segment.replica_state() == ReplicaState::Rebuilding;
         is_rebuilding.then(|| {
             let all = self.used_blocks().count() as u64;
             self.rebuilt.load(Ordering::Relaxed).min(all) * 100 / all
@@ -260,14 +260,14 @@ impl Replicas {
         })
     }
 
-    fn is_filled(&self, &(me, block): &(u8, u64)) -> bool {
-        self.segment.is_filled(self.segment_block(me, block))
+    fn is_rebuilt(&self, &(me, block): &(u8, u64)) -> bool {
+        self.segment.is_rebuilt(self.segment_block(me, block))
     }
 
     fn rebuild(&self) {
         let rebuilt = self
             .used_blocks()
-            .filter(|block| self.is_filled(block))
+            .filter(|block| self.is_rebuilt(block))
             .count();
         self.rebuilt.store(rebuilt as u64, Ordering::Relaxed);
         let mut blocks = self.used_blocks().peekable();
@@ -278,7 +278,7 @@ impl Replicas {
                 let missing: Vec<(u8, u64)> = window
                     .iter()
                     .copied()
-                    .filter(|block| !self.is_filled(block))
+                    .filter(|block| !self.is_rebuilt(block))
                     .collect();
                 if missing.is_empty() {
                     break;
@@ -306,7 +306,7 @@ impl Replicas {
                 self.sleep(began.elapsed().min(RESEND_AFTER));
             }
         }
-        self.segment.set_life(ReplicaState::Complete);
+        self.segment.set_replica_state(ReplicaState::Complete);
         tracing::info!("all blocks are rebuilt");
     }
 
@@ -330,13 +330,13 @@ impl Replicas {
                 .entry(block)
                 .or_insert_with(|| Rebuild::new(group));
             for replica in group.others().iter() {
-                with_request(&ReplicaRequest::GetState, |word| {
+                with_request(&ReplicaRequest::GetState, |payload| {
                     out.push(
                         self.server(home, replica),
                         &BlockMessage {
                             block,
                             attempt: 0,
-                            word,
+                            payload,
                         },
                     );
                 });

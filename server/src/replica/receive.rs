@@ -44,7 +44,7 @@ impl Replicas {
         }
         self.transport.heard_from(envelope.from);
         self.local_peers
-            .set_reader(envelope.from, envelope.reads_yours);
+            .set_reader(envelope.from, envelope.can_read_segment);
         // During a snapshot cut, we postpone requests that would change our replicas if the sender
         // hasn't paused too.
         let is_deferred = self.defer_message(&membership, &envelope, body);
@@ -53,7 +53,7 @@ impl Replicas {
             // Match by reference, because messages are large and a frame can contain hundreds of
             // them.
             match &message {
-                Ok(message) if is_deferred && message.word.changes_replica() => {}
+                Ok(message) if is_deferred && message.payload.changes_replica() => {}
                 Ok(message) => self.handle(&membership, &envelope, message, &mut out),
                 Err(error) => return Err(malformed(error)),
             }
@@ -78,7 +78,7 @@ impl Replicas {
         let (Some(me), Some(from)) = replicas else {
             return;
         };
-        if let Some(ballot) = message.word.highest_ballot().map(Ballot::from_bits)
+        if let Some(ballot) = message.payload.highest_ballot().map(Ballot::from_bits)
             && !ballot.is_plausible(|| self.local_replica(membership, me, block).promised())
         {
             tracing::warn!(
@@ -89,17 +89,17 @@ impl Replicas {
             );
             return;
         }
-        match incoming(&message.word) {
+        match incoming(&message.payload) {
             IncomingMessage::GetDigest => {
                 if let Some(digest) = self.digest(membership, block) {
                     let attempt = message.attempt;
-                    let word = ReplicaMessage::DigestValue(digest);
+                    let payload = ReplicaMessage::DigestValue(digest);
                     out.push(
                         envelope.from,
                         &BlockMessage {
                             block,
                             attempt,
-                            word,
+                            payload,
                         },
                     );
                 }
@@ -237,7 +237,7 @@ impl OutgoingBatch<'_> {
             );
         }
         frame.push(&BlockMessage {
-            word: ReplicaMessage::Accepted,
+            payload: ReplicaMessage::Accepted,
             ..*request
         });
     }
@@ -250,8 +250,14 @@ impl OutgoingBatch<'_> {
         reply: Option<ReplicaReply<Register<BlockContents>>>,
     ) {
         if let Some(reply) = reply {
-            with_reply(&reply, |word| {
-                self.push(to, &BlockMessage { word, ..*request })
+            with_reply(&reply, |payload| {
+                self.push(
+                    to,
+                    &BlockMessage {
+                        payload,
+                        ..*request
+                    },
+                )
             });
         }
     }
@@ -277,12 +283,12 @@ enum IncomingMessage<'a> {
     Shortcut(Gap, &'a BlockShortcut<'a>),
 }
 
-fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
+fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
     use IncomingMessage::{
         Accept, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request, Shortcut,
     };
     let ballot = |bits: u64| Ballot::from_bits(bits);
-    match word {
+    match payload {
         ReplicaMessage::GetBallot => Request(ReplicaRequest::GetBallot),
         ReplicaMessage::Prepare(at) => Request(ReplicaRequest::Prepare(ballot(*at))),
         ReplicaMessage::Accept(at, value) => Accept(ballot(*at), value, ReplyUrgency::Urgent),

@@ -48,9 +48,9 @@ pub(super) fn layout_of(members: &MembersReport, parts: [u8; 5]) -> ReplicaLayou
 /// server from voting.
 pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members: &MembersReport) {
     let mut after = layout_of(members, ReplicaLayout::FIRST_PARTS);
-    let before = match segment.arrangement(replicas) {
-        Some(before) if segment.life() != ReplicaState::Unknown => before,
-        _ => return segment.set_arrangement(after),
+    let before = match segment.replica_layout(replicas) {
+        Some(before) if segment.replica_state() != ReplicaState::Unknown => before,
+        _ => return segment.set_replica_layout(after),
     };
     let age = |layout: ReplicaLayout| (layout.removals, layout.n, layout.step);
     let placement =
@@ -97,7 +97,7 @@ pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members
         step = after.step,
         "replicas moved in the segment"
     );
-    segment.set_arrangement(after);
+    segment.set_replica_layout(after);
 }
 
 /// If server `id` has continuously stored the blocks that it now stores under index `replica`,
@@ -128,11 +128,11 @@ fn kept_replica(
 
 fn prepare(segment: &Segment, changed: &[ChangedPart], first_new_home: u32) {
     let needs_rebuild = |part: &ChangedPart| part.home.is_some_and(|home| home < first_new_home);
-    if segment.life() == ReplicaState::Complete && changed.iter().any(needs_rebuild) {
+    if segment.replica_state() == ReplicaState::Complete && changed.iter().any(needs_rebuild) {
         for block in 0..segment.blocks() {
             segment.mark_rebuilt(block);
         }
-        segment.set_life(ReplicaState::Rebuilding);
+        segment.set_replica_state(ReplicaState::Rebuilding);
     }
     for part in changed {
         for block in part.blocks.clone() {
@@ -211,7 +211,8 @@ mod tests {
     fn parts(segment: &Segment) -> [(bool, u8, u64); 3] {
         std::array::from_fn(|replica| {
             let block = replica as u64 * PART + 1;
-            let votes = segment.life() == ReplicaState::Complete || segment.is_filled(block);
+            let votes =
+                segment.replica_state() == ReplicaState::Complete || segment.is_rebuilt(block);
             let mut contents = [0; BLOCK_LEN];
             segment.register(block, &mut contents, &mut [0; REGISTER_BYTES]);
             (votes, contents[0], segment.ballots(block).1)
@@ -231,7 +232,7 @@ mod tests {
     fn complete(scratch: &Scratch) -> Segment {
         let segment = scratch.segment();
         relocate(&segment, 3, 0, 3);
-        segment.set_life(ReplicaState::Complete);
+        segment.set_replica_state(ReplicaState::Complete);
         for replica in 0..3 {
             fill(&segment, replica, 1 + replica as u8);
         }
@@ -251,15 +252,15 @@ mod tests {
                 "the unused parts"
             );
             assert_eq!(
-                (segment.life(), segment.replica_epoch()),
+                (segment.replica_state(), segment.replica_epoch()),
                 (ReplicaState::Complete, 4)
             );
         }
         relocate(&segment, 3, 2, 6);
         assert_eq!(parts(&segment), [kept, (true, 0, 0), (false, 0, 0)]);
-        assert_eq!(segment.life(), ReplicaState::Rebuilding);
+        assert_eq!(segment.replica_state(), ReplicaState::Rebuilding);
         fill(&segment, 2, 7);
-        segment.set_life(ReplicaState::Complete);
+        segment.set_replica_state(ReplicaState::Complete);
         relocate(&segment, 4, 0, 7);
         assert_eq!(
             parts(&segment),
@@ -267,7 +268,7 @@ mod tests {
             "no replica has voted on the new part"
         );
         assert_eq!(
-            segment.life(),
+            segment.replica_state(),
             ReplicaState::Complete,
             "nothing must be rebuilt"
         );
@@ -289,7 +290,7 @@ mod tests {
         let segment = scratch.segment();
         relocate(&segment, 4, 0, 7);
         assert_eq!(parts(&segment), [(true, 1, 1), (true, 0, 0), (false, 3, 3)]);
-        assert_eq!(segment.life(), ReplicaState::Rebuilding);
+        assert_eq!(segment.replica_state(), ReplicaState::Rebuilding);
     }
 
     /// A complete segment in a cluster of four servers. It has the blocks of the servers 0, 3
@@ -297,7 +298,7 @@ mod tests {
     fn one_of_four(scratch: &Scratch) -> Segment {
         let segment = scratch.segment();
         relocate(&segment, 4, 0, 4);
-        segment.set_life(ReplicaState::Complete);
+        segment.set_replica_state(ReplicaState::Complete);
         for replica in 0..3 {
             fill(&segment, replica, 1 + replica as u8);
         }
@@ -314,16 +315,16 @@ mod tests {
                 parts(&segment).map(|(votes, ..)| votes),
                 [true, false, true]
             );
-            assert_eq!(segment.arrangement(3).unwrap().parts[..3], [0, 2, 1]);
+            assert_eq!(segment.replica_layout(3).unwrap().parts[..3], [0, 2, 1]);
         }
         relocate(&segment, 4, 0, 4);
         assert_eq!(
-            segment.arrangement(3).unwrap().n,
+            segment.replica_layout(3).unwrap().n,
             3,
             "an older log has no effect"
         );
         fill(&segment, 1, 7);
-        segment.set_life(ReplicaState::Complete);
+        segment.set_replica_state(ReplicaState::Complete);
         relocate_after(1, &segment, 4, 0, 9);
         assert_eq!(
             parts(&segment),
@@ -379,12 +380,14 @@ mod tests {
         for (n, step) in [(4, 0), (3, 1)] {
             relocate(&segment, n, step, 4);
             assert_eq!(
-                segment.arrangement(3).map(|layout| (layout.n, layout.step)),
+                segment
+                    .replica_layout(3)
+                    .map(|layout| (layout.n, layout.step)),
                 Some((n, step))
             );
         }
         assert_eq!(
-            (segment.life(), segment.replica_epoch()),
+            (segment.replica_state(), segment.replica_epoch()),
             (ReplicaState::Unknown, 0)
         );
     }

@@ -426,7 +426,7 @@ impl ReplicaSender {
                     // large frames just take a little longer.
                     let _ = connection
                         .stream()
-                        .set_unix_room(2 * (FRAME_BYTES + FRAME_OVERHEAD));
+                        .set_unix_send_buffer(2 * (FRAME_BYTES + FRAME_OVERHEAD));
                     {
                         let mut queue = self.queue.lock();
                         if queue.generation != generation {
@@ -630,8 +630,8 @@ mod tests {
             epoch: 0,
             restore_epoch: 0,
             cut_epoch: 0,
-            is_held: false,
-            reads_yours: false,
+            is_paused: false,
+            can_read_segment: false,
         };
         let frame = || OutgoingFrame::new(&envelope, 0);
         let sent = || sender.queue.lock().idle.as_ref().map(|state| state.number);

@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use mcomp_quorum::{OpId, Recalled, Replica};
+use mcomp_quorum::{OpId, OpStatus, Replica};
 use mcomp_shm::mutant;
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{BLOCK_SIZE, Request, Status, limits};
@@ -223,7 +223,7 @@ impl Replicas {
         let recalled = register.recall(id, u64::MAX, |mut search| {
             shard.history.search_pages(block, &mut search, RECENT_PAGES)
         });
-        (recalled == Recalled::Unknown).then(|| register.clock())
+        (recalled == OpStatus::Unknown).then(|| register.clock())
     }
 }
 

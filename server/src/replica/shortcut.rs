@@ -26,7 +26,7 @@ impl Replicas {
         gap: Gap,
         out: &mut OutgoingBatch<'_>,
     ) {
-        let word = ReplicaMessage::GetShortcut(gap.ballot.to_bits(), retry_id_of(gap));
+        let payload = ReplicaMessage::GetShortcut(gap.ballot.to_bits(), retry_id_of(gap));
         let servers = (0..self.replicas as u8).map(|replica| self.server(home, replica));
         for server in servers.filter(|server| *server != self.id) {
             out.push(
@@ -34,7 +34,7 @@ impl Replicas {
                 &BlockMessage {
                     block,
                     attempt: 0,
-                    word,
+                    payload,
                 },
             );
         }
@@ -68,8 +68,14 @@ impl Replicas {
             expired_parts,
             results,
         };
-        let word = ReplicaMessage::Shortcut(gap.ballot.to_bits(), retry_id_of(gap), shortcut);
-        out.push(to, &BlockMessage { word, ..*request });
+        let payload = ReplicaMessage::Shortcut(gap.ballot.to_bits(), retry_id_of(gap), shortcut);
+        out.push(
+            to,
+            &BlockMessage {
+                payload,
+                ..*request
+            },
+        );
     }
 }
 

@@ -179,7 +179,7 @@ impl World<'_> {
         };
         let serial = self.snapshots.len();
         let snapshot = self.cut(process);
-        let made = MadeSnapshot {
+        let made = CompletedSnapshot {
             name: snapshot.entry.name.clone(),
             position: snapshot.meta.position(),
         };

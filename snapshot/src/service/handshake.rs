@@ -14,7 +14,7 @@ use super::PeerConnection;
 impl PeerConnection {
     /// Performs the TLS handshake if the connection uses TLS.
     pub(super) fn secure(&mut self) -> io::Result<()> {
-        let Err(error) = self.stream.shake_hands() else {
+        let Err(error) = self.stream.handshake() else {
             return Ok(());
         };
         tracing::debug!(peer = self.stream.peer(), %error, "the TLS handshake failed");

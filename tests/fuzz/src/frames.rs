@@ -192,11 +192,11 @@ fn receive_around(pieces: &mut Pieces<'_>, max_body: usize, target_len: usize) -
             }
             continue;
         }
-        let around = buffer.fill_around(pieces, &mut target, |header| {
+        let around = buffer.fill_direct(pieces, &mut target, |header| {
             header.request_id.is_multiple_of(2)
         });
         match around.expect("pieces come without errors") {
-            FillResult::End => return (frames, None),
+            FillResult::Closed => return (frames, None),
             FillResult::Buffer => {}
             FillResult::Body { header, received } => {
                 if pieces.read_exact(&mut target[received..]).is_err() {
@@ -213,9 +213,9 @@ fn receive_around(pieces: &mut Pieces<'_>, max_body: usize, target_len: usize) -
 
 /// Receives once, and checks that the buffer grows as announced and within the limit.
 fn fill(buffer: &mut ReceiveBuffer, pieces: &mut Pieces<'_>, max_body: usize) -> usize {
-    let announced = buffer.grown() + buffer.growth();
+    let announced = buffer.excess_bytes() + buffer.next_growth();
     let received = buffer.fill(pieces).expect("pieces come without errors");
-    assert_eq!(buffer.grown(), announced);
+    assert_eq!(buffer.excess_bytes(), announced);
     assert!(
         announced <= HEADER_LEN + max_body,
         "{announced} bytes for bodies of {max_body}"

@@ -168,7 +168,10 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
             }),
         ),
     ));
-    seeds.push(("recover", word(5, encode(&RecoverStep::Found(reports())))));
+    seeds.push((
+        "recover",
+        word(5, encode(&RecoverStep::Bootstrap(reports()))),
+    ));
     seeds
 }
 

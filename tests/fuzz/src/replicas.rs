@@ -75,27 +75,27 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         ("digest", ReplicaMessage::GetDigest),
         ("digested", ReplicaMessage::DigestValue(u64::MAX)),
     ];
-    let frame = |word: ReplicaMessage<'_>| {
+    let frame = |payload: ReplicaMessage<'_>| {
         let mut body = Vec::new();
         Envelope {
             from: 2,
             epoch: 3,
             restore_epoch: 1,
             cut_epoch: 4,
-            is_held: true,
-            reads_yours: false,
+            is_paused: true,
+            can_read_segment: false,
         }
         .emit(&mut body);
         BlockMessage {
             block: 6,
             attempt: 7,
-            word,
+            payload,
         }
         .emit(&mut body);
         body
     };
     words
         .into_iter()
-        .map(|(name, word)| (name, frame(word)))
+        .map(|(name, payload)| (name, frame(payload)))
         .collect()
 }

@@ -82,7 +82,7 @@ enum Input {
     Disconnected(String, RaftPeer),
     Heard(u64),
     Leave(u64),
-    Found(Vec<LogReport>),
+    Bootstrap(Vec<LogReport>),
     Submit(CommandRequest),
     Read(u64),
 }
@@ -353,7 +353,7 @@ impl Cluster {
                     Input::Heard(log_number) => node.hear_of_log(log_number),
                     Input::Leave(log_number) => node.leave_log(log_number),
                     // The operator begins again after a failure.
-                    Input::Found(reports) => drop(node.recover(self.now_ms, &reports)),
+                    Input::Bootstrap(reports) => drop(node.recover(self.now_ms, &reports)),
                     Input::Submit(ask) => node.submit(ask),
                     Input::Read(read) => node.read(read),
                 }

@@ -15,7 +15,7 @@ mod users;
 
 use std::collections::{HashMap, VecDeque};
 
-use mcomp_moves::{Gate, LogView, Stage, Step};
+use mcomp_moves::{Gate, LogView, MoveAction, Stage};
 use mcomp_test_support::scale::doublings;
 
 use model::{Bug, Model, State, Violation};
@@ -163,7 +163,7 @@ fn memory_that_was_given_up_is_not_served() {
     };
     assert_eq!(
         gate(Stage::Open).next_step(&leaving),
-        Some(Step::Set(Gate {
+        Some(MoveAction::Set(Gate {
             stage: Stage::Gone,
             attempt: 9
         }))
@@ -182,12 +182,12 @@ fn memory_that_was_given_up_is_not_served() {
     };
     assert_eq!(
         gate(Stage::Closed).next_step(&server),
-        Some(Step::Set(gate(Stage::Gone)))
+        Some(MoveAction::Set(gate(Stage::Gone)))
     );
     for stage in [Stage::Gone, Stage::Incoming, Stage::Complete] {
         assert_eq!(
             gate(stage).next_step(&server),
-            Some(Step::Discard),
+            Some(MoveAction::Discard),
             "{stage:?}"
         );
     }

@@ -139,7 +139,7 @@ fn bootstrap_log<'a>(
     for process in &mut *processes {
         process.step(&follow)?;
     }
-    processes[index].step(&RecoverStep::Found(reports.to_vec()))?;
+    processes[index].step(&RecoverStep::Bootstrap(reports.to_vec()))?;
     Ok(best)
 }
 

@@ -470,7 +470,10 @@ impl<'a> BatchFrame<'a> {
                     retries.push(RetryPart { index, status });
                     continue;
                 }
-                progress.fail(part, label.rejected(status, limits::sentence(reply.body)));
+                progress.fail(
+                    part,
+                    label.rejected(status, limits::decode_message(reply.body)),
+                );
             }
             progress.finish_part(part);
         }

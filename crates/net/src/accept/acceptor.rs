@@ -72,7 +72,7 @@ pub enum AcceptError {
     #[error(
         "{origin} has {max} connections to this process, which is the limit: close some of them"
     )]
-    FullForOne {
+    FullForOrigin {
         /// The network address or local user that has too many connections.
         origin: PeerOrigin,
         /// Maximum number of connections from one address or local user.
@@ -94,7 +94,7 @@ impl AcceptError {
     pub fn cause(&self) -> RejectionCause {
         match self {
             AcceptError::Full { .. } => RejectionCause::MaxConnections,
-            AcceptError::FullForOne { .. } => RejectionCause::MaxConnectionsPerAddress,
+            AcceptError::FullForOrigin { .. } => RejectionCause::MaxConnectionsPerAddress,
             AcceptError::OpenFiles => RejectionCause::OpenFiles,
             AcceptError::Thread(_) => RejectionCause::Threads,
         }
@@ -105,14 +105,14 @@ impl From<LimitReached> for AcceptError {
     fn from(reached: LimitReached) -> AcceptError {
         match reached {
             LimitReached::All { max } => AcceptError::Full { max },
-            LimitReached::OfOne { origin, max } => AcceptError::FullForOne { origin, max },
+            LimitReached::PerOrigin { origin, max } => AcceptError::FullForOrigin { origin, max },
         }
     }
 }
 
 /// Accepts connections until the listener is closed.
-pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
-    let mut acceptor = Acceptor::new(host);
+pub fn accept(listener: &Listener, handler: &impl ConnectionHandler) {
+    let mut acceptor = Acceptor::new(handler);
     while !listener.is_closed() {
         acceptor.wait(listener);
         acceptor.step(listener);
@@ -125,7 +125,7 @@ pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
 }
 
 struct Acceptor<'a, H: ConnectionHandler> {
-    host: &'a H,
+    handler: &'a H,
     /// A file descriptor held in reserve. When the process runs out of descriptors, we close this
     /// one so that we can still accept a connection and tell the peer why it is rejected.
     spare: Option<File>,
@@ -139,11 +139,11 @@ struct Acceptor<'a, H: ConnectionHandler> {
 }
 
 impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
-    fn new(host: &'a H) -> Acceptor<'a, H> {
+    fn new(handler: &'a H) -> Acceptor<'a, H> {
         let lingering = VecDeque::new();
         let room = WaitingRoom::new();
         Acceptor {
-            host,
+            handler,
             spare: spare(),
             lingering,
             room,
@@ -160,7 +160,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
                 return;
             }
             self.is_flooded = false;
-            self.host.pause(FLOOD_PAUSE);
+            self.handler.pause(FLOOD_PAUSE);
         }
         listener.wait(self.room.descriptor(), true);
     }
@@ -185,7 +185,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
             return self.note_unused();
         };
         let socket = stream.handle();
-        match self.host.admit(stream, origin) {
+        match self.handler.admit(stream, origin) {
             Ok(accepted) => self.advance(accepted),
             Err(why) => self.reject(socket, &why),
         }
@@ -195,20 +195,20 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     /// parks it in the waiting room.
     fn advance(&mut self, accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
-            SocketState::Nothing => {
+            SocketState::Empty => {
                 if let Some(unwatched) = self.room.enter(accepted) {
                     self.serve(unwatched);
                 }
             }
-            SocketState::Bytes => self.serve(accepted),
-            SocketState::End if accepted.watch.overdue().is_some() => self.host.timed_out(),
-            SocketState::End => self.note_unused(),
+            SocketState::Readable => self.serve(accepted),
+            SocketState::Closed if accepted.watch.overdue().is_some() => self.handler.timed_out(),
+            SocketState::Closed => self.note_unused(),
         }
     }
 
     fn serve(&mut self, accepted: Accepted<H::Permit>) {
         let socket = accepted.stream.handle();
-        if let Err(why) = self.host.serve(accepted) {
+        if let Err(why) = self.handler.serve(accepted) {
             self.reject(socket, &why);
         }
     }
@@ -232,7 +232,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
             // off instead of spinning or exiting.
             _ => {
                 tracing::debug!(%error, "accept failed");
-                self.host.pause(EXHAUSTED_PAUSE);
+                self.handler.pause(EXHAUSTED_PAUSE);
             }
         }
     }
@@ -261,7 +261,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
             self.spare = spare();
         }
         if self.spare.is_none() {
-            self.host.pause(EXHAUSTED_PAUSE);
+            self.handler.pause(EXHAUSTED_PAUSE);
         }
     }
 
@@ -269,7 +269,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     /// authenticated, because waiting for a handshake would block the accept loop.
     fn reject(&mut self, mut socket: Stream, why: &AcceptError) {
         self.note_unused();
-        let message = self.host.rejected(why);
+        let message = self.handler.rejected(why);
         let mut out = Vec::new();
         error_frame(&mut out, Kind::Hello as u8, 0, Status::Busy, &message);
         // This write doesn't block, because the frame fits in any socket buffer. It fails only if
@@ -396,8 +396,8 @@ mod tests {
     #[test]
     fn only_connections_with_bytes_are_served() {
         let (listener, endpoint) = listener();
-        let host = Scripted::default();
-        let mut acceptor = Acceptor::new(&host);
+        let handler = Scripted::default();
+        let mut acceptor = Acceptor::new(&handler);
         let mut peers: Vec<Stream> = (0..20).map(|_| connect(&endpoint)).collect();
         for _ in 0..20 {
             acceptor.step(&listener);
@@ -406,14 +406,14 @@ mod tests {
             peer.shutdown();
         }
         acceptor.step(&listener);
-        assert_eq!(host.served.lock().unwrap().len(), 0);
+        assert_eq!(handler.served.lock().unwrap().len(), 0);
         assert!(acceptor.is_flooded);
         peers[0].write_all(b"M").unwrap();
         acceptor.wait(&listener);
         acceptor.step(&listener);
-        assert_eq!(host.served.lock().unwrap().len(), 1);
+        assert_eq!(handler.served.lock().unwrap().len(), 1);
         assert_eq!(
-            host.pauses.load(Ordering::Relaxed),
+            handler.pauses.load(Ordering::Relaxed),
             0,
             "no pause while there is work"
         );
@@ -423,13 +423,13 @@ mod tests {
     #[test]
     fn rejected_peers_get_the_reason() {
         let (listener, endpoint) = listener();
-        let host = Scripted::default();
-        let mut acceptor = Acceptor::new(&host);
+        let handler = Scripted::default();
+        let mut acceptor = Acceptor::new(&handler);
         let origin = PeerOrigin::User(7);
         for (why, expected) in [
             (AcceptError::Full { max: 9 }, "all 9 connections"),
             (
-                AcceptError::FullForOne { origin, max: 5 },
+                AcceptError::FullForOrigin { origin, max: 5 },
                 "user 7 of this machine has 5 connections",
             ),
             (AcceptError::OpenFiles, "file descriptors"),
@@ -438,7 +438,7 @@ mod tests {
                 "thread",
             ),
         ] {
-            host.results.lock().unwrap().push(Err(why));
+            handler.results.lock().unwrap().push(Err(why));
             let mut peer = connect(&endpoint);
             acceptor.admit(listener.accept().unwrap());
             let message = reason(&mut peer);
@@ -446,18 +446,18 @@ mod tests {
         }
         connect(&endpoint).write_all(b"M").unwrap();
         acceptor.admit(listener.accept().unwrap());
-        assert_eq!(host.served.lock().unwrap().len(), 1);
+        assert_eq!(handler.served.lock().unwrap().len(), 1);
     }
 
     #[test]
     fn the_first_peer_after_a_shortage_is_served() {
         let (listener, endpoint) = listener();
-        let host = Scripted::default();
-        let mut acceptor = Acceptor::new(&host);
+        let handler = Scripted::default();
+        let mut acceptor = Acceptor::new(&handler);
         connect(&endpoint).write_all(b"M").unwrap();
         acceptor.failed(&listener, &Errno::MFILE.into());
         assert_eq!(
-            host.served.lock().unwrap().len(),
+            handler.served.lock().unwrap().len(),
             1,
             "there were file descriptors when it connected"
         );
@@ -467,10 +467,11 @@ mod tests {
     #[test]
     fn lingering_sockets_are_limited() {
         let (listener, endpoint) = listener();
-        let host = Scripted::default();
-        let mut acceptor = Acceptor::new(&host);
+        let handler = Scripted::default();
+        let mut acceptor = Acceptor::new(&handler);
         for _ in 0..LINGERING + 5 {
-            host.results
+            handler
+                .results
                 .lock()
                 .unwrap()
                 .push(Err(AcceptError::OpenFiles));

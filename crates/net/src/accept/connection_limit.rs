@@ -51,7 +51,7 @@ pub enum LimitReached {
         max: usize,
     },
     /// The limit on connections from one network address or local user.
-    OfOne {
+    PerOrigin {
         /// The address or user that has too many connections.
         origin: PeerOrigin,
         /// Maximum number of connections per address or user.
@@ -92,7 +92,7 @@ impl ConnectionLimiter {
         }
         let of_origin = open.by_origin.get(&origin).copied().unwrap_or(0);
         if of_origin >= self.max_per_origin {
-            return Err(LimitReached::OfOne {
+            return Err(LimitReached::PerOrigin {
                 origin,
                 max: self.max_per_origin,
             });
@@ -191,7 +191,7 @@ mod tests {
         let mut held: Vec<ConnectionPermit> = (0..2).map(|_| limiter.take(one).unwrap()).collect();
         assert_eq!(
             limiter.take(address("::ffff:192.0.2.1")).unwrap_err(),
-            LimitReached::OfOne {
+            LimitReached::PerOrigin {
                 origin: one,
                 max: 2
             }

@@ -193,7 +193,7 @@ impl Listener {
         tcp_address(&self.sockets[0])
     }
 
-    /// Waits for the next connection. Call [`Stream::shake_hands`] before using the returned
+    /// Waits for the next connection. Call [`Stream::handshake`] before using the returned
     /// stream.
     pub fn accept(&self) -> io::Result<Stream> {
         self.stream_of(self.accept_socket()?)

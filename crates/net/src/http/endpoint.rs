@@ -45,17 +45,25 @@ pub struct MonitorEndpoint {
 struct HttpState {
     listener: Listener,
     respond: Box<dyn Fn(&str) -> HttpResponse + Send + Sync>,
-    timeouts: [Duration; 2],
+    timeouts: HttpTimeouts,
+}
+
+/// How long a [`MonitorEndpoint`] waits for a client.
+#[derive(Clone, Copy, Debug)]
+pub struct HttpTimeouts {
+    /// The time limit for receiving the request's head.
+    pub receive: Duration,
+    /// The time limit for sending the response.
+    pub send: Duration,
 }
 
 impl MonitorEndpoint {
     /// Starts serving on a thread that is created with `spawn`.
     ///
-    /// `respond` maps a request path to its response, and must not block. The first of the
-    /// `timeouts` is for receiving the request's head, and the second for sending the response.
+    /// `respond` maps a request path to its response, and must not block.
     pub fn start(
         listener: Listener,
-        timeouts: [Duration; 2],
+        timeouts: HttpTimeouts,
         spawn: impl FnOnce(&'static str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
         respond: impl Fn(&str) -> HttpResponse + Send + Sync + 'static,
     ) -> io::Result<MonitorEndpoint> {
@@ -157,7 +165,7 @@ impl HttpState {
                     if exchanges.len() == MAX_CONNECTIONS {
                         make_room(exchanges);
                     }
-                    let mut exchange = Exchange::new(stream, peer.ip(), self.timeouts[0]);
+                    let mut exchange = Exchange::new(stream, peer.ip(), self.timeouts.receive);
                     if exchange.stream.set_nonblocking(true).is_ok() && exchange.advance(self) {
                         exchanges.push_back(exchange);
                     }
@@ -262,7 +270,7 @@ impl Exchange {
                     Ok(None) => return Ok(count > 0),
                     Err(response) => response.bytes(false, false),
                 };
-                self.deadline = Instant::now() + state.timeouts[1];
+                self.deadline = Instant::now() + state.timeouts.send;
                 self.step = ExchangeStep::Send(response, 0);
             }
             ExchangeStep::Send(response, sent) => {

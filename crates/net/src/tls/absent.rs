@@ -84,7 +84,7 @@ impl TlsStream {
         match *self {}
     }
 
-    pub(crate) fn shake_hands(&mut self) -> io::Result<()> {
+    pub(crate) fn handshake(&mut self) -> io::Result<()> {
         match *self {}
     }
 

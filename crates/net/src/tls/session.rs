@@ -155,7 +155,7 @@ impl TlsStream {
 
     /// Performs the server side of the TLS handshake. On failure, we tell the peer why, using a
     /// plaintext error frame if it doesn't speak TLS.
-    pub(crate) fn shake_hands(&mut self) -> io::Result<()> {
+    pub(crate) fn handshake(&mut self) -> io::Result<()> {
         let result = self.try_handshake();
         if result.is_err() {
             // An error means that the peer has already disconnected.
@@ -348,7 +348,7 @@ impl TlsStream {
         {
             return CallError::Rejected {
                 status: Status::Busy,
-                message: limits::sentence(input.body(&frame)),
+                message: limits::decode_message(input.body(&frame)),
             };
         }
         denied(

@@ -89,7 +89,7 @@ fn connect_pair(
         let accepting = scope.spawn(move || {
             let mut stream = listener.accept().unwrap();
             stream.set_timeout(Some(TIMEOUT)).unwrap();
-            let result = stream.shake_hands();
+            let result = stream.handshake();
             (stream, result)
         });
         let stream = Stream::connect(&endpoint, TIMEOUT).unwrap();
@@ -162,7 +162,7 @@ fn any_number_of_bytes_arrives_in_both_directions() {
     }
     assert_eq!(
         (near.socket_state(), far.socket_state()),
-        (SocketState::Nothing, SocketState::Nothing)
+        (SocketState::Empty, SocketState::Empty)
     );
 }
 
@@ -171,10 +171,10 @@ fn socket_state_sees_decrypted_bytes() {
     let (mut near, mut far) = pair();
     near.write_all(b"two").unwrap();
     assert_eq!(far.read(&mut [0]).unwrap(), 1);
-    assert_eq!(far.socket_state(), SocketState::Bytes);
+    assert_eq!(far.socket_state(), SocketState::Readable);
     let mut rest = [0; 9];
     assert_eq!(far.read(&mut rest).unwrap(), 2);
-    assert_eq!(far.socket_state(), SocketState::Nothing);
+    assert_eq!(far.socket_state(), SocketState::Empty);
     near.finish_writing();
     assert_eq!(far.read(&mut rest).unwrap(), 0);
     assert_eq!(far.read(&mut rest).unwrap(), 0);
@@ -391,9 +391,9 @@ fn discard_does_not_block() {
     let mut unread = [0; 9];
     assert_eq!(
         (far.socket_state(), far.discard(&mut unread).unwrap()),
-        (SocketState::Bytes, 2)
+        (SocketState::Readable, 2)
     );
-    assert_eq!(far.socket_state(), SocketState::Nothing);
+    assert_eq!(far.socket_state(), SocketState::Empty);
 }
 
 /// An idle peer, or one that sends other bytes, cannot block the server or make it panic.
@@ -412,7 +412,7 @@ fn bytes_without_tls_end_the_handshake() {
         let mut stream = listener.accept().unwrap();
         peer.write_all(bytes).unwrap();
         peer.shutdown(std::net::Shutdown::Write).unwrap();
-        let error = stream.shake_hands().unwrap_err();
+        let error = stream.handshake().unwrap_err();
         assert_eq!(is_tls(&error), !bytes.is_empty(), "{error}");
     }
     let (_silent, endpoint) = listen(None);

@@ -163,7 +163,7 @@ impl Part {
         loop {
             let (state, waited) = self
                 .changed
-                .wait_timeout_while(self.lock(), cancellation.step(WAIT_STEP), &is_waiting)
+                .wait_timeout_while(self.lock(), cancellation.max_wait(WAIT_STEP), &is_waiting)
                 .unwrap_or_else(PoisonError::into_inner);
             drop(state);
             if !waited.timed_out() {

@@ -463,7 +463,7 @@ impl Directory {
         })
     }
 
-    /// Returns the block ranges of all known mappings, local or remote, that were made by raw
+    /// Returns the block ranges of all known mappings, local or remote, that were made by plain
     /// address rather than through an allocation.
     pub(crate) fn mapped_by_address(&self) -> Vec<Range<u64>> {
         let in_place = self

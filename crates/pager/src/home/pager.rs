@@ -315,7 +315,7 @@ impl Pager {
         is_known
     }
 
-    /// Returns the block ranges that programs have mapped by raw address rather than through an
+    /// Returns the block ranges that programs have mapped by plain address rather than through an
     /// allocation. The ranges can overlap.
     pub fn mapped_by_address(&self) -> Vec<Range<u64>> {
         self.context.directory.mapped_by_address()
@@ -422,7 +422,7 @@ impl Pager {
         };
         let pids: BTreeSet<u32> = mappings
             .iter()
-            .map(|one| programs.pid_of(one.number).unwrap_or(0))
+            .map(|one| programs.pid_of(one.id).unwrap_or(0))
             .collect();
         pids.into_iter().collect()
     }

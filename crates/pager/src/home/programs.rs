@@ -124,7 +124,7 @@ impl Programs {
                 self.mappings(|other| other.registration.mapping_id == number && !is_own(other));
             if newer.is_empty() {
                 missing.mappings.push(LockedMapping {
-                    number,
+                    id: number,
                     blocks: mapping.blocks.clone(),
                     is_plain,
                 });
@@ -148,9 +148,9 @@ impl Programs {
         let was_plain = missing
             .mappings
             .iter()
-            .any(|missing| missing.number == number && missing.is_plain);
+            .any(|missing| missing.id == number && missing.is_plain);
         mapping.keeps_at_home.store(was_plain, Relaxed);
-        missing.mappings.retain(|missing| missing.number != number);
+        missing.mappings.retain(|missing| missing.id != number);
         missing.programs.remove(&number);
         let Connected {
             mappings, specs, ..
@@ -470,10 +470,10 @@ impl Programs {
                     || !self.exists(number)
             };
             let ended: Vec<_> = mappings
-                .extract_if(.., |mapping| has_ended(mapping.number))
+                .extract_if(.., |mapping| has_ended(mapping.id))
                 .collect();
             for mapping in ended {
-                programs.remove(&mapping.number);
+                programs.remove(&mapping.id);
             }
             missing.check_due = began + 5 * began.elapsed();
         }

@@ -61,12 +61,12 @@ impl fmt::Display for Limiter {
 
 /// Fails if fewer than `needed_bytes` are free. The error describes the tightest limit.
 pub(crate) fn check(needed_bytes: u64) -> Result<(), ShmError> {
-    compare(needed_bytes, &rooms())
+    compare(needed_bytes, &capacities())
 }
 
 /// Builds the error for an allocation that failed even though [`check`] had passed.
 pub(crate) fn full(needed_bytes: u64) -> ShmError {
-    compare(needed_bytes, &rooms())
+    compare(needed_bytes, &capacities())
         .err()
         .unwrap_or_else(|| ShmError::Full {
             needed_bytes,
@@ -90,7 +90,7 @@ pub(crate) fn portion_bytes() -> u64 {
             .saturating_sub(capacity.total_bytes / 32)
             / 16
     };
-    rooms()
+    capacities()
         .iter()
         .filter(|capacity| capacity.limiter != Limiter::Shm)
         .map(usable)
@@ -101,7 +101,7 @@ pub(crate) fn portion_bytes() -> u64 {
 /// Builds the error for a snapshot that ran out of memory after allocating `saved_bytes` of shadow
 /// pages.
 pub(crate) fn cut_full(saved_bytes: u64) -> ShmError {
-    let smallest = rooms()
+    let smallest = capacities()
         .into_iter()
         .min_by_key(|capacity| capacity.free_bytes);
     let Capacity {
@@ -137,7 +137,7 @@ fn compare(needed_bytes: u64, capacities: &[Capacity]) -> Result<(), ShmError> {
 
 /// Returns the free memory in `/dev/shm`, on the machine, and in each memory cgroup that limits
 /// this process. Limits that can't be read are omitted.
-pub fn rooms() -> Vec<Capacity> {
+pub fn capacities() -> Vec<Capacity> {
     let mut capacities: Vec<Capacity> = shm_capacity()
         .into_iter()
         .chain(machine_capacity())

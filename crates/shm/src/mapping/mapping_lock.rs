@@ -34,14 +34,14 @@ pub struct DataFile {
     /// The file offset at which the data starts.
     pub offset: u64,
     /// The mapping's ID. It can be reused once the file is closed and the memory is unmapped.
-    pub number: u32,
+    pub id: u32,
 }
 
 /// A program's mapping of the segment, as reconstructed from the file locks that it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockedMapping {
     /// The mapping's ID.
-    pub number: u32,
+    pub id: u32,
     /// The mapped blocks. The range can be empty while the mapping is still being set up.
     pub blocks: Range<u64>,
     /// Whether the program maps without userfaultfd, so that the server can't intercept its stores.
@@ -79,15 +79,15 @@ impl Segment {
         // Every attempt makes the kernel scan all locks on the file. So we continue after the last
         // ID that we tried, instead of starting from 0.
         for _ in 0..MAPPING_IDS {
-            let number = self.next_mapping.fetch_add(1, Relaxed) % MAPPING_IDS;
-            let first = window_of(number).start;
-            if take(number.into()..u64::from(number) + 1, false).map_err(failed)?
+            let id = self.next_mapping.fetch_add(1, Relaxed) % MAPPING_IDS;
+            let first = window_of(id).start;
+            if take(id.into()..u64::from(id) + 1, false).map_err(failed)?
                 && take(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?
             {
                 return Ok(DataFile {
                     file,
                     offset: regions.data_offset,
-                    number,
+                    id,
                 });
             }
         }
@@ -106,27 +106,27 @@ impl Segment {
             let Some((found, _)) = find_lock(&self.file, range.clone())? else {
                 continue;
             };
-            let number = found.start as u32;
+            let id = found.start as u32;
             let window = window_of(found.start as u32);
             let (locked, is_plain) = find_lock(&self.file, window.clone())?.unwrap_or_default();
             let block_at = |byte: u64| byte.saturating_sub(window.start).min(self.blocks());
             mappings.push(LockedMapping {
-                number,
+                id,
                 blocks: block_at(locked.start)..block_at(locked.end),
                 is_plain,
             });
             ranges.extend([range.start..found.start, found.end..range.end]);
         }
-        mappings.sort_unstable_by_key(|mapping| mapping.number);
+        mappings.sort_unstable_by_key(|mapping| mapping.id);
         Ok(mappings)
     }
 
-    /// Whether the mapping with the ID `number` still exists.
+    /// Whether the mapping with the ID `id` still exists.
     ///
     /// # Errors
     /// The same as for [`Segment::mappings`].
-    pub fn has_mapping(&self, number: u32) -> Result<bool, ShmError> {
-        Ok(find_lock(&self.file, number.into()..u64::from(number) + 1)?.is_some())
+    pub fn has_mapping(&self, id: u32) -> Result<bool, ShmError> {
+        Ok(find_lock(&self.file, id.into()..u64::from(id) + 1)?.is_some())
     }
 }
 
@@ -135,8 +135,8 @@ pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
     Ok(find_lock(file, 0..MAPPING_IDS.into())?.is_some())
 }
 
-fn window_of(number: u32) -> Range<u64> {
-    let start = (u64::from(number) + 1) * WINDOW;
+fn window_of(id: u32) -> Range<u64> {
+    let start = (u64::from(id) + 1) * WINDOW;
     start..start + WINDOW
 }
 

@@ -106,7 +106,7 @@ impl Segment {
     pub fn wipe(&self) {
         let header = self.header();
         let incarnation = header.incarnation.fetch_add(1, SeqCst).wrapping_add(1);
-        self.set_life(ReplicaState::Unknown);
+        self.set_replica_state(ReplicaState::Unknown);
         for word in self.inherited().skip(INCARNATION + 1) {
             word.store(0, SeqCst);
         }

@@ -79,12 +79,12 @@ impl SegmentReader {
 impl Segment {
     /// Returns where the segment stores each of its `replicas`, or `None` if no valid layout has
     /// been set.
-    pub fn arrangement(&self, replicas: u32) -> Option<ReplicaLayout> {
+    pub fn replica_layout(&self, replicas: u32) -> Option<ReplicaLayout> {
         ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas)
     }
 
     /// Publishes a new replica layout. Call this only after the blocks have been prepared for it.
-    pub fn set_arrangement(&self, layout: ReplicaLayout) {
+    pub fn set_replica_layout(&self, layout: ReplicaLayout) {
         // Release ensures that a thread which sees the new layout also sees the prepared blocks.
         self.header()
             .replica_layout

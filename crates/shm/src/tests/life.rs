@@ -41,11 +41,11 @@ fn all_mappings_are_found() {
         .map(|_| segment.open_data(&(1..3), true).unwrap())
         .collect();
     for closed in [0, 3, 1] {
-        let number = open.remove(closed).number;
+        let number = open.remove(closed).id;
         assert!(!segment.has_mapping(number).unwrap());
         open.push(segment.open_data(&(1..3), true).unwrap());
         let locked = |file: &crate::DataFile| crate::LockedMapping {
-            number: file.number,
+            id: file.id,
             blocks: 1..3,
             is_plain: true,
         };
@@ -55,7 +55,7 @@ fn all_mappings_are_found() {
         );
         assert!(
             open.iter()
-                .all(|file| segment.has_mapping(file.number).unwrap())
+                .all(|file| segment.has_mapping(file.id).unwrap())
         );
     }
 }
@@ -492,7 +492,7 @@ fn number_of_servers_may_differ() {
     .unwrap();
     assert!(matches!(opened, Opened::TakenOver { .. }), "{opened:?}");
     assert_eq!(
-        (segment.servers(), segment.arrangement(3)),
+        (segment.servers(), segment.replica_layout(3)),
         (1, None),
         "the server sets both"
     );
@@ -503,12 +503,12 @@ fn number_of_servers_may_differ() {
         step: 1,
         parts: [0, 2, 1, 3, 4],
     };
-    segment.set_arrangement(layout);
+    segment.set_replica_layout(layout);
     drop(segment);
     assert_eq!(SegmentReader::open(&scratch.cluster, 0).unwrap().n(), 3);
     let (segment, _) = scratch.reopen(2);
     assert_eq!(
-        (segment.servers(), segment.arrangement(3)),
+        (segment.servers(), segment.replica_layout(3)),
         (3, Some(layout))
     );
 }

@@ -179,12 +179,12 @@ impl<'a> BatchItems<'a> {
 
     /// Iterates over the items as parsed requests. This must not be called on a reply.
     pub fn requests(&self) -> impl Iterator<Item = Request<'a>> + use<'a> {
-        self.owned_requests().map(|(_, request)| request)
+        self.requests_with_generations().map(|(_, request)| request)
     }
 
     /// Iterates over the items as parsed requests, each paired with the allocation generation that
     /// its item carries, if any.
-    pub fn owned_requests(
+    pub fn requests_with_generations(
         &self,
     ) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
         self.items().map(|item| {

@@ -420,7 +420,7 @@ fn an_item_may_have_a_generation() {
     );
     let batch = BatchItems::parse(&items).unwrap();
     assert_eq!(
-        batch.owned_requests().collect::<Vec<_>>(),
+        batch.requests_with_generations().collect::<Vec<_>>(),
         [(None, read), (generation, write)]
     );
     assert_eq!(Request::Batch(batch).newest_generation(), generation);

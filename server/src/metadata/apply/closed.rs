@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_moves::Step;
+use mcomp_moves::MoveAction;
 
 use super::{Applier, ApplyBatch};
 use crate::metadata::DriverEvent;
@@ -49,8 +49,8 @@ impl Applier {
         }
         let has_all = self.mode == ApplyMode::Applying || batch.full_state.is_some();
         match moves.next_step() {
-            Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&gate_guard, gate),
-            Some(Step::Set(gate)) if has_all => {
+            Some(MoveAction::Set(gate)) if gate.is_closed() => moves.set_gate(&gate_guard, gate),
+            Some(MoveAction::Set(gate)) if has_all => {
                 // Bring the fences and the `ended` index up to date before we open the memory, so
                 // that the very first request or direct read respects all leases and frees.
                 self.apply_fences(&batch);
@@ -96,7 +96,7 @@ impl Applier {
         if let Some(freed) = &mut self.freed {
             freed.clear();
         }
-        if !self.moves.may_apply() && !matches!(self.moves.next_step(), Some(Step::Set(_))) {
+        if !self.moves.may_apply() && !matches!(self.moves.next_step(), Some(MoveAction::Set(_))) {
             self.mode = ApplyMode::Skipping;
         } else if self.mode.due().is_none_or(|due| due <= Instant::now()) {
             let _ = self.events.try_send(DriverEvent::FullState);

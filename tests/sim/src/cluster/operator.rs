@@ -311,7 +311,7 @@ impl Cluster {
         self.oracle
             .recovered(self.oracle.certain().max(best.index) + RECOVERY_GAP / 2);
         self.tally.recoveries += 1;
-        self.input(*bootstrapper, Input::Found(reports))
+        self.input(*bootstrapper, Input::Bootstrap(reports))
     }
 
     /// The segments of the present servers have followed all committed entries. Other processes

@@ -1,6 +1,6 @@
 //! The source, the target and the log of a move, and its promises.
 
-use mcomp_moves::{Gate, LogView, Stage, Step};
+use mcomp_moves::{Gate, LogView, MoveAction, Stage};
 
 use super::users::{Client, Cut, GARBAGE, OWNED, Users};
 
@@ -53,19 +53,19 @@ pub(super) enum Bug {
 
 impl Bug {
     /// Calls [`Gate::next_step`], falsifying its input or its result according to this bug.
-    fn next_step(self, gate: Gate, mut log: LogView) -> Option<Step> {
+    fn next_step(self, gate: Gate, mut log: LogView) -> Option<MoveAction> {
         match self {
             Bug::OpenAfterTimeout if gate.stage == Stage::Closed => log.undecided = None,
             Bug::AnyCancelOpens => log.index = log.index.max(gate.attempt),
             _ => {}
         }
-        let open = Step::Set(Gate {
+        let open = MoveAction::Set(Gate {
             stage: Stage::Open,
             ..gate
         });
         let has_lost_copy = gate.stage == Stage::Empty && log.is_server && log.switched > 0;
         match gate.next_step(&log) {
-            Some(Step::ProposeSwitch(_)) if self == Bug::OpenBeforeCommit => Some(open),
+            Some(MoveAction::ProposeSwitch(_)) if self == Bug::OpenBeforeCommit => Some(open),
             None if self == Bug::OpenWithoutCopy && has_lost_copy => Some(open),
             step => step,
         }
@@ -431,19 +431,19 @@ fn add_process(bug: Bug, at: usize, state: &State, steps: &mut Steps) {
         });
     }
     match bug.next_step(state.segments[at].gate, state.view(at)) {
-        Some(Step::Set(gate)) => {
+        Some(MoveAction::Set(gate)) => {
             steps.add(
                 ["set the source's gate", "set the target's gate"][at],
                 |state| state.segments[at].gate = gate,
             );
         }
-        Some(Step::ProposeSwitch(attempt)) => {
+        Some(MoveAction::ProposeSwitch(attempt)) => {
             steps.add("propose", |state| state.proposed |= 1 << attempt)
         }
-        Some(Step::Discard) => {
+        Some(MoveAction::Discard) => {
             steps.add("discard", |state| state.segments[at] = Segment::default())
         }
-        Some(Step::Receive(attempt)) => {
+        Some(MoveAction::Receive(attempt)) => {
             if state.segments[SOURCE]
                 .gate
                 .closed_for(attempt, &state.view(SOURCE))
@@ -465,6 +465,6 @@ fn add_process(bug: Bug, at: usize, state: &State, steps: &mut Steps) {
             }
         }
         // The log may cancel an attempt at any time.
-        Some(Step::ProposeCancel(_)) | None => {}
+        Some(MoveAction::ProposeCancel(_)) | None => {}
     }
 }

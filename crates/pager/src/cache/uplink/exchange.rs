@@ -401,7 +401,7 @@ impl Uplink {
                 }
             }
             ToPager::Revoke(spec_id, reason) => {
-                let reason = limits::sentence(reason.as_bytes());
+                let reason = limits::decode_message(reason.as_bytes());
                 if let Some(spec) = self.pages.specs.get(&spec_id) {
                     let mappings = spec.mappings.clone();
                     for mapping in &mappings {

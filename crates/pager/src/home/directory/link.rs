@@ -382,7 +382,7 @@ impl PagerLink {
                 let reply = match self.map(pager, spec_id, info) {
                     Ok(()) => ToPager::Mapped(spec_id),
                     Err(rejection) => {
-                        let reason = limits::cut_message(&rejection.to_string()).to_owned();
+                        let reason = limits::truncate_message(&rejection.to_string()).to_owned();
                         ToPager::Revoke(spec_id, reason)
                     }
                 };

@@ -168,7 +168,7 @@ impl Context {
         let DataFile {
             file,
             offset,
-            number: mapping_id,
+            id: mapping_id,
         } = self.segment.open_data(blocks, program.is_plain())?;
         program.channel.send_with(
             &PagerMessage::File {

@@ -114,9 +114,12 @@ pub enum FrameError {
         /// The checksum that the frame contains.
         expected: u32,
     },
-    /// The header contains an unknown flag, or its reserved field is not 0.
+    /// The header contains an unknown flag.
     #[error("unknown flags {0:#06x}")]
     Flags(u16),
+    /// The header's reserved field is not 0.
+    #[error("the header's reserved field is {0:#06x} instead of 0")]
+    Reserved(u16),
     /// The body is longer than the receiver allows.
     #[error("body of {length} bytes; at most {max} are allowed here")]
     TooLong {
@@ -152,9 +155,10 @@ impl FrameError {
             FrameError::TooLong { .. } => Status::TooLarge,
             FrameError::Mac(_) => Status::Denied,
             FrameError::HeaderChecksum { .. } | FrameError::BodyChecksum { .. } => Status::Checksum,
-            FrameError::Magic(_) | FrameError::Flags(_) | FrameError::NotARequest => {
-                Status::Malformed
-            }
+            FrameError::Magic(_)
+            | FrameError::Flags(_)
+            | FrameError::Reserved(_)
+            | FrameError::NotARequest => Status::Malformed,
         }
     }
 }
@@ -176,8 +180,11 @@ impl Header {
         if found != expected {
             return Err(FrameError::HeaderChecksum { found, expected });
         }
-        if raw.flags.get() & !flags::KNOWN != 0 || raw.reserved.get() != 0 {
+        if raw.flags.get() & !flags::KNOWN != 0 {
             return Err(FrameError::Flags(raw.flags.get()));
+        }
+        if raw.reserved.get() != 0 {
+            return Err(FrameError::Reserved(raw.reserved.get()));
         }
         let header = Header {
             kind: raw.kind,

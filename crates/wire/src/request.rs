@@ -27,19 +27,19 @@ pub use ranges::Ranges;
 #[non_exhaustive]
 pub enum Malformed {
     /// The body ends in the middle of a field, or postcard can't decode it.
-    #[error("the body is shorter than its fields")]
+    #[error("the body is truncated or cannot be decoded")]
     Short,
     /// The body has this many extra bytes after its last field.
     #[error("{0} bytes follow the last field")]
     Trailing(usize),
     /// A reserved byte is not zero, or a field has a value that isn't allowed.
-    #[error("a reserved byte is not zero")]
+    #[error("a field has an invalid value, or a reserved byte is not zero")]
     Reserved,
     /// The body contains an allocation generation of 0, which is never valid.
     #[error("no allocation has generation 0")]
     NoGeneration,
     /// This kind of request or message is unknown, or not allowed in this context.
-    #[error("kind {0:#04x} is not a data request")]
+    #[error("kind {0:#04x} is unknown or not allowed here")]
     Kind(u8),
     /// An ATOMIC request has an unknown operation code.
     #[error("atomic operation {0} does not exist")]

@@ -439,7 +439,7 @@ fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     let has_unreachable_server = has(UNREACHABLE);
     let has_incomplete_server = ProblemKind::ALL
         .iter()
-        .any(|kind| kind.is_own() && has(kind.word()));
+        .any(|kind| kind.affects_own_data() && has(kind.word()));
     let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
     let new_snapshot = Remedy::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();

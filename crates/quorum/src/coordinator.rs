@@ -120,8 +120,10 @@ pub(crate) enum Round<O: Object> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct QueryRound<O: Object> {
     pub(crate) reads: Vec<Ticket>,
-    /// The local replica's accepted ballot and contents when the round began.
-    pub(crate) own: (Ballot, O),
+    /// The local replica's accepted ballot when the round began.
+    pub(crate) local_ballot: Ballot,
+    /// The contents that the local replica had accepted under `local_ballot`.
+    pub(crate) local_contents: O,
     pub(crate) asked: ReplicaSet,
     pub(crate) agree: Votes,
     pub(crate) differ: Votes,
@@ -154,7 +156,7 @@ pub(crate) struct AcceptRound<O: Object> {
 
 /// Executes reads and writes on one block, acting as its Paxos proposer.
 ///
-/// Invariants, asserted at the end of each phase and in [`Coordinator::take_effects`]:
+/// Invariants, asserted at the end of each phase and in [`Coordinator::take_actions`]:
 /// - A phase ends only with votes from a majority that includes the local replica.
 /// - No operation is queued while the coordinator is idle, and no write is queued behind a
 ///   read-only round.
@@ -444,7 +446,7 @@ impl<O: Object> Coordinator<O> {
     }
 
     /// Drains the actions that the caller must perform, in order.
-    pub fn take_effects(&mut self) -> Drain<'_, CoordinatorAction<O>> {
+    pub fn take_actions(&mut self) -> Drain<'_, CoordinatorAction<O>> {
         self.assert_invariants();
         self.actions.drain(..)
     }

@@ -357,8 +357,8 @@ impl<A: Clone> Search<A> {
     /// Returns `None` if the search needs still older ones.
     pub fn resume(&mut self, block: u64, steps: &Steps<A>) -> Option<OpStatus<A>> {
         for step in steps.steps.iter().rev().filter(|step| step.block == block) {
-            if let Some(recalled) = self.visit(step.ballot, steps.finding(step, self.id)) {
-                return Some(recalled);
+            if let Some(status) = self.visit(step.ballot, steps.finding(step, self.id)) {
+                return Some(status);
             }
         }
         None
@@ -388,7 +388,7 @@ impl<A: Clone> Search<A> {
                 Finding::End(OpStatus::New) if self.has_expired() => {
                     return Some(OpStatus::Unknown);
                 }
-                Finding::End(recalled) => return Some(recalled),
+                Finding::End(status) => return Some(status),
                 Finding::Parent {
                     parent,
                     expired_parts,

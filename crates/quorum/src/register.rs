@@ -166,7 +166,7 @@ impl<O: Object> Value for Register<O> {
 impl<O: Object> Register<O> {
     /// Creates the value of a block that has never been written.
     pub fn new(object: O) -> Register<O> {
-        Register::kept(object, 0, 0, O::ResultWindow::default())
+        Register::from_parts(object, 0, 0, O::ResultWindow::default())
     }
 
     /// Returns the block's contents.
@@ -192,7 +192,7 @@ impl<O: Object> Register<O> {
     }
 
     /// Reassembles a stored value from its fields, without a link to a parent value.
-    pub fn kept(
+    pub fn from_parts(
         object: O,
         clock: u64,
         expired_up_to: u64,
@@ -248,20 +248,20 @@ impl<O: Object> Register<O> {
     /// Executes an operation, unless it might already have been executed. A retry gets the original
     /// result if this value still stores it.
     pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
-        self.apply_knowing(id, op, |_| OpStatus::Unknown)
+        self.apply_with_history(id, op, |_| OpStatus::Unknown)
     }
 
     /// Like [`Register::apply`], but consults `history` for old operations, as [`Register::recall`]
     /// does.
-    pub(crate) fn apply_knowing(
+    pub(crate) fn apply_with_history(
         &mut self,
         id: OpId,
         op: &O::Op,
         history: impl FnOnce(Search<O::Output>) -> OpStatus<O::Output>,
     ) -> Applied<O::Output> {
-        let recalled = self.recall(id, O::parts(op), history);
-        mutant!(NoOpId, recalled = OpStatus::New);
-        match recalled {
+        let status = self.recall(id, O::parts(op), history);
+        mutant!(NoOpId, status = OpStatus::New);
+        match status {
             OpStatus::Done(reply) => return Applied::Done(reply),
             OpStatus::Unknown => return Applied::RetryExpired,
             OpStatus::New => {}

@@ -3,7 +3,7 @@
 
 use crate::acceptor::{self, Replica, ReplicaReply, ReplicaRequest};
 use crate::coordinator::{
-    AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round,
+    AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round, Ticket,
 };
 use crate::group::{ReplicaSet, Votes};
 use crate::history::Origin;
@@ -19,7 +19,8 @@ impl<O: Object> Coordinator<O> {
     /// Starts a read-only round. We ask just enough replicas for their ballots to form a majority,
     /// avoiding those that seem to be down. If too few seem to be up, we ask all.
     pub(crate) fn query(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let own = (local.accepted(), local.value().object().clone());
+        let local_ballot = local.accepted();
+        let local_contents = local.value().object().clone();
         let others = self.group.others();
         let wanted = self.group.majority() - 1;
         let likely = others.without(self.suspected);
@@ -32,7 +33,8 @@ impl<O: Object> Coordinator<O> {
         let reads = std::mem::take(&mut self.reads);
         self.round = Round::Query(QueryRound {
             reads,
-            own,
+            local_ballot,
+            local_contents,
             asked,
             agree,
             differ: Votes::default(),
@@ -50,8 +52,8 @@ impl<O: Object> Coordinator<O> {
         let Round::Query(query) = &mut self.round else {
             return;
         };
-        let agrees = ballot == query.own.0;
-        mutant!(OneRoundRead, agrees = ballot <= query.own.0);
+        let agrees = ballot == query.local_ballot;
+        mutant!(OneRoundRead, agrees = ballot <= query.local_ballot);
         if agrees {
             query.agree.add(from);
         } else {
@@ -70,7 +72,7 @@ impl<O: Object> Coordinator<O> {
         };
         if query.agree.count() >= enough {
             self.group.assert_majority(query.agree);
-            let value = query.own.1.clone();
+            let value = query.local_contents.clone();
             let reads = std::mem::take(&mut query.reads);
             self.complete_reads(reads, &value);
             self.round = Round::Idle;
@@ -96,7 +98,7 @@ impl<O: Object> Coordinator<O> {
     pub(crate) fn propose(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
-        reads: Vec<u64>,
+        reads: Vec<Ticket>,
     ) {
         let can_skip_prepare = std::mem::take(&mut self.leads);
         if can_skip_prepare
@@ -130,7 +132,7 @@ impl<O: Object> Coordinator<O> {
         ballot: Ballot,
         newest: (Ballot, Register<O>),
         promised: Votes,
-        reads: Vec<u64>,
+        reads: Vec<Ticket>,
     ) {
         self.round = Round::Prepare(PrepareRound {
             ballot,
@@ -197,7 +199,7 @@ impl<O: Object> Coordinator<O> {
         local: &mut impl Replica<Value = Register<O>>,
         ballot: Ballot,
         (parent, newest): (Ballot, Register<O>),
-        mut reads: Vec<u64>,
+        mut reads: Vec<Ticket>,
     ) {
         self.writes
             .make_contiguous()
@@ -214,7 +216,7 @@ impl<O: Object> Coordinator<O> {
             && let Some(write) = self.writes.pop_front()
         {
             let applied =
-                register.apply_knowing(write.id, &write.op, |search| local.search(search));
+                register.apply_with_history(write.id, &write.op, |search| local.search(search));
             writes.push((write, applied));
         }
         local.witness(register.proposal(ballot));
@@ -352,7 +354,7 @@ impl<O: Object> Coordinator<O> {
 
     /// Fails all pending operations, because the local replica can no longer vote or the block's
     /// ballot numbers are exhausted.
-    fn abort_all(&mut self, reads: Vec<u64>) {
+    fn abort_all(&mut self, reads: Vec<Ticket>) {
         for write in std::mem::take(&mut self.writes) {
             let Some(ticket) = write.ticket else {
                 continue;
@@ -374,7 +376,7 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    fn complete_reads(&mut self, reads: Vec<u64>, value: &O) {
+    fn complete_reads(&mut self, reads: Vec<Ticket>, value: &O) {
         self.actions.extend(
             reads
                 .into_iter()

@@ -187,7 +187,7 @@ impl State {
             .entry(block)
             .or_insert_with(|| Coordinator::new(place, 0));
         act(coordinator, &mut server.copies[block]);
-        let effects: Vec<_> = coordinator.take_effects().collect();
+        let effects: Vec<_> = coordinator.take_actions().collect();
         for effect in effects {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {

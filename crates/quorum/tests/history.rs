@@ -76,7 +76,7 @@ impl State {
             op,
         );
         loop {
-            let action = coordinator.take_effects().next();
+            let action = coordinator.take_actions().next();
             let (attempt, ask) = match action {
                 Some(CoordinatorAction::Send { attempt, ask, .. }) => (attempt, ask),
                 Some(CoordinatorAction::Done(_, outcome)) => return Some(outcome),

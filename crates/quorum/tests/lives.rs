@@ -47,7 +47,7 @@ fn place(me: u8, replicas: u8) -> ReplicaGroup {
 
 fn take(coordinator: &mut Coordinator<Bits>) -> Said {
     let mut said = Said::default();
-    for effect in coordinator.take_effects() {
+    for effect in coordinator.take_actions() {
         match effect {
             CoordinatorAction::Send { to, attempt, ask } => said.asks.push((to, attempt, ask)),
             CoordinatorAction::Done(_, outcome) => said.done.push(outcome),

@@ -60,7 +60,7 @@ impl Replica for Sparing {
 
     fn value_without_contents(&self) -> Register<Number> {
         let value = self.value();
-        Register::kept(
+        Register::from_parts(
             Number(LEFT_OUT),
             value.clock(),
             value.expired_up_to(),
@@ -105,7 +105,7 @@ fn outcomes(
         );
         done.extend(
             coordinator
-                .take_effects()
+                .take_actions()
                 .filter_map(|effect| match effect {
                     CoordinatorAction::Done(_, outcome) => Some(outcome),
                     _ => None,

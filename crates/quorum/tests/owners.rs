@@ -148,7 +148,7 @@ impl State {
     ) {
         let at = usize::from(server);
         step(&mut self.coordinators[at], &mut self.replicas[at]);
-        let actions: Vec<_> = self.coordinators[at].take_effects().collect();
+        let actions: Vec<_> = self.coordinators[at].take_actions().collect();
         for action in actions {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {

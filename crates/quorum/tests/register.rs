@@ -186,7 +186,7 @@ impl Cluster {
 
     /// Executes the actions of a coordinator.
     fn drive(&self, state: &mut State, me: u8) {
-        let effects: Vec<_> = state.coordinators[usize::from(me)].take_effects().collect();
+        let effects: Vec<_> = state.coordinators[usize::from(me)].take_actions().collect();
         for effect in effects {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {

@@ -252,7 +252,7 @@ impl Runner {
     }
 
     fn take_actions(&mut self, me: u8) {
-        for action in self.servers[usize::from(me)].coordinator.take_effects() {
+        for action in self.servers[usize::from(me)].coordinator.take_actions() {
             let event = match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
                     let message = |to| Message {

@@ -69,7 +69,7 @@ pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<
 /// is done, or cannot be spawned.
 fn run_at_low_priority<T: Send>(mut step: impl FnMut() -> ControlFlow<T> + Send) -> Option<T> {
     let steps = move || {
-        step_back();
+        lower_priority();
         while !is_starved() {
             if let ControlFlow::Break(done) = step() {
                 return Some(done);
@@ -108,7 +108,7 @@ fn is_starved() -> bool {
 
 /// Permanently lowers the priority of the calling thread. Other threads are unaffected; see
 /// `sched_setattr(2)`.
-pub fn step_back() {
+pub fn lower_priority() {
     // A sandbox may forbid these system calls, in which case the thread just keeps its priority.
     let Ok(nice) = rustix::process::nice(NICE) else {
         return;
@@ -207,7 +207,7 @@ mod tests {
         let nice_of_a_thread = |steps_back: bool| {
             let thread = std::thread::spawn(move || {
                 if steps_back {
-                    step_back();
+                    lower_priority();
                 }
                 rustix::process::getpriority_process(None)
                     .expect("a thread can read its own priority")

@@ -111,7 +111,7 @@ mod written;
 mod tests;
 
 pub use accumulate::Progress;
-pub use background::{STEP_BYTES, in_background, step_back};
+pub use background::{STEP_BYTES, in_background, lower_priority};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
 pub use cut_read::BlockMeta;

@@ -142,7 +142,7 @@ impl Segment {
                 REGISTER_BYTES,
             );
         }
-        self.put_ballots(block, register, &guard);
+        self.write_ballots(block, register, &guard);
     }
 
     /// Reads the 8-byte word at offset `at` in a block's register (its Paxos state), without
@@ -158,7 +158,7 @@ impl Segment {
     }
 
     /// Copies a block's Paxos state to `register`, without the block's contents.
-    pub fn register_alone(&self, block: u64, register: &mut [u8; REGISTER_BYTES]) {
+    pub fn read_register_only(&self, block: u64, register: &mut [u8; REGISTER_BYTES]) {
         let guard = self.lock_block(block);
         // SAFETY: the block's register is mapped, and has the same size as the buffer. No thread
         // changes it while we hold the block's lock.
@@ -169,12 +169,12 @@ impl Segment {
                 REGISTER_BYTES,
             )
         };
-        self.put_ballots(block, register, &guard);
+        self.write_ballots(block, register, &guard);
     }
 
     /// Fills in the two ballots at the start of `register`, because the authoritative values are in
     /// the block table. `_guard` proves that the block is still locked.
-    fn put_ballots(
+    fn write_ballots(
         &self,
         block: u64,
         register: &mut [u8; REGISTER_BYTES],
@@ -193,12 +193,7 @@ impl Segment {
         page: &[u8; BLOCK_BYTES],
         register: &[u8; REGISTER_BYTES],
     ) {
-        let part = BlockSpan {
-            block,
-            within: 0,
-            len_bytes: BLOCK_BYTES,
-            skip_bytes: 0,
-        };
+        let part = BlockSpan::whole(block);
         let slot = RedoSlot::lock(&self.map);
         slot.record_block(&part, page, register);
         let guard = self.lock_block(block);

@@ -82,6 +82,17 @@ pub(crate) struct BlockSpan {
 }
 
 impl BlockSpan {
+    /// Returns the part that covers all of `block`.
+    #[inline]
+    pub(crate) fn whole(block: u64) -> BlockSpan {
+        BlockSpan {
+            block,
+            within: 0,
+            len_bytes: BLOCK_BYTES,
+            skip_bytes: 0,
+        }
+    }
+
     /// Whether this part covers its entire block.
     pub(crate) fn is_whole(&self) -> bool {
         self.len_bytes == BLOCK_BYTES

@@ -42,9 +42,8 @@ impl<'a> Chunk<'a> {
         if head[17..] != [0; 7] {
             return Err(Malformed::Reserved);
         }
-        let longest = stored
-            .len()
-            .max(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize);
+        let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes"));
+        let longest = stored.len().max(length as usize);
         if longest > limits::MAX_PAYLOAD {
             return Err(Malformed::TooLarge {
                 length: longest as u64,
@@ -53,7 +52,7 @@ impl<'a> Chunk<'a> {
         }
         Ok(Chunk {
             addr: u64::from_le_bytes(head[..8].try_into().expect("eight bytes")),
-            length: u32::from_le_bytes(head[8..12].try_into().expect("four bytes")),
+            length,
             crc: u32::from_le_bytes(head[12..16].try_into().expect("four bytes")),
             codec: head[16],
             stored,

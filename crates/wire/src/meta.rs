@@ -1213,9 +1213,11 @@ pub fn is_name(name: &str) -> bool {
 /// Whether `name` can be written on a command line without quotes. Such a name starts with a letter
 /// or `_`, so it can't be mistaken for an address, and contains only letters, digits and `_ - . /`.
 pub fn is_plain_name(name: &str) -> bool {
-    let begins = |b: u8| b.is_ascii_alphabetic() || b == b'_';
-    let goes_on = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.' | b'/');
-    name.bytes().next().is_some_and(begins) && name.bytes().all(goes_on) && is_name(name)
+    let is_first_byte = |b: u8| b.is_ascii_alphabetic() || b == b'_';
+    let is_later_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.' | b'/');
+    name.bytes().next().is_some_and(is_first_byte)
+        && name.bytes().all(is_later_byte)
+        && is_name(name)
 }
 
 #[cfg(test)]

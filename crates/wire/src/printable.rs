@@ -12,17 +12,17 @@ use std::fmt::Write;
 /// Whether a character affects how the surrounding text is displayed: a control character, a line
 /// or paragraph separator, or a bidirectional formatting character. Keep this list in sync with
 /// `gateway/page/text.js`.
-pub fn is_unsafe(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}')
-        || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{206f}')
+pub fn is_unsafe(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{206f}')
 }
 
 /// Escapes `text` for printing on a single line. Unsafe characters become escape sequences such as
 /// `\n` and `\u{202e}`.
 pub fn line(text: &str) -> String {
-    escape(text, |escaped, letter| {
-        escaped.extend(letter.escape_default())
+    escape(text, |escaped, character| {
+        escaped.extend(character.escape_default())
     })
 }
 
@@ -36,21 +36,21 @@ pub fn lines(text: &str) -> String {
 /// Replaces the unsafe characters in a JSON document with `\uXXXX` escapes. The result still
 /// decodes to the same values.
 pub fn json(text: &str) -> String {
-    escape(text, |escaped, letter| match letter {
+    escape(text, |escaped, character| match character {
         // In valid JSON, ASCII control characters can only be whitespace between tokens, where an
         // escape would be a syntax error.
-        '\0'..' ' => escaped.push(letter),
-        _ => write!(escaped, "\\u{:04x}", u32::from(letter)).expect("a string takes any text"),
+        '\0'..' ' => escaped.push(character),
+        _ => write!(escaped, "\\u{:04x}", u32::from(character)).expect("a string takes any text"),
     })
 }
 
 fn escape(text: &str, push_unsafe: impl Fn(&mut String, char)) -> String {
     let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if is_unsafe(letter) {
-            push_unsafe(&mut escaped, letter);
+    for character in text.chars() {
+        if is_unsafe(character) {
+            push_unsafe(&mut escaped, character);
         } else {
-            escaped.push(letter);
+            escaped.push(character);
         }
     }
     escaped

@@ -178,7 +178,7 @@ impl ProblemKind {
 
     /// Whether this problem means that the reporting server itself can't fully serve its memory or
     /// metadata. Such a server tells its peers that it is incomplete.
-    pub fn is_own(self) -> bool {
+    pub fn affects_own_data(self) -> bool {
         self <= ProblemKind::LogBehind
     }
 
@@ -205,7 +205,7 @@ mod tests {
         assert!(
             ProblemKind::ALL
                 .iter()
-                .all(|kind| kind.prevents_ready() || !kind.is_own())
+                .all(|kind| kind.prevents_ready() || !kind.affects_own_data())
         );
     }
 }

@@ -5,6 +5,8 @@
 //! [`LogReport`]. The steps go out in the order `Look`, `Leave`, `Follow`, `Bootstrap`. This module
 //! also has the functions with which the command and the servers interpret those reports.
 
+use std::cmp::Ordering;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -194,18 +196,9 @@ fn memory_rank(
         .servers
         .get(server as usize)
         .map_or(0, |record| record.switched);
-    let is_seen = |contents| {
-        reports
-            .iter()
-            .any(|other| other.server == server && other.memory.contents == contents)
-    };
-    let has_won = |attempt| {
-        is_seen(Contents::Gone(attempt))
-            || (attempt == known_switch && !is_seen(Contents::Open(attempt)))
-    };
     let attempt = match memory.contents {
         Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => attempt,
-        Contents::Copy(attempt) if attempt >= known_switch && has_won(attempt) => attempt,
+        Contents::Copy(attempt) if is_committed(server, attempt, known_switch, reports) => attempt,
         _ => return None,
     };
     let is_other_replica = list
@@ -217,6 +210,22 @@ fn memory_rank(
         return None;
     }
     Some((attempt, memory.membership_epoch))
+}
+
+/// Whether the move `attempt` of `server` was committed, and isn't older than `known_switch`, the
+/// last move that the surviving server list records.
+fn is_committed(server: u32, attempt: u64, known_switch: u64, reports: &[LogReport]) -> bool {
+    let is_reported = |contents| {
+        reports
+            .iter()
+            .any(|report| report.server == server && report.memory.contents == contents)
+    };
+    let source_is_gone = is_reported(Contents::Gone(attempt));
+    match attempt.cmp(&known_switch) {
+        Ordering::Less => false,
+        Ordering::Equal => source_is_gone || !is_reported(Contents::Open(attempt)),
+        Ordering::Greater => source_is_gone,
+    }
 }
 
 impl MemoryReport {

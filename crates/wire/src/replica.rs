@@ -592,38 +592,8 @@ impl<'a> BodyReader<'a> {
                 max: MAX_RESULTS,
             });
         }
-        let value = |fields: &mut BodyReader<'a>| -> Result<BlockValue<'a>, Malformed> {
-            let clock = fields.u64()?;
-            let expired_up_to = fields.u64()?;
-            let generation = fields.u64()?;
-            let mut fences = [BlockFence::default(); MAX_FENCES];
-            for fence in &mut fences {
-                *fence = BlockFence {
-                    id: fields.u64()?,
-                    number: fields.u64()?,
-                };
-            }
-            let parent = fields.ballot()?;
-            let expired_parts = fields.u64()?;
-            let results = fields.take(results * OpResult::LEN)?;
-            let page = match has_page {
-                1 => Some(fields.take(BLOCK_LEN)?.try_into().expect("a page")),
-                _ => None,
-            };
-            let was_allocated = was_allocated == 1;
-            Ok(BlockValue {
-                clock,
-                expired_up_to,
-                generation,
-                was_allocated,
-                fences,
-                parent,
-                expired_parts,
-                added,
-                results,
-                page,
-            })
-        };
+        let value =
+            |fields: &mut Self| fields.value(results, added, has_page == 1, was_allocated == 1);
         let payload = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
             PREPARE => ReplicaMessage::Prepare(self.ballot()?),
@@ -653,6 +623,47 @@ impl<'a> BodyReader<'a> {
             block,
             attempt,
             payload,
+        })
+    }
+
+    /// Reads a [`BlockValue`]. The arguments come from the head of its message.
+    #[inline]
+    fn value(
+        &mut self,
+        results: usize,
+        added: u8,
+        has_page: bool,
+        was_allocated: bool,
+    ) -> Result<BlockValue<'a>, Malformed> {
+        let clock = self.u64()?;
+        let expired_up_to = self.u64()?;
+        let generation = self.u64()?;
+        let mut fences = [BlockFence::default(); MAX_FENCES];
+        for fence in &mut fences {
+            *fence = BlockFence {
+                id: self.u64()?,
+                number: self.u64()?,
+            };
+        }
+        let parent = self.ballot()?;
+        let expired_parts = self.u64()?;
+        let results = self.take(results * OpResult::LEN)?;
+        let page = if has_page {
+            Some(self.take(BLOCK_LEN)?.try_into().expect("a page"))
+        } else {
+            None
+        };
+        Ok(BlockValue {
+            clock,
+            expired_up_to,
+            generation,
+            was_allocated,
+            fences,
+            parent,
+            expired_parts,
+            added,
+            results,
+            page,
         })
     }
 }

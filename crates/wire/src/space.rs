@@ -161,11 +161,11 @@ impl Iterator for ServerRanges {
         }
         let offset = addr % space.k;
         let to_server_end = space.k - offset;
-        let to_cut = self.max - offset % self.max;
+        let to_boundary = self.max - offset % self.max;
         let piece = ServerRange {
             server: (addr / space.k) as u32,
             addr,
-            len: len.min(to_server_end).min(to_cut),
+            len: len.min(to_server_end).min(to_boundary),
         };
         self.range.addr += piece.len;
         self.range.len -= piece.len;

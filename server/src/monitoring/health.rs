@@ -468,7 +468,7 @@ impl ServerContext {
             let is_whole = !self
                 .own_problems()
                 .iter()
-                .any(|problem| problem.kind.is_own());
+                .any(|problem| problem.kind.affects_own_data());
             let has_memory = self
                 .replicas
                 .as_ref()

@@ -464,7 +464,7 @@ fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockCo
         was_allocated,
         fences,
     };
-    let register = Register::kept(
+    let register = Register::from_parts(
         contents,
         value.clock,
         value.expired_up_to,

@@ -75,9 +75,9 @@ impl<'a> LocalReplica<'a> {
         wanted: Accepted,
         promised: Ballot,
     ) -> bool {
-        let is_taken = self
-            .segment
-            .take_register(self.block, segment, wanted, promised.to_bits());
+        let is_taken =
+            self.segment
+                .copy_register_from(self.block, segment, wanted, promised.to_bits());
         self.wake_waiters();
         is_taken
     }
@@ -123,7 +123,7 @@ impl Replica for LocalReplica<'_> {
 
     fn value_without_contents(&self) -> Register<BlockContents> {
         let mut register = [0; REGISTER_BYTES];
-        self.segment.register_alone(self.block, &mut register);
+        self.segment.read_register_only(self.block, &mut register);
         block_contents::from_segment(BlockBuffer::left_out(), &register)
     }
 

@@ -413,7 +413,7 @@ impl Replicas {
         for gap in &replica.gaps {
             self.request_shortcut(home, block, *gap, out);
         }
-        for action in coordinator.take_effects() {
+        for action in coordinator.take_actions() {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
                     // These replicas form a majority together with us, so only their replies are

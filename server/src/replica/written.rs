@@ -90,7 +90,7 @@ impl Replicas {
             .filter(|block| self.segment.is_written(*block))
             .any(|block| {
                 let mut register = [0; REGISTER_BYTES];
-                self.segment.register_alone(block, &mut register);
+                self.segment.read_register_only(block, &mut register);
                 !was_allocated(&register)
             })
     }

@@ -354,7 +354,7 @@ fn attack_in_parallel(
             scope.spawn(move || {
                 // These threads stand for other machines, so they leave the cores to the server and
                 // the valid client.
-                mcomp_shm::step_back();
+                mcomp_shm::lower_priority();
                 Target::attack(target, &mut random, when, count / targets.len() as u64)
             })
         };

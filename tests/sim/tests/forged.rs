@@ -118,7 +118,7 @@ fn replica_history(rng: &mut Rng) -> usize {
             },
         }
         ended += coordinator
-            .take_effects()
+            .take_actions()
             .filter(|action| matches!(action, CoordinatorAction::Done(..)))
             .count();
     }
@@ -166,7 +166,7 @@ fn register(rng: &mut Rng) -> Register<Word> {
         added: rng.u8(..),
         expired_parts: number(rng),
     };
-    Register::kept(Word(number(rng)), number(rng), number(rng), results).with_origin(origin)
+    Register::from_parts(Word(number(rng)), number(rng), number(rng), results).with_origin(origin)
 }
 
 // Mapped blocks.

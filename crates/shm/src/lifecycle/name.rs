@@ -116,9 +116,14 @@ impl Segment {
     }
 
     /// Puts this memory back at the segment's path, by relinking our file or else by copying it. If
-    /// `frees` is set, each chunk of the old file is freed before its copy is allocated, so the
-    /// copy needs no extra room.
-    fn regain_name(&self, cluster: &str, header: &HeaderCopy, frees: bool) -> Result<(), ShmError> {
+    /// `free_source` is set, each chunk of the old file is freed before its copy is allocated, so
+    /// the copy needs no extra room.
+    fn regain_name(
+        &self,
+        cluster: &str,
+        header: &HeaderCopy,
+        free_source: bool,
+    ) -> Result<(), ShmError> {
         let path = self.path();
         if self.is_name_taken(cluster)? {
             let renamed = fs::rename(path, path.with_added_extension("displaced"));
@@ -129,13 +134,13 @@ impl Segment {
         if linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok() {
             return Ok(());
         }
-        if !frees {
+        if !free_source {
             preflight::check(self.map.regions().shadow_offset)?;
         }
         let target = SegmentFile::open(cluster, self.server(), OpenMode::New)?;
         // `list` or `probe` in another process may be holding the lock briefly.
         target.wait_for_lock()?;
-        if let Err(error) = self.move_to(&target, header, frees) {
+        if let Err(error) = self.move_to(&target, header, free_source) {
             // Report the original error. If the cleanup fails too, the next server removes the
             // file.
             let _ = target.unlink();
@@ -169,13 +174,13 @@ impl Segment {
         }
     }
 
-    /// Copies the segment into the new file `target`, and marks the old file as retired. If `frees`
-    /// is set, each chunk of the old file is freed as soon as it has been read.
+    /// Copies the segment into the new file `target`, and marks the old file as retired. If
+    /// `free_source` is set, each chunk of the old file is freed as soon as it has been read.
     fn move_to(
         &self,
         target: &SegmentFile,
         header: &HeaderCopy,
-        frees: bool,
+        free_source: bool,
     ) -> Result<(), ShmError> {
         let regions = self.map.regions();
         let failure = |source| self.failure("copy the memory to", source);
@@ -188,7 +193,7 @@ impl Segment {
                 .file
                 .read_exact_at(part, offset)
                 .map_err(failure)?;
-            if frees {
+            if free_source {
                 self.free(offset, len_bytes as u64);
             }
             allocate(target, offset, len_bytes as u64)?;

@@ -284,15 +284,7 @@ impl Segment {
         let mut bytes = [0; BLOCK_BYTES];
         // SAFETY: the block is mapped, and `bytes` is exactly one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
-        slot.record(
-            &BlockSpan {
-                block,
-                within: 0,
-                len_bytes: BLOCK_BYTES,
-                skip_bytes: 0,
-            },
-            &bytes,
-        );
+        slot.record(&BlockSpan::whole(block), &bytes);
         let file = &self.file.file;
         let offset = self.map.regions().data_offset + block * BLOCK_BYTES as u64;
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;

@@ -69,7 +69,7 @@ impl Segment {
             .open(path)
             .map_err(failed)?;
         let regions = self.map.regions();
-        let take = |bytes, is_shared| {
+        let try_lock = |bytes, is_shared| {
             lock(
                 file.as_raw_fd(),
                 libc::F_OFD_SETLK,
@@ -81,8 +81,8 @@ impl Segment {
         for _ in 0..MAPPING_IDS {
             let id = self.next_mapping.fetch_add(1, Relaxed) % MAPPING_IDS;
             let first = window_of(id).start;
-            if take(id.into()..u64::from(id) + 1, false).map_err(failed)?
-                && take(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?
+            if try_lock(id_byte(id), false).map_err(failed)?
+                && try_lock(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?
             {
                 return Ok(DataFile {
                     file,
@@ -107,7 +107,7 @@ impl Segment {
                 continue;
             };
             let id = found.start as u32;
-            let window = window_of(found.start as u32);
+            let window = window_of(id);
             let (locked, is_plain) = find_lock(&self.file, window.clone())?.unwrap_or_default();
             let block_at = |byte: u64| byte.saturating_sub(window.start).min(self.blocks());
             mappings.push(LockedMapping {
@@ -126,7 +126,7 @@ impl Segment {
     /// # Errors
     /// The same as for [`Segment::mappings`].
     pub fn has_mapping(&self, id: u32) -> Result<bool, ShmError> {
-        Ok(find_lock(&self.file, id.into()..u64::from(id) + 1)?.is_some())
+        Ok(find_lock(&self.file, id_byte(id))?.is_some())
     }
 }
 
@@ -138,6 +138,11 @@ pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
 fn window_of(id: u32) -> Range<u64> {
     let start = (u64::from(id) + 1) * WINDOW;
     start..start + WINDOW
+}
+
+/// Returns the byte whose lock reserves the mapping ID `id`, relative to the end of the file.
+fn id_byte(id: u32) -> Range<u64> {
+    u64::from(id)..u64::from(id) + 1
 }
 
 /// Finds a lock that overlaps `range`, whose offsets are relative to the end of the file. Returns

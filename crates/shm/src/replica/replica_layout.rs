@@ -36,7 +36,7 @@ impl ReplicaLayout {
 
     /// Decodes the header word. Returns `None` if the layout was never set, or if it doesn't assign
     /// a distinct part of the segment to each of the `replicas`.
-    fn of_word(word: u64, replicas: u32) -> Option<ReplicaLayout> {
+    fn from_word(word: u64, replicas: u32) -> Option<ReplicaLayout> {
         let part = |replica: usize| {
             ((word >> (8 + PART_BITS * replica)) as u8 % (1 << PART_BITS)) ^ replica as u8
         };
@@ -67,7 +67,7 @@ impl SegmentReader {
     /// Returns the index of the part of the segment that stores replica number `replica`, out of
     /// `replicas` in total. Returns `None` if there is no such replica.
     pub fn part_of_replica(&self, replica: u32, replicas: u32) -> Option<u64> {
-        let layout = ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas);
+        let layout = ReplicaLayout::from_word(self.header().replica_layout.load(Acquire), replicas);
         let parts = layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts);
         if replica >= replicas {
             return None;
@@ -80,7 +80,7 @@ impl Segment {
     /// Returns where the segment stores each of its `replicas`, or `None` if no valid layout has
     /// been set.
     pub fn replica_layout(&self, replicas: u32) -> Option<ReplicaLayout> {
-        ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas)
+        ReplicaLayout::from_word(self.header().replica_layout.load(Acquire), replicas)
     }
 
     /// Publishes a new replica layout. Call this only after the blocks have been prepared for it.
@@ -112,13 +112,13 @@ mod tests {
         };
         for (layout, word) in [(first, 0x3_0000_0001), (later, 0x2_0100_0000_d800)] {
             assert_eq!(
-                (layout.to_word(), ReplicaLayout::of_word(word, 3)),
+                (layout.to_word(), ReplicaLayout::from_word(word, 3)),
                 (word, Some(layout))
             );
         }
-        assert_eq!(ReplicaLayout::of_word(0, 3), None);
+        assert_eq!(ReplicaLayout::from_word(0, 3), None);
         assert_eq!(
-            ReplicaLayout::of_word(0x3_0000_0100, 3),
+            ReplicaLayout::from_word(0x3_0000_0100, 3),
             None,
             "two replicas in one part"
         );

@@ -27,19 +27,14 @@ impl Segment {
     /// Copies the value `wanted` and its Paxos state from another replica's segment into `block`,
     /// and sets our promised ballot to `promised`. Does nothing and returns `false` if the other
     /// segment no longer holds that value.
-    pub fn take_register(
+    pub fn copy_register_from(
         &self,
         block: u64,
         from: &SegmentReader,
         wanted: Accepted,
         promised: u64,
     ) -> bool {
-        let part = BlockSpan {
-            block,
-            within: 0,
-            len_bytes: BLOCK_BYTES,
-            skip_bytes: 0,
-        };
+        let part = BlockSpan::whole(block);
         let slot = RedoSlot::lock(&self.map);
         let mut register = [0; REGISTER_BYTES];
         // SAFETY: the redo slot's page is one block long and page-aligned, and only this thread

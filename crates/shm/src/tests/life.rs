@@ -860,7 +860,7 @@ fn replica_copies_only_the_requested_value() {
     from.set_register(1, &[9; 4096], &register);
     let reader = SegmentReader::open(&source.cluster, 0).unwrap();
     let copy = |block, ballot, epoch| {
-        to.take_register(
+        to.copy_register_from(
             2,
             &reader,
             Accepted {

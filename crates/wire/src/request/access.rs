@@ -63,17 +63,19 @@ impl<'a> AccessRanges<'a> {
     /// Iterates over the ranges as `(address, length)` pairs.
     pub fn iter(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let items = match self {
-            AccessRanges::Batch(batch, of_item) => {
-                Some(batch.requests().flat_map(move |item| of_item(&item).own()))
-            }
+            AccessRanges::Batch(batch, of_item) => Some(
+                batch
+                    .requests()
+                    .flat_map(move |item| of_item(&item).direct()),
+            ),
             _ => None,
         };
-        self.own().chain(items.into_iter().flatten())
+        self.direct().chain(items.into_iter().flatten())
     }
 
     /// Iterates over the ranges of a request that isn't a batch, and yields nothing for a batch.
     /// Batches can't be nested, so `iter` can call this on each item instead of recursing.
-    fn own(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
+    fn direct(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let (one, vector) = match self {
             AccessRanges::One(addr, len) => (Some((addr, len)), None),
             AccessRanges::Vector(ranges) => (None, Some(ranges)),

@@ -263,10 +263,10 @@ fn item_head(kind: Kind, status: Status, length: usize) -> [u8; ITEM_HEADER] {
     (kind as u64 | ((status as u64) << 16) | ((length as u64) << 32)).to_le_bytes()
 }
 
-/// Calls `see` on each item in `body`, and returns the number of items.
+/// Calls `visit` on each item in `body`, and returns the number of items.
 fn for_each_item<'a>(
     body: &'a [u8],
-    mut see: impl FnMut(BatchItem<'a>) -> Result<(), Malformed>,
+    mut visit: impl FnMut(BatchItem<'a>) -> Result<(), Malformed>,
 ) -> Result<usize, Malformed> {
     let mut count = 0;
     let mut rest = body;
@@ -280,7 +280,7 @@ fn for_each_item<'a>(
                 max: limits::MAX_BATCH,
             });
         }
-        see(item)?;
+        visit(item)?;
     }
     Ok(count)
 }

@@ -483,7 +483,7 @@ impl World {
     /// Executes the actions of a coordinator.
     pub(super) fn drive(&mut self, me: u8) {
         let at = usize::from(me);
-        let effects: Vec<_> = self.servers[at].coordinator.take_effects().collect();
+        let effects: Vec<_> = self.servers[at].coordinator.take_actions().collect();
         for effect in effects {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {

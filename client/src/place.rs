@@ -109,7 +109,7 @@ impl Place {
         if !is_plain_name(name) {
             return Err(Error::Usage(format!(
                 "{name:?} is not a name: write a letter or _, then letters, digits and _ - . /, \
-                 at most {MAX_NAME} characters; {QUOTES}"
+                 at most {MAX_NAME} bytes; {QUOTES}"
             )));
         }
         Ok(Place::Named {

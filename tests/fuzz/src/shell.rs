@@ -35,14 +35,14 @@ pub fn shell_line(data: &[u8]) {
             .next()
             .expect("a slice is read without errors")
             .expect("a line");
-        assert_eq!(line, Line::Whole(text));
+        assert_eq!(line, Line::Complete(text));
         check_line(text);
     }
     assert_eq!(lines.next().expect("a slice is read without errors"), None);
 }
 
 fn check_line(text: &[u8]) {
-    let (id, request) = ShellRequest::parse(Line::Whole(text));
+    let (id, request) = ShellRequest::parse(Line::Complete(text));
     assert!(serde_json::from_str::<Value>(id.get()).is_ok(), "{id}");
     assert!(
         !id.get().contains(['\n', '\r']),
@@ -51,7 +51,7 @@ fn check_line(text: &[u8]) {
     );
     match request {
         Ok(request) => {
-            let (_, again) = ShellRequest::parse(Line::Whole(&written(&request)));
+            let (_, again) = ShellRequest::parse(Line::Complete(&written(&request)));
             assert_eq!(again.expect("a parsed request can be written"), request);
         }
         Err(RequestError { kind, text }) => {

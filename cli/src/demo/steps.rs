@@ -238,7 +238,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             "k": k_bytes,
             "bytes": restored.memory_bytes,
             "took_us": restored.took_us,
-            "restore_epoch": restored.restore_epoch, });
+            "restore_epoch": restored.restore_epoch,
+        });
         Ok((StepResult::new(text, figures), started))
     }
 

@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn integers_keep_their_sign_and_saturate() {
-        for (raw_server, number) in [
+        for (text, number) in [
             ("-5", -5),
             ("+5", 5),
             ("0o17", 15),
@@ -227,7 +227,7 @@ mod tests {
             ("99999999999999999999999999999999999999999", i128::MAX),
             ("-99999999999999999999999999999999999999999", i128::MIN),
         ] {
-            let raw = raw(&format!("[cluster]\nk = {raw_server}"));
+            let raw = raw(&format!("[cluster]\nk = {text}"));
             assert_eq!(raw.entries["cluster.k"].value, Scalar::Integer(number));
         }
     }

@@ -371,7 +371,7 @@ mod tests {
             |prefix| PrefixRestore::prepare(&dataset, prefix, "").map(|restore| restore.bytes());
         assert!(matches!(prepare("c"), Err(SnapshotError::Changed { .. })));
         assert!(matches!(
-            prepare("m"),
+            prepare("p"),
             Err(SnapshotError::File(FileError::Poisoned {
                 first: 0x1000,
                 ..

@@ -332,7 +332,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "snapshot",
         "file",
         "error fault | calls format | dir | source | allocation_table receipts temp | out reader | \
-         copy runs writer | chain | entry export random_access | retention | folder",
+         copy merge writer | chain | entry export random_access | retention | folder",
     ),
     (
         "snapshot",

@@ -113,7 +113,7 @@ impl Installation {
     pub fn remedy_for_absence(&self, process: ClusterProcess) -> Remedy {
         match self.supervision(process) {
             // Suggest `mcomp up` only if no process of the cluster is running on this machine. It
-            // would take over the running servers, and stop them when it exits.
+            // would fail on the servers that are already running.
             Supervision::None
                 if self.is_local_server(process.id()) && !has_listener(&self.config) =>
             {

@@ -30,7 +30,8 @@ pub enum StartError {
     /// Another process is already serving this server's shared memory segment.
     #[error(
         "server {id} is already running as process {pid}, which serves {path}: to restart it, \
-         stop it with `kill {pid}`, wait for it to exit, and try again; its memory is kept",
+         stop it with `kill {pid}`, wait for it to exit, and try again; its memory is kept; if \
+         it is frozen, resume it with `kill -CONT {pid}`",
         path = path.display()
     )]
     AlreadyRunning {

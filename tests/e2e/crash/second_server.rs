@@ -72,6 +72,7 @@ fn a_frozen_server_is_named_and_keeps_running() {
     let message = rejection(&cluster, 1);
     for part in [
         format!("process {pid}"),
+        format!("`kill -CONT {pid}`"),
         segment(&cluster, 1).display().to_string(),
     ] {
         assert!(message.contains(&part), "{part:?} is not in {message}");

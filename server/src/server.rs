@@ -580,6 +580,8 @@ fn start_http(
 
 #[cfg(test)]
 mod tests {
+    use mcomp_test_support::scratch::Shape;
+
     use super::*;
     use crate::test_support::{Running, one_server};
 
@@ -613,6 +615,44 @@ mod tests {
         assert!(matches!(open(), Err(StartError::Listen { .. })));
         assert!(running.server.stop());
         open().expect("the addresses are free");
+    }
+
+    #[test]
+    fn only_a_restart_serves_without_its_http_address() {
+        let cluster = one_server();
+        let stranger = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let http = format!("http = \"{}\"", stranger.local_addr().unwrap());
+        cluster.write_config(&Shape::new(1, "64KiB").with(&http));
+        let config = cluster.config();
+
+        let error = Server::start(&config, &ServerOptions::default()).unwrap_err();
+        assert!(matches!(error, StartError::Listen { .. }), "{error}");
+
+        let restart = ServerOptions {
+            is_restart: true,
+            ..ServerOptions::default()
+        };
+        let mut server = Server::start(&config, &restart).expect("it serves the memory anyway");
+        assert!(server.http.is_none());
+        assert!(server.stop());
+    }
+
+    #[test]
+    fn a_start_waits_for_the_previous_server_to_exit() {
+        let cluster = one_server();
+        let spec = segment_spec(&cluster.config(), 0);
+        let previous = Segment::open(&spec).unwrap();
+        std::thread::scope(|scope| {
+            let next = scope.spawn(|| open_segment(&spec));
+            // Hold the segment for longer than a single `Segment::open` waits for it.
+            let attempt = Segment::open(&spec);
+            assert!(matches!(attempt, Err(ShmError::Busy { .. })));
+            let attempt = Segment::open(&spec);
+            assert!(matches!(attempt, Err(ShmError::Busy { .. })));
+            drop(previous);
+            let (_segment, opened) = next.join().unwrap().expect("the segment is free");
+            assert!(matches!(opened, Opened::TakenOver { .. }), "{opened:?}");
+        });
     }
 
     /// The machine has no thread left when the last one is started.

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use crate::config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
-    ServerEntry, SnapshotConfig, Spin, TlsFiles,
+    ServerEntry, SnapshotConfig, Spin,
 };
-use crate::consistency::{TLS_KEYS, check_consistency};
+use crate::consistency::check_consistency;
 use crate::duration::format_duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigProblem;
+use crate::keys::SECRET_FILE_KEY;
 use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
 use crate::scalar::{Scalar, ValueError};
@@ -40,9 +41,9 @@ const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from
 
 /// Validates each value, and then the rules that span several values.
 ///
-/// Relative paths are resolved against `folder`, except that paths to secrets and certificates are
-/// resolved against `file_folder`, which contains the file. That way `--base-dir` relocates only
-/// the data, and a client that doesn't pass the flag still finds the same credentials.
+/// Relative paths are resolved against `folder`, except that the secret's path is resolved against
+/// `file_folder`, which contains the file. That way `--base-dir` relocates only the data, and a
+/// client that doesn't pass the flag still finds the same secret.
 pub(crate) fn check(
     raw: RawConfig,
     folder: PathBuf,
@@ -83,8 +84,8 @@ impl Checker {
         let client = self.client();
         let mapping = self.mapping();
         let spin = self.spin();
-        let secret_file = self.optional_path("security.secret_file");
-        let tls = self.tls();
+        let secret_file = self.optional_path(SECRET_FILE_KEY);
+        let encrypt = self.boolean("security.encrypt");
         let server_user = self.server_user();
         let log_level = self.read("trace.log_level", log_level);
         let op_log = self.optional_path("trace.op_log");
@@ -104,7 +105,7 @@ impl Checker {
             mapping: mapping?,
             spin: spin?,
             secret_file,
-            tls,
+            encrypt: encrypt?,
             server_user,
             log_level: log_level?,
             op_log,
@@ -391,17 +392,6 @@ impl Checker {
         })
     }
 
-    /// Returns the TLS files if all three are set. If only some are, `check_consistency` reports
-    /// the problem.
-    fn tls(&mut self) -> Option<TlsFiles> {
-        let [ca, cert, key] = TLS_KEYS.map(|dotted| self.optional_path(dotted));
-        Some(TlsFiles {
-            ca: ca?,
-            cert: cert?,
-            key: key?,
-        })
-    }
-
     fn boolean(&mut self, dotted: &'static str) -> Option<bool> {
         self.read(dotted, |scalar| {
             let yes = scalar.boolean()?;
@@ -459,7 +449,7 @@ impl Checker {
     }
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {
-        let folder = if dotted.starts_with("security.") {
+        let folder = if dotted == SECRET_FILE_KEY {
             self.file_folder.clone()
         } else {
             self.folder.clone()

@@ -18,7 +18,6 @@ use crate::store::StoreEndpoint;
 ///   `n`.
 /// - No two processes share an endpoint, except for loopback HTTP endpoints on different machines.
 /// - If snapshots are scheduled, every server has a snapshot process.
-/// - Either all TLS files are set, or none.
 /// - The cluster name consists of 1 to 40 characters from `a-z`, `0-9`, `_` and `-`.
 /// - All timeouts and intervals are positive and at most a year, so adding one to the current time
 ///   can't overflow.
@@ -37,7 +36,7 @@ pub struct Config {
     pub(crate) mapping: MappingConfig,
     pub(crate) spin: Spin,
     pub(crate) secret_file: Option<PathBuf>,
-    pub(crate) tls: Option<TlsFiles>,
+    pub(crate) encrypt: bool,
     pub(crate) server_user: Option<u32>,
     pub(crate) log_level: &'static str,
     pub(crate) op_log: Option<PathBuf>,
@@ -208,21 +207,11 @@ pub struct MappingConfig {
     pub users: Vec<u32>,
 }
 
-/// Absolute paths of the PEM files for TLS.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The certificates of the trusted certificate authorities.
-    pub ca: PathBuf,
-    /// This machine's certificate.
-    pub cert: PathBuf,
-    /// This machine's private key.
-    pub key: PathBuf,
-}
-
 /// When to protect messages with a CRC-32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// Only on connections between different machines.
+    /// Only between different machines, and only if the client has no secret or has
+    /// `security.encrypt = false`. Otherwise TLS already detects corruption.
     Auto,
     /// On all connections.
     On,
@@ -252,8 +241,7 @@ impl Config {
         (file, base_dir)
     }
 
-    /// Whether the file is a bundle: a configuration with the secret and the TLS files embedded in
-    /// it.
+    /// Whether the file is a bundle: a configuration with the secret embedded in it.
     pub fn is_bundle(&self) -> bool {
         self.is_bundle
     }
@@ -409,9 +397,11 @@ impl Config {
         self.secret_file.as_deref()
     }
 
-    /// The TLS files, or `None` if TCP connections don't use TLS.
-    pub fn tls(&self) -> Option<&TlsFiles> {
-        self.tls.as_ref()
+    /// Whether this process requires TCP connections to stay encrypted after the TLS handshake. A
+    /// connection switches to plaintext only if this is `false` on both sides. Without a secret
+    /// there is no TLS, and this has no effect.
+    pub fn encrypt(&self) -> bool {
+        self.encrypt
     }
 
     /// The UID that the servers run as, if `security.server_user` is set.

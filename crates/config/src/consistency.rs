@@ -12,9 +12,6 @@ use crate::size::BLOCK_BYTES;
 /// overflow.
 const SPACE_BYTES_MAX: u64 = 1 << 60;
 
-/// The keys that name the TLS files. Either all of them must be set, or none.
-pub(crate) const TLS_KEYS: [&str; 3] = ["security.tls_ca", "security.tls_cert", "security.tls_key"];
-
 /// Runs all checks that span several values, and records their problems in `raw`. An argument is
 /// `None` if that value has already failed validation.
 pub(crate) fn check_consistency(
@@ -42,23 +39,7 @@ pub(crate) fn check_consistency(
             check_snapshotters(raw);
         }
     }
-    check_tls(raw);
     check_duplicates(raw);
-}
-
-/// Checks that the three TLS files are either all set or all unset.
-fn check_tls(raw: &mut RawConfig) {
-    let (named, missing): (Vec<&str>, Vec<&str>) = TLS_KEYS
-        .iter()
-        .partition(|dotted| raw.entries.contains_key(**dotted));
-    if named.is_empty() || missing.is_empty() {
-        return;
-    }
-    let text = format!(
-        "cannot be used without {}: name all three files, or none",
-        missing.join(" and ")
-    );
-    reject_key(raw, named[0], text);
 }
 
 fn check_count(raw: &mut RawConfig, n: u32) {

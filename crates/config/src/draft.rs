@@ -48,9 +48,9 @@ impl Draft {
         self.set(key, Scalar::Integer(number.into()));
     }
 
-    /// Sets a key to `true`.
-    pub fn enable(&mut self, key: &'static str) {
-        self.set(key, Scalar::Boolean(true));
+    /// Sets a key to `true` or `false`.
+    pub fn set_bool(&mut self, key: &'static str, value: bool) {
+        self.set(key, Scalar::Boolean(value));
     }
 
     fn set(&mut self, dotted: &'static str, value: Scalar) {

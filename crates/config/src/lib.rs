@@ -13,8 +13,7 @@
 //!   [`Search::of_process`] or [`Overrides::of_process`].
 //!
 //! This crate never handles secrets, only their paths. Secrets are stored in separate files, or
-//! embedded in the comments of a *bundle*, which is an mcomp.cfg that carries one machine's
-//! credentials.
+//! embedded in the comments of a *bundle*, which is an mcomp.cfg that carries one machine's keys.
 
 mod check;
 mod config;
@@ -41,13 +40,13 @@ mod suggest;
 
 pub use config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
-    ServerEntry, SnapshotConfig, Spin, TlsFiles,
+    ServerEntry, SnapshotConfig, Spin,
 };
 pub use draft::Draft;
 pub use duration::{format_duration, parse_duration};
 pub use endpoint::{HostPort, HostPortError, ZoneError, parse_zone};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
-pub use keys::CREDENTIAL_KEYS;
+pub use keys::SECRET_FILE_KEY;
 pub use origin::{EffectiveValue, Origin, Value};
 pub use ownership::{SkipReason, SkippedFile};
 pub use quantity::{Quantity, QuantityError};

@@ -6,14 +6,16 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use crate::error::{ConfigProblem, SourceLocation};
-use crate::keys::{self, CREDENTIAL_KEYS, ConfigKey, Fallback, KEYS};
+use crate::keys::{self, Fallback, KEYS, SECRET_FILE_KEY};
 use crate::origin::Origin;
 use crate::scalar::Scalar;
 use crate::search::Overrides;
 
-/// How a bundle starts. A bundle is a configuration file with embedded credentials;
+/// How a bundle starts. A bundle is a configuration file with an embedded secret;
 /// `mcomp_net::bundle` defines the format.
-const BUNDLE_HEAD: &str = "# mcomp bundle 1:";
+const BUNDLE_HEAD: &str = "# mcomp bundle 2:";
+/// How a bundle of an earlier version starts, which held certificates.
+const OUTDATED_BUNDLE_HEAD: &str = "# mcomp bundle 1:";
 
 /// The merged configuration values, before validation.
 ///
@@ -53,12 +55,24 @@ pub(crate) struct RawServer {
 
 impl RawConfig {
     /// Merges all sources of values. Flags override environment variables, which override the file,
-    /// which overrides the defaults. Fails if `text` isn't valid TOML.
+    /// which overrides the defaults. Fails if `text` isn't valid TOML, or is an outdated bundle.
     pub(crate) fn new(
         text: &str,
         path: &Path,
         overrides: &Overrides,
     ) -> Result<Self, ConfigProblem> {
+        if text.starts_with(OUTDATED_BUNDLE_HEAD) {
+            return Err(ConfigProblem {
+                place: SourceLocation::File {
+                    path: path.into(),
+                    line: None,
+                },
+                key: String::new(),
+                text: "is a bundle of an earlier version of mcomp: make it again with `mcomp \
+                       bundle`, in the folder of `mcomp init`"
+                    .into(),
+            });
+        }
         let mut raw = Self {
             path: path.into(),
             is_bundle: text.starts_with(BUNDLE_HEAD),
@@ -102,13 +116,13 @@ impl RawConfig {
     fn apply_defaults(&mut self) {
         for key in &KEYS {
             if let Fallback::Text(text) = key.default {
-                self.set_untyped(key, text, Origin::Default);
+                self.set_untyped(key.dotted, text, Origin::Default);
             }
         }
     }
 
-    /// Points the secret and TLS keys at the configuration file itself, since a bundle embeds those
-    /// credentials. We use the file's current name, so a renamed bundle still works.
+    /// Points `security.secret_file` at the configuration file itself, since a bundle embeds the
+    /// secret. We use the file's current name, so a renamed bundle still works.
     fn apply_bundle(&mut self) {
         let name = self
             .path
@@ -116,12 +130,7 @@ impl RawConfig {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        for key in KEYS
-            .iter()
-            .filter(|key| CREDENTIAL_KEYS.contains(&key.dotted))
-        {
-            self.set_untyped(key, &name, Origin::File);
-        }
+        self.set_untyped(SECRET_FILE_KEY, &name, Origin::File);
     }
 
     fn apply_environment(&mut self, overrides: &Overrides) {
@@ -139,7 +148,7 @@ impl RawConfig {
         match (keys::of_variable(name), value.to_str()) {
             (None, _) => {}
             (Some(Ok(key)), Some(text)) => {
-                self.set_untyped(key, text, Origin::Variable(name.into()))
+                self.set_untyped(key.dotted, text, Origin::Variable(name.into()))
             }
             (Some(Ok(key)), None) => self.reject_at(place, key.dotted, "is not UTF-8 text"),
             (Some(Err(error)), _) => self.reject_at(place, "", error.to_string()),
@@ -150,19 +159,19 @@ impl RawConfig {
         for (dotted, text) in &overrides.flags {
             let (section, name) = dotted.split_once('.').unwrap_or((dotted, ""));
             match keys::find(section, name) {
-                Some(key) => self.set_untyped(key, text, Origin::Flag),
+                Some(key) => self.set_untyped(key.dotted, text, Origin::Flag),
                 None => self.reject_at(SourceLocation::Flag, dotted, unknown_flag(section, name)),
             }
         }
     }
 
-    fn set_untyped(&mut self, key: &ConfigKey, text: &str, origin: Origin) {
+    fn set_untyped(&mut self, dotted: &'static str, text: &str, origin: Origin) {
         let entry = RawEntry {
             value: Scalar::Untyped(text.into()),
             origin,
             line: None,
         };
-        self.entries.insert(key.dotted, entry);
+        self.entries.insert(dotted, entry);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A seed server reports its cluster's name, memory size, replica count and server list. All other
 //! keys come from defaults, environment variables or an explicit `--config` file, so a seed never
-//! influences which secret or certificates we use.
+//! influences which secret we use, or whether we encrypt.
 //!
 //! This module only prepares the configuration. The client library contacts the seeds.
 

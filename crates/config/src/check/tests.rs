@@ -106,6 +106,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(client.connect_timeout, Duration::from_secs(2));
     assert_eq!((client.max_connections, client.unix), (64, true));
     assert_eq!(client.checksum, Checksum::Auto);
+    assert!(config.encrypt());
 }
 
 #[test]
@@ -435,31 +436,45 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn the_files_of_tls_are_named_together() {
-    let all = ["ca", "cert", "key"].map(|name| format!("tls_{name} = \"{name}.pem\"\n"));
-    let config = parse_rest(&format!("[security]\n{}", all.concat())).unwrap();
-    let files = config.tls().unwrap();
-    assert!(
-        [&files.ca, &files.cert, &files.key]
-            .iter()
-            .all(|path| path.is_absolute()),
-        "{files:?}"
+fn encryption_can_be_turned_off_and_a_reload_applies_it() {
+    let plain = parse_rest("[security]\nencrypt = false").unwrap();
+    let reloaded = parse_rest("").unwrap().reloaded(plain);
+    assert!(!reloaded.config.encrypt());
+    assert_eq!(reloaded.changed, ["security.encrypt"]);
+    assert_rejected(
+        parse_rest("[security]\nencrypt = \"off\""),
+        "security.encrypt",
     );
-    assert_eq!(parse_rest("").unwrap().tls(), None);
-    for missing in 0..3 {
-        let named: String = all
-            .iter()
-            .enumerate()
-            .filter(|(at, _)| *at != missing)
-            .map(|(_, line)| &line[..])
-            .collect();
-        let error = parse_rest(&format!("[security]\n{named}"))
-            .unwrap_err()
-            .to_string();
-        let key = ["security.tls_ca", "security.tls_cert", "security.tls_key"][missing];
-        assert!(
-            error.contains(&format!("cannot be used without {key}")),
-            "{error}"
+}
+
+#[test]
+fn certificate_keys_of_earlier_versions_explain_the_upgrade() {
+    let advice = "is no longer supported: remove it";
+    for name in ["tls_ca", "tls_cert", "tls_key"] {
+        let key = format!("security.{name}");
+        assert_rejected(
+            parse_rest(&format!("[security]\n{name} = \"a.pem\"")),
+            &format!("{key}: {advice}"),
         );
+
+        let variable = format!("MCOMP_SECURITY_{}", name.to_uppercase());
+        let overrides = Overrides {
+            environment: vec![(variable.clone().into(), "a.pem".into())],
+            flags: vec![(key.clone(), "a.pem".into())],
+            base_dir: None,
+        };
+        let overridden = || Config::parse(SAMPLE, Path::new("mcomp.cfg"), &overrides);
+        assert_rejected(overridden(), &format!("${variable}: {advice}"));
+        assert_rejected(overridden(), &format!("flag: {key}: {advice}"));
     }
+}
+
+#[test]
+fn a_bundle_is_its_own_secret_file_unless_it_is_outdated() {
+    let bundle = parse(&format!("# mcomp bundle 2:\n{SAMPLE}")).unwrap();
+    assert_eq!(bundle.secret_file(), Some(bundle.path()));
+    assert_rejected(
+        parse(&format!("# mcomp bundle 1:\n{SAMPLE}")),
+        "make it again with `mcomp bundle`",
+    );
 }

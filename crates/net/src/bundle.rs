@@ -1,17 +1,17 @@
 //! A *bundle* is a single private file with everything that a machine needs to join a cluster: the
-//! configuration, the secret keys and the TLS certificates. `mcomp join` installs it.
+//! configuration and the secret keys. `mcomp join` installs it.
 //!
 //! ```text
-//! # mcomp bundle 1: …
+//! # mcomp bundle 2: …
 //! [cluster]                      the contents of mcomp.cfg
 //! #:host 10.0.0.1                omitted in the bundle for clients
-//! #:secret client 3f5c…          one per line of the secret file; likewise for ca, cert and key
+//! #:secret client 3f5c…          one per line of the secret file
 //! #:sum 91aa…                    BLAKE3 hash of all bytes before this line
 //! ```
 //!
 //! To a TOML parser, the `#:` lines are comments, so a bundle is a valid `mcomp.cfg`. It also
-//! serves as its own secret file and TLS files: each loader extracts its part in memory, so keys
-//! are never unpacked to disk.
+//! serves as its own secret file. We extract the keys in memory, so they are never unpacked to
+//! disk.
 //!
 //! Bundles aren't signed. The checksum only detects accidental damage, so the file must be
 //! transferred over a trusted channel.
@@ -23,7 +23,9 @@ use std::fmt;
 pub const MAX_BYTES: u64 = 512 << 10;
 
 /// The start of a bundle's first line. `mcomp_config` recognizes bundles by the same prefix.
-const HEAD: &str = "# mcomp bundle 1:";
+const HEAD: &str = "# mcomp bundle 2:";
+/// The start of a bundle from the time when bundles contained TLS certificates.
+const OUTDATED_HEAD: &str = "# mcomp bundle 1:";
 /// The prefix of the lines that a bundle adds after the `mcomp.cfg` text. TOML treats them as
 /// comments.
 const MARK: &str = "#:";
@@ -38,12 +40,6 @@ pub struct Bundle {
     pub config: String,
     /// The contents of the secret file.
     pub secret: String,
-    /// The certificate authority's certificate.
-    pub ca: String,
-    /// This machine's TLS certificate.
-    pub cert: String,
-    /// The private key for this machine's TLS certificate.
-    pub key: String,
 }
 
 /// Why a file isn't a valid bundle.
@@ -52,6 +48,12 @@ pub enum BadBundle {
     /// The file doesn't start with the header line of a bundle that this version understands.
     #[error("it is not a bundle of this version: use a file that `mcomp init` has written")]
     Foreign,
+    /// The bundle was made by an older version, and lacks the server's public key.
+    #[error(
+        "it was made by an older version of mcomp: run `mcomp bundle` where the cluster's \
+         mcomp.cfg and secret are, and copy the new bundle here"
+    )]
+    Outdated,
     /// The checksum is missing or wrong.
     #[error(
         "it is incomplete, or was changed: copy it again, or edit mcomp.cfg and run `mcomp bundle`"
@@ -64,15 +66,15 @@ pub enum BadBundle {
 pub(crate) enum Part {
     Host,
     Secret,
-    Ca,
-    Cert,
-    Key,
     Sum,
 }
 
 impl Bundle {
     /// Verifies the bundle's header line and checksum, and extracts the files in it.
     pub fn parse(bytes: &[u8]) -> Result<Bundle, BadBundle> {
+        if bytes.starts_with(OUTDATED_HEAD.as_bytes()) {
+            return Err(BadBundle::Outdated);
+        }
         if !is_bundle(bytes) {
             return Err(BadBundle::Foreign);
         }
@@ -90,9 +92,6 @@ impl Bundle {
             host: Part::Host.of(body).lines().next().map(str::to_owned),
             config: config.collect(),
             secret: Part::Secret.of(body),
-            ca: Part::Ca.of(body),
-            cert: Part::Cert.of(body),
-            key: Part::Key.of(body),
         })
     }
 }
@@ -103,21 +102,12 @@ impl fmt::Display for Bundle {
             host,
             config,
             secret,
-            ca,
-            cert,
-            key,
         } = self;
         let mut text =
             format!("{HEAD} it has keys, so keep it private. `mcomp join` installs it.\n");
         text.extend(config.lines().map(|line| format!("{line}\n")));
         let host = host.as_deref().unwrap_or_default();
-        let parts = [
-            (Part::Host, host),
-            (Part::Secret, secret),
-            (Part::Ca, ca),
-            (Part::Cert, cert),
-            (Part::Key, key),
-        ];
+        let parts = [(Part::Host, host), (Part::Secret, secret)];
         for (part, contents) in parts {
             text.extend(
                 contents
@@ -151,9 +141,6 @@ impl Part {
         let word = match self {
             Part::Host => "host",
             Part::Secret => "secret",
-            Part::Ca => "ca",
-            Part::Cert => "cert",
-            Part::Key => "key",
             Part::Sum => "sum",
         };
         format!("{MARK}{word} ")
@@ -161,7 +148,7 @@ impl Part {
 }
 
 pub(crate) fn is_bundle(file: &[u8]) -> bool {
-    file.starts_with(HEAD.as_bytes())
+    file.starts_with(HEAD.as_bytes()) || file.starts_with(OUTDATED_HEAD.as_bytes())
 }
 
 fn sum_line(before: &str) -> String {
@@ -177,15 +164,10 @@ mod tests {
     use super::*;
 
     fn bundle(host: Option<&str>) -> Bundle {
-        let [config, secret, ca, cert, key] =
-            ["[a]\n\nb = 1\n", "s\n\nt\n", "a\n", "c\n", "k\nl\n"].map(str::to_owned);
         Bundle {
             host: host.map(str::to_owned),
-            config,
-            secret,
-            ca,
-            cert,
-            key,
+            config: "[a]\n\nb = 1\n".to_owned(),
+            secret: "s\n\nt\n".to_owned(),
         }
     }
 
@@ -199,6 +181,12 @@ mod tests {
             assert_eq!(secret_of(read.to_string()), b"other\n");
         }
         assert_eq!(secret_of("#:secret plain".to_owned()), b"#:secret plain");
+    }
+
+    #[test]
+    fn a_bundle_with_certificates_is_outdated() {
+        let old = bundle(None).to_string().replace(HEAD, OUTDATED_HEAD);
+        assert!(Bundle::parse(old.as_bytes()) == Err(BadBundle::Outdated));
     }
 
     #[test]

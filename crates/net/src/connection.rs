@@ -8,19 +8,20 @@ use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use mcomp_wire::control::{self, Challenge, Hello, Welcome, features};
-use mcomp_wire::error_texts::is_secret_required;
-use mcomp_wire::{Corrections, FrameError, Header, Kind, Status, flags, limits};
+use mcomp_wire::control::{self, Hello, Welcome, features};
+use mcomp_wire::{Corrections, Header, Kind, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::auth::{ClientProof, Keyring, MAC_LEN};
-use crate::call_error::{CallError, closed, denied};
+use crate::call_error::{CallError, closed};
 use crate::cancel::{is_cancelled, is_timeout};
-use crate::frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame};
+use crate::frame::{FillResult, ReceiveBuffer, ReceivedFrame, finish_frame};
 use crate::peer::check_server_user;
-use crate::socket_users::SocketUsers;
-use crate::{BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, tls};
+use crate::plaintext::request_plaintext;
+use crate::tls::explain_tls_error;
+use crate::{
+    BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, WriteProgress,
+};
 
 /// The timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +98,6 @@ pub struct Connection {
     endpoint: Endpoint,
     input: ReceiveBuffer,
     out: Vec<u8>,
-    encoder: FrameEncoder,
     handshake: HandshakeInfo,
     timeouts: Timeouts,
     spin: Duration,
@@ -110,9 +110,8 @@ impl Connection {
     /// `hello.features`. Use a [`Dialer`](crate::Dialer) instead to choose between TCP and a Unix
     /// socket automatically.
     ///
-    /// If `credentials` has a keyring, both sides must prove that they know a key for the requested
-    /// role, so a server without a secret is rejected. If it has certificates, we send no frame
-    /// over TCP until we have verified the server's certificate.
+    /// If `credentials` has keys, we send no frame until the server has proved that it knows the
+    /// secret, so a server without a secret is rejected.
     pub fn open(
         endpoint: &Endpoint,
         hello: &Hello,
@@ -135,20 +134,25 @@ impl Connection {
 
     /// Performs the handshake on a socket that is already connected to `endpoint`.
     pub(crate) fn over(
-        stream: Stream,
+        mut stream: Stream,
         endpoint: &Endpoint,
         hello: &Hello,
         timeouts: Timeouts,
         credentials: Credentials<'_>,
         cancellation: &Cancellation,
     ) -> Result<Connection, CallError> {
+        let began = Instant::now();
         check_server_user(&stream, credentials)?;
+        let mut hello = hello.clone();
+        if let Some(tls) = credentials.tls {
+            stream.connect_tls(tls, hello.role, timeouts.connect, cancellation)?;
+            request_plaintext(&stream, tls, &mut hello);
+        }
         let mut connection = Connection {
-            stream: stream.secure(credentials.tls, endpoint, timeouts.connect, cancellation)?,
+            stream,
             endpoint: endpoint.clone(),
             input: ReceiveBuffer::new(limits::MAX_BODY),
             out: Vec::new(),
-            encoder: FrameEncoder::default(),
             handshake: HandshakeInfo {
                 welcome: Welcome::default(),
                 checksum: false,
@@ -158,130 +162,21 @@ impl Connection {
             next_id: 0,
             cancellation: cancellation.clone(),
         };
-        connection.set_request_timeout(timeouts.connect)?;
-        let mut welcome = connection.perform_handshake(hello, credentials.keyring)?;
+        connection.set_request_timeout(timeouts.connect.saturating_sub(began.elapsed()))?;
+        let mut welcome: Welcome = connection
+            .call(Kind::Hello, &hello)
+            .map_err(|error| explain_tls_error(error, hello.role))?;
         // Ignore any feature that the server offers but we didn't request.
         welcome.features &= hello.features;
-        connection.encoder.checksum = welcome.features & features::CHECKSUM != 0;
+        if welcome.features & features::PLAINTEXT != 0 {
+            connection.stream.stop_encrypting()?;
+        }
         connection.handshake = HandshakeInfo {
-            checksum: connection.encoder.checksum,
+            checksum: welcome.features & features::CHECKSUM != 0,
             welcome,
         };
         connection.set_request_timeout(timeouts.request)?;
         Ok(connection)
-    }
-
-    fn perform_handshake(
-        &mut self,
-        hello: &Hello,
-        keyring: Option<&Keyring>,
-    ) -> Result<Welcome, CallError> {
-        match keyring {
-            // A server truncates its error messages to unauthenticated peers, to prevent
-            // amplification attacks. If it says that it requires a secret, we supply the full
-            // explanation ourselves.
-            None => self.call(Kind::Hello, hello).map_err(|error| match error {
-                CallError::Rejected {
-                    status: Status::Denied,
-                    ref message,
-                } if is_secret_required(message) => denied(
-                    "it requires a secret, and this side has none: set security.secret_file to \
-                     the cluster's secret",
-                ),
-                error => error,
-            }),
-            Some(keyring) => match SocketUsers::of_connected(&self.stream) {
-                Some(users) => self.prove_with_users(hello, keyring, users),
-                None => self.prove(hello.clone(), keyring, &[]),
-            },
-        }
-    }
-
-    /// Performs the authenticated handshake over a Unix socket, and asks to omit MACs afterwards.
-    /// We put the user IDs of both socket ends into our nonce. The server agrees only if it sees
-    /// the same two users, which shows that no other user is relaying the connection.
-    fn prove_with_users(
-        &mut self,
-        hello: &Hello,
-        keyring: &Keyring,
-        users: SocketUsers,
-    ) -> Result<Welcome, CallError> {
-        let hello = Hello {
-            features: hello.features | features::NO_MAC,
-            ..hello.clone()
-        };
-        let welcome = self.prove(hello, keyring, &users.emit())?;
-        if welcome.features & features::NO_MAC != 0 {
-            self.encoder.signer = None;
-            self.input.omit_macs();
-        } else if !users.is_listener_trusted() {
-            // The server didn't confirm a direct connection, so the listener may be a relay that
-            // could read our frames. Report this as a refused connection, so that the caller falls
-            // back to TCP.
-            let message = "the process that listens there may be a relay: the server sees other \
-                           users on its socket";
-            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message).into());
-        }
-        Ok(welcome)
-    }
-
-    /// Performs the challenge-response handshake, in which both sides prove that they know a key.
-    /// Our nonce starts with `nonce_prefix`.
-    fn prove(
-        &mut self,
-        mut hello: Hello,
-        keyring: &Keyring,
-        nonce_prefix: &[u8],
-    ) -> Result<Welcome, CallError> {
-        let mut prover = ClientProof::with_prefix(keyring, &mut hello, nonce_prefix)?;
-        let body = control::encode(&hello);
-        let id = self.start(Kind::Hello, &body)?;
-        prover.sent(&self.header(Kind::Hello, id).for_body(&body, false), &body);
-        let (header, reply) = self.next_reply()?;
-        if header.kind != Kind::Challenge as u8 {
-            return Err(denied(
-                "it has no secret, and this side has one: set security.secret_file there too, or \
-                 check the address",
-            ));
-        }
-        let challenge: Challenge = control::decode(reply)?;
-        let Some((prove, signer, verifier)) = prover.prove(&header, reply, &challenge) else {
-            let role = hello.role;
-            return Err(denied(format!(
-                "it accepts no key that this side has for the role {role}: check \
-                 security.secret_file on both sides"
-            )));
-        };
-        let id = self.start(Kind::Prove, &control::encode(&prove))?;
-        self.encoder.signer = Some(signer);
-        self.await_with_mac()?;
-        self.input.set_verifier(verifier);
-        let (header, welcome) = self.next_reply()?;
-        if header.kind != Kind::Prove as u8 || header.request_id != id {
-            return Err(CallError::BadReply(format!(
-                "expected a welcome, got {header}"
-            )));
-        }
-        Ok(control::decode(welcome)?)
-    }
-
-    /// Waits for the header of the server's reply to our PROVE frame, and checks that it announces
-    /// a MAC.
-    ///
-    /// A server that rejects our proof shares no key with us, so its rejection has no MAC and could
-    /// have been forged. We return it as an error anyway. A successful reply must have a MAC.
-    fn await_with_mac(&mut self) -> Result<(), CallError> {
-        let deadline = Instant::now() + self.timeouts.request;
-        loop {
-            match self.input.peek()? {
-                Some(header) if header.flags & flags::MAC != 0 => return Ok(()),
-                Some(header) if Status::from_wire(header.status) == Status::Ok => {
-                    return Err(FrameError::Mac("is missing").into());
-                }
-                Some(_) => return self.receive(deadline).map(drop),
-                None => self.fill(deadline)?,
-            }
-        }
     }
 
     /// Returns what the client and server agreed on in the handshake.
@@ -345,7 +240,7 @@ impl Connection {
         self.next_id += 1;
         let header = self
             .header(kind, self.next_id)
-            .for_body(body, self.encoder.checksum);
+            .for_body(body, self.handshake.checksum);
         self.send(header, &[body])?;
         Ok(self.next_id)
     }
@@ -369,32 +264,18 @@ impl Connection {
         }
     }
 
-    /// Finishes the frame that starts at offset `at` in `out`, by writing its header and appending
-    /// its MAC. Send it with [`Connection::send_frames`].
+    /// Writes the header of the frame that starts at offset `at` in `out`. Send the frame with
+    /// [`Connection::send_frames`].
     #[inline]
-    pub fn finish_frame(&mut self, out: &mut Vec<u8>, at: usize, header: Header) {
-        self.encoder.frame(out, at, header);
-    }
-
-    /// Finishes a frame whose body is the concatenation of `parts`, without copying them. Returns
-    /// the completed header and, if this connection uses MACs, the MAC to send after the body.
-    pub fn finish_parts(
-        &mut self,
-        header: Header,
-        parts: &[&[u8]],
-    ) -> (Header, Option<[u8; MAC_LEN]>) {
-        let mut header = header.for_parts(parts, self.encoder.checksum);
-        let mac = self.encoder.sign(&mut header, parts);
-        (header, mac)
+    pub fn finish_frame(&self, out: &mut [u8], at: usize, header: Header) {
+        finish_frame(out, at, header, self.handshake.checksum);
     }
 
     /// Sends one frame whose body is the concatenation of `parts`, using as few system calls as
     /// possible. The header's length and checksum must already be set.
-    pub fn send(&mut self, mut header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
+    pub fn send(&mut self, header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
         let size: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert_eq!(size, header.length as usize);
-        let mac = self.encoder.sign(&mut header, parts);
-        let mac: &[u8] = mac.as_ref().map_or(&[], |mac| mac);
         // Up to this body size, copying everything into one buffer is cheaper than a vectored
         // write.
         const COPIED: usize = 4096 + 64;
@@ -404,7 +285,6 @@ impl Connection {
             for part in parts {
                 self.out.extend_from_slice(part);
             }
-            self.out.extend_from_slice(mac);
             write_all(
                 &mut self.stream,
                 &self.cancellation,
@@ -412,10 +292,9 @@ impl Connection {
                 &mut [IoSlice::new(&self.out)],
             )
         } else {
-            let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len() + 2);
+            let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len() + 1);
             slices.push(IoSlice::new(&self.out));
             slices.extend(parts.iter().map(|part| IoSlice::new(part)));
-            slices.push(IoSlice::new(mac));
             write_all(
                 &mut self.stream,
                 &self.cancellation,
@@ -435,9 +314,9 @@ impl Connection {
         )
     }
 
-    /// Sends as much of these encoded frames as the socket accepts without blocking, and returns
-    /// the number of bytes sent. The caller must send the remainder with [`Connection::send_rest`].
-    pub fn send_now(&mut self, frames: &[IoSlice<'_>]) -> Result<usize, CallError> {
+    /// Sends as much of these encoded frames as the socket accepts without blocking, which may
+    /// modify the slices. Unless that is all, the caller must call [`Connection::send_rest`] next.
+    pub fn send_now(&mut self, frames: &mut [IoSlice<'_>]) -> Result<WriteProgress, CallError> {
         Ok(self.stream.write_now(frames)?)
     }
 
@@ -537,9 +416,9 @@ impl Connection {
                 target.copy_from_slice(body);
                 return self.correct(deadline, id, kind, target);
             }
-            // We can't receive directly into `target` if part of the frame is already buffered, or
-            // if a MAC follows the body. Buffer the whole frame instead.
-            if self.input.is_mid_frame() || self.input.has_mac() {
+            // We can't receive directly into `target` if part of the frame is already buffered.
+            // Buffer the whole frame instead.
+            if self.input.is_mid_frame() {
                 self.fill(deadline)?;
                 continue;
             }
@@ -676,6 +555,12 @@ impl Connection {
         &self.stream
     }
 
+    /// Like [`Connection::stream`], for the checks that may have to decrypt what has arrived. Don't
+    /// read from the stream or write to it.
+    pub fn stream_mut(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+
     /// Closes the connection gracefully, by first sending a BYE frame that lets the server discard
     /// our session state immediately.
     pub fn close(mut self) {
@@ -684,7 +569,7 @@ impl Connection {
         }
         let header = self
             .header(Kind::Bye, 0)
-            .for_body(&[], self.encoder.checksum);
+            .for_body(&[], self.handshake.checksum);
         // Sending BYE is best effort. Without it, the server just discards the session state a
         // little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));
@@ -787,17 +672,6 @@ pub(crate) fn handshake_error(
     timeouts: Timeouts,
 ) -> ConnectError {
     let endpoint = endpoint.clone();
-    // In TLS 1.3, the client finishes its handshake before the server has checked the client's
-    // certificate. A rejected certificate therefore surfaces as an IO error on a later read.
-    if let CallError::Lost(source) = &error
-        && let Some((status, message)) = tls::objection(source)
-    {
-        return ConnectError::Rejected {
-            endpoint,
-            status,
-            message,
-        };
-    }
     match error {
         CallError::Rejected { status, message } => ConnectError::Rejected {
             endpoint,

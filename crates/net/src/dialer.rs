@@ -1,9 +1,8 @@
 //! Opens a connection to a server or snapshot process: resolves its address, chooses between a Unix
 //! socket and TCP, and performs the handshake.
 //!
-//! - The DNS lookup, all connection attempts and the TLS handshake share one deadline, which a slow
-//!   lookup can extend by up to [`Dialer::extra_lookup_time`]. In our own handshake, the timeout
-//!   for each reply is the time that remained when the socket connected.
+//! - The DNS lookup, all connection attempts and the handshake share one deadline, which a slow
+//!   lookup can extend by up to [`Dialer::extra_lookup_time`].
 //! - The application can cancel every step.
 //! - We fall back from a Unix socket to TCP only if no trusted server listens on it, its accept
 //!   queue stays full, or a security policy forbids it. A server that has rejected our HELLO
@@ -13,10 +12,10 @@
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use mcomp_wire::control::Hello;
+use mcomp_wire::control::{Hello, features};
 
 use crate::connection::handshake_error;
 use crate::peer::may_be_server;
@@ -35,7 +34,7 @@ pub struct Dialer<'a> {
     /// The first message of the handshake. Its cluster name and server ID also determine the name
     /// of the server's Unix socket.
     pub hello: Hello,
-    /// The keys and certificates with which we and the server authenticate each other.
+    /// The keys with which we and the server authenticate each other.
     pub credentials: Credentials<'a>,
     /// The timeouts for connecting and for subsequent requests.
     pub timeouts: Timeouts,
@@ -45,7 +44,8 @@ pub struct Dialer<'a> {
     /// Which kinds of socket to try. The default is TCP only.
     pub sockets: Sockets,
     /// If set, the protocol features to request instead of `hello.features` when connecting over
-    /// TCP to a non-loopback address.
+    /// TCP to a non-loopback address. Otherwise, we add checksums there if we are willing to stop
+    /// encrypting, because TCP's own checksum misses some corruption.
     pub network_features: Option<u32>,
     /// Lets the application cancel the connection attempt, and any later wait on the connection.
     pub cancellation: Cancellation,
@@ -109,8 +109,7 @@ impl<'a> Dialer<'a> {
             let (stream, endpoint) = self.connect_unix(address, now + timeout);
             if !stream.as_ref().is_err_and(should_try_tcp) {
                 match self.handshake(stream, &endpoint, &self.hello, deadline) {
-                    // The handshake showed that the listener may be another user's relay instead of
-                    // the server. Fall back to TCP.
+                    // The listener belongs to a user that we don't trust. Fall back to TCP.
                     Err(error) if error.has_no_listener() => {}
                     opened => return opened,
                 }
@@ -157,13 +156,14 @@ impl<'a> Dialer<'a> {
         found: Vec<SocketAddr>,
         deadline: Instant,
     ) -> Result<Connection, ConnectError> {
+        let may_be_plaintext = self.credentials.tls.is_some_and(|tls| !tls.encrypts());
         let features = match self.network_features {
-            Some(features) if !address.is_loopback() => features,
-            _ => self.hello.features,
+            _ if address.is_loopback() => self.hello.features,
+            Some(features) => features,
+            None if may_be_plaintext => self.hello.features | features::CHECKSUM,
+            None => self.hello.features,
         };
-        let stream = dial::tcp(found, deadline, &self.cancellation)
-            .map(Arc::new)
-            .map(Stream::Tcp);
+        let stream = dial::tcp(found, deadline, &self.cancellation).map(Stream::tcp);
         self.handshake(
             stream,
             &address.tcp(),

@@ -1,5 +1,4 @@
-//! Parses and builds frames in byte buffers. A frame consists of a fixed-size header, a body, and a
-//! MAC if the connection uses MACs.
+//! Parses and builds frames in byte buffers. A frame consists of a fixed-size header and a body.
 //!
 //! Both directions batch their system calls. A [`ReceiveBuffer`] reads as much as it can at once
 //! and then yields the complete frames, so a burst of pipelined requests costs one `recv`. Replies
@@ -11,7 +10,7 @@ use std::ops::Range;
 
 use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Status, flags, limits};
 
-use crate::auth::{FrameSigner, FrameVerifier, MAC_LEN};
+use crate::copy_speed::{PAGE, mid_page_offset};
 
 /// The receive buffer size for a busy connection whose frames are all small.
 const SMALL: usize = 16 << 10;
@@ -19,10 +18,6 @@ const SMALL: usize = 16 << 10;
 /// The initial receive buffer size. It is small because a server can have thousands of idle
 /// connections.
 const FIRST: usize = 4 << 10;
-
-/// One page of slack that we add to buffers for large frames, so that we can choose where in a page
-/// the frame starts. See [`ReceiveBuffer::front`].
-const PAGE: usize = 4 << 10;
 
 /// The smallest buffer in which we start frames in the middle of a page. Even after skipping up to
 /// a page, such a buffer still has room for [`SMALL`] bytes.
@@ -46,7 +41,6 @@ pub struct ReceiveBuffer {
     filled: bool,
     /// Maximum number of bytes to read in one `recv`.
     max_read_size: usize,
-    verifier: Option<FrameVerifier>,
 }
 
 /// Result of [`ReceiveBuffer::fill_direct`].
@@ -96,7 +90,6 @@ impl ReceiveBuffer {
             last: 0,
             filled: false,
             max_read_size: usize::MAX,
-            verifier: None,
         }
     }
 
@@ -111,21 +104,6 @@ impl ReceiveBuffer {
         self.max_read_size = bytes;
     }
 
-    /// Requires a valid MAC on all subsequent frames.
-    pub fn set_verifier(&mut self, verifier: FrameVerifier) {
-        self.verifier = Some(verifier);
-    }
-
-    /// Stops verifying MACs. Subsequent frames must not have one.
-    pub fn omit_macs(&mut self) {
-        self.verifier = None;
-    }
-
-    /// Whether incoming frames must carry a MAC.
-    pub fn has_mac(&self) -> bool {
-        self.verifier.is_some()
-    }
-
     /// Verifies and returns the next frame, or returns `None` if it hasn't been received
     /// completely.
     #[inline]
@@ -137,66 +115,21 @@ impl ReceiveBuffer {
                 Some(bytes) => {
                     let header = Header::parse(bytes)?;
                     header.check_length(self.max_body)?;
-                    self.check_mac_flag(&header)?;
                     header
                 }
             },
         };
         let body = self.start + HEADER_LEN..self.start + HEADER_LEN + header.length as usize;
-        let end = body.end + self.mac_len();
+        let end = body.end;
         if end > self.end {
             self.pending = Some(header);
             return Ok(None);
         }
-        self.check_mac(body.clone())?;
         header.check_body(&self.buffer[body.clone()])?;
         self.pending = None;
         self.last = end - self.start;
         self.start = end;
         Ok(Some(ReceivedFrame { header, body }))
-    }
-
-    /// Returns the next frame's header as soon as it has arrived, without consuming it. Neither the
-    /// MAC nor the checksum has been verified yet.
-    pub fn peek(&self) -> Result<Option<Header>, FrameError> {
-        let head = self.buffer[self.start..self.end].first_chunk::<HEADER_LEN>();
-        head.map(Header::parse).transpose()
-    }
-
-    /// Returns the length of the MAC after each frame's body, which is zero if this connection
-    /// doesn't use MACs.
-    #[inline]
-    fn mac_len(&self) -> usize {
-        if self.verifier.is_some() { MAC_LEN } else { 0 }
-    }
-
-    /// Checks that the header's MAC flag, which says whether a MAC follows the body, matches what
-    /// the handshake agreed on.
-    #[inline]
-    fn check_mac_flag(&self, header: &Header) -> Result<(), FrameError> {
-        match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
-            (true, false) => Err(FrameError::Mac("was not agreed on")),
-            (false, true) => Err(FrameError::Mac("is missing")),
-            _ => Ok(()),
-        }
-    }
-
-    /// Verifies the MAC that follows `body`, if this connection uses MACs. The whole frame must be
-    /// in the buffer.
-    #[inline]
-    fn check_mac(&mut self, body: Range<usize>) -> Result<(), FrameError> {
-        let Some(verifier) = &mut self.verifier else {
-            return Ok(());
-        };
-        let header = &self.buffer[body.start - HEADER_LEN..body.start];
-        let mac = self.buffer[body.end..]
-            .first_chunk::<MAC_LEN>()
-            .expect("the frame is complete");
-        if verifier.open(header, &self.buffer[body], mac) {
-            Ok(())
-        } else {
-            Err(FrameError::Mac("is wrong"))
-        }
     }
 
     /// Returns the body of `frame`, which must be the latest frame from [`ReceiveBuffer::take`].
@@ -237,10 +170,7 @@ impl ReceiveBuffer {
         target: &mut [u8],
         wanted: impl Fn(&Header) -> bool,
     ) -> io::Result<FillResult> {
-        debug_assert!(
-            !self.is_mid_frame() && !self.has_mac(),
-            "the header must come first, and no MAC may follow the body"
-        );
+        debug_assert!(!self.is_mid_frame(), "the header must come first");
         let mut head = [0; HEADER_LEN];
         let received = loop {
             match stream.read_vectored(&mut [IoSliceMut::new(&mut head), IoSliceMut::new(target)]) {
@@ -254,7 +184,6 @@ impl ReceiveBuffer {
         if received >= HEADER_LEN
             && let Ok(header) = Header::parse(&head)
             && header.length as usize == target.len()
-            && self.check_mac_flag(&header).is_ok()
             && wanted(&header)
         {
             return Ok(FillResult::Body {
@@ -304,11 +233,8 @@ impl ReceiveBuffer {
     /// Frees a large buffer, unless it contains unread bytes.
     pub fn shrink(&mut self) {
         if self.start == self.end && self.buffer.len() > SMALL {
-            let verifier = self.verifier.take();
-            let max_read_size = self.max_read_size;
             *self = ReceiveBuffer {
-                verifier,
-                max_read_size,
+                max_read_size: self.max_read_size,
                 ..ReceiveBuffer::new(self.max_body)
             };
         }
@@ -345,7 +271,7 @@ impl ReceiveBuffer {
     #[inline]
     fn wanted(&self) -> usize {
         match self.pending {
-            Some(header) => HEADER_LEN + header.length as usize + self.mac_len(),
+            Some(header) => HEADER_LEN + header.length as usize,
             None if self.filled => SMALL,
             None => FIRST,
         }
@@ -363,21 +289,17 @@ impl ReceiveBuffer {
         if wanted <= self.buffer.len() {
             return self.buffer.len();
         }
-        let max = HEADER_LEN + self.max_body.max(SMALL) + self.mac_len() + PAGE;
+        let max = HEADER_LEN + self.max_body.max(SMALL) + PAGE;
         wanted.next_power_of_two().min(max).max(wanted)
     }
 
     /// Returns the offset at which unread bytes start after we move them to the front of the
-    /// buffer. In a large buffer, we choose an offset in the middle of a page.
-    ///
-    /// The kernel usually stores incoming TCP data at the start of a page. Some CPUs, such as AMD's
-    /// Zen 3, are several times slower at copying from there to an address a few bytes past the
-    /// start of another page, which is exactly where `malloc` places large buffers.
+    /// buffer. In a large buffer, we choose an offset in the middle of a page, which is faster.
     #[inline]
     fn front(&self) -> usize {
         match self.buffer.len() {
             ..LARGE => 0,
-            _ => (PAGE / 2).wrapping_sub(self.buffer.as_ptr().addr()) % PAGE,
+            _ => mid_page_offset(&self.buffer),
         }
     }
 
@@ -408,66 +330,19 @@ impl ReceiveBuffer {
     }
 }
 
-/// Adds checksums and MACs to outgoing frames, as agreed in the handshake.
-///
-/// Frames must be sent in the order in which they were encoded, because each MAC covers a sequence
-/// number.
-#[derive(Debug, Default)]
+/// Finishes outgoing frames, as agreed in the handshake.
+#[derive(Clone, Copy, Debug, Default)]
 pub struct FrameEncoder {
     /// Whether to compute a checksum of each frame's body.
     pub checksum: bool,
-    /// Computes each frame's MAC, or `None` if this connection doesn't use MACs.
-    pub signer: Option<FrameSigner>,
 }
 
 impl FrameEncoder {
-    /// Finishes the frame that starts at offset `at` and whose body extends to the end of `out`.
-    /// This fills in the header, and appends the MAC if there is one.
+    /// Fills in the header of the frame that starts at offset `at` and whose body extends to the
+    /// end of `out`.
     #[inline]
-    pub fn frame(&mut self, out: &mut Vec<u8>, at: usize, mut header: Header) {
-        let Some(signer) = &mut self.signer else {
-            return finish_frame(out, at, header, self.checksum);
-        };
-        header.flags |= flags::MAC;
+    pub fn frame(self, out: &mut [u8], at: usize, header: Header) {
         finish_frame(out, at, header, self.checksum);
-        let mac = signer.sign(&out[at..at + HEADER_LEN], &[&out[at + HEADER_LEN..]]);
-        out.extend_from_slice(&mac);
-    }
-
-    /// Signs a frame whose header and body are in separate buffers: sets the header's MAC flag and
-    /// returns the MAC. Returns `None` if this connection doesn't use MACs.
-    pub fn sign(&mut self, header: &mut Header, body: &[&[u8]]) -> Option<[u8; MAC_LEN]> {
-        let signer = self.signer.as_mut()?;
-        header.flags |= flags::MAC;
-        Some(signer.sign(&header.emit(), body))
-    }
-
-    /// Appends an error reply to `request`, with `message` truncated to at most `max` bytes. Error
-    /// replies never have a checksum.
-    pub fn rejection(
-        &mut self,
-        out: &mut Vec<u8>,
-        request: &Header,
-        status: Status,
-        message: &str,
-        max: usize,
-    ) {
-        let at = begin_frame(out);
-        let cut = message.floor_char_boundary(max.min(limits::MAX_MESSAGE));
-        out.extend_from_slice(&message.as_bytes()[..cut]);
-        let kind = request.kind;
-        let request_id = request.request_id;
-        let flags = flags::REPLY;
-        let header = Header {
-            kind,
-            flags,
-            request_id,
-            status: status as u16,
-            ..Header::default()
-        };
-        let checksum = std::mem::replace(&mut self.checksum, false);
-        self.frame(out, at, header);
-        self.checksum = checksum;
     }
 }
 
@@ -480,23 +355,28 @@ pub fn begin_frame(out: &mut Vec<u8>) -> usize {
     at
 }
 
-/// Finishes a frame without a MAC by filling in its header. The frame starts at offset `at`, and
-/// its body extends to the end of `out`.
+/// Finishes a frame by filling in its header. The frame starts at offset `at`, and its body extends
+/// to the end of `out`.
 #[inline]
 pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
     let (head, body) = out[at..].split_at_mut(HEADER_LEN);
     head.copy_from_slice(&header.for_body(body, checksum).emit());
 }
 
-/// Appends an error reply without a MAC, for rejecting a peer before we have read any request from
-/// it.
+/// Appends an error reply to the request with this `kind` and `request_id`, truncating a long
+/// `message`. Error replies never have a checksum.
 pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status, message: &str) {
-    let request = Header {
+    let at = begin_frame(out);
+    let len = message.floor_char_boundary(limits::MAX_MESSAGE);
+    out.extend_from_slice(&message.as_bytes()[..len]);
+    let header = Header {
         kind,
+        flags: flags::REPLY,
         request_id,
+        status: status as u16,
         ..Header::default()
     };
-    FrameEncoder::default().rejection(out, &request, status, message, limits::MAX_MESSAGE);
+    finish_frame(out, at, header, false);
 }
 
 impl ReceivedFrame {

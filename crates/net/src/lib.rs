@@ -1,9 +1,9 @@
-//! Framed, authenticated connections over blocking sockets: TCP, TLS, and Unix sockets in Linux's
-//! abstract namespace.
+//! Framed connections over blocking sockets, secured by TLS 1.3. The sockets are TCP, or Unix
+//! sockets in Linux's abstract namespace.
 //!
-//! A *frame* is one message on the wire: a fixed-size header, a body and, on most authenticated
-//! connections, a MAC. This crate moves frames and checks their integrity. Apart from the
-//! handshake, it leaves their meaning to the servers, clients and snapshot processes that use it.
+//! A *frame* is one message on the wire: a fixed-size header and a body. This crate moves frames
+//! and checks their integrity. Apart from the handshake, it leaves their meaning to the servers,
+//! clients and snapshot processes that use it.
 //!
 //! # Life of a connection
 //!
@@ -11,10 +11,9 @@
 //!    Unix socket if the server is on the same machine.
 //! 2. The server's [`accept()`] loop checks the connection limits, and gives the connection its own
 //!    thread once the first byte has arrived.
-//! 3. If certificates are configured, TCP connections perform a [`tls`] handshake.
-//! 4. The client sends a HELLO frame. If the cluster has a secret, both sides then prove that they
-//!    know the same key (see [`auth`]). [`Admission`] is the server's half of this handshake, which
-//!    ends with the server's WELCOME.
+//! 3. If the cluster has a secret, both sides authenticate in a [`tls`] handshake.
+//! 4. The client sends a HELLO frame, which the server checks with [`admit`] and answers with a
+//!    WELCOME. In these frames, they can agree to stop encrypting (see [`may_use_plaintext`]).
 //! 5. The client sends requests through its [`Connection`]. Both sides parse frames with a
 //!    [`ReceiveBuffer`] and build them with a [`FrameEncoder`].
 //!
@@ -23,7 +22,7 @@
 //!
 //! # Guarantees
 //!
-//! - A frame is handed to the caller only after its header, checksum and MAC have been verified.
+//! - A frame is handed to the caller only after its header and checksum have been verified.
 //! - We never allocate memory for a length that a peer sent without first checking it against a
 //!   limit. The protocol's limits are in `mcomp_wire::limits`.
 //! - Every wait on the client side has a deadline. If the connection was opened with a
@@ -31,7 +30,7 @@
 //! - On the server side, the [`Watchdog`] disconnects a peer that stalls in the middle of a frame
 //!   or doesn't read its replies. It adds no system call to a request.
 //! - A process that accepts connections survives connection floods, and running out of file
-//!   descriptors or threads.
+//!   descriptors or threads. The [`HandshakeLimiter`] bounds the CPU time of failing handshakes.
 //! - A process without a secret can't authenticate remote peers, so it listens only on loopback
 //!   addresses and Unix sockets (see [`ListenScope`]).
 //!
@@ -44,7 +43,7 @@
 //! - To reload keys or limits, a process restarts its service without exiting. Settings are
 //!   therefore constants on the data path, and no connection outlives the key that authenticated
 //!   it. [`KeptListeners`] keeps the listening sockets open across that restart, and [`in_effect`]
-//!   remembers the credentials that the process has validated.
+//!   remembers the secret that the process has validated.
 
 mod accept;
 pub mod auth;
@@ -53,6 +52,7 @@ mod call_error;
 mod cancel;
 mod clock;
 mod connection;
+mod copy_speed;
 mod credentials;
 mod dialer;
 mod frame;
@@ -60,20 +60,19 @@ pub mod http;
 pub mod in_effect;
 mod origin;
 mod peer;
+mod plaintext;
 pub mod private;
 mod probe;
 mod socket;
 pub mod socket_name;
-mod socket_users;
 mod spinning;
 mod stream;
 pub mod tls;
 
 pub use accept::acceptor::{AcceptError, ConnectionHandler, accept};
-pub use accept::admission::{
-    Admission, AdmissionStep, FrameKeys, UnprovenBytes, admit_without_secret,
-};
+pub use accept::admission::admit;
 pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
+pub use accept::handshake_limit::HandshakeLimiter;
 pub use accept::listener::{
     KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice,
 };
@@ -91,11 +90,12 @@ pub use frame::{
 };
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};
+pub use plaintext::may_use_plaintext;
 pub use probe::{Acceptance, probe};
 pub use socket::dial::resolve;
 pub use socket::local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use socket::no_signal::receive_error;
 pub use socket::socket_table::{SocketEntry, tcp_sockets};
-pub use socket_users::may_omit_macs;
+pub use socket::state::{SocketState, WriteProgress};
 pub use spinning::BusyPollSocket;
-pub use stream::{Endpoint, SocketState, Stream};
+pub use stream::{Endpoint, Stream};

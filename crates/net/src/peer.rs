@@ -34,10 +34,10 @@ impl PeerProcess {
     /// Returns the process at the other end of `stream`, meaning the one that called `connect` or
     /// `listen`. Fails for TCP, where the kernel doesn't report it.
     pub fn of(stream: &Stream) -> io::Result<PeerProcess> {
-        let Stream::Unix(socket) = stream else {
+        if !stream.is_unix() {
             return Err(io::ErrorKind::Unsupported.into());
-        };
-        PeerProcess::of_socket(socket)
+        }
+        PeerProcess::of_socket(stream)
     }
 
     /// Like [`PeerProcess::of`], but takes a raw Unix socket.
@@ -134,16 +134,12 @@ fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
 /// Checks that a server on this machine runs as a trusted user. Otherwise, another user could
 /// impersonate a stopped server by binding its address.
 ///
-/// We skip the check for TCP connections that use a secret or certificates, since those
-/// authenticate the server more reliably than its user ID.
+/// We skip the check for TCP connections that use a secret, which authenticates the server more
+/// reliably than its user ID.
 pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -> io::Result<()> {
     let found = match stream.addresses()? {
         None => Some(PeerProcess::of(stream)?.user),
-        Some((local, peer))
-            if credentials.keyring.is_none()
-                && credentials.tls.is_none()
-                && is_same_machine(local, peer) =>
-        {
+        Some((local, peer)) if credentials.tls.is_none() && is_same_machine(local, peer) => {
             // If there is no local listener, the port is being forwarded to a container or another
             // machine, and we have no user to check.
             socket_table::listener_user(peer)?

@@ -1,17 +1,12 @@
-//! Tests whether a running process accepts a secret and certificates, by performing a handshake and
-//! disconnecting. A process uses this to try new credentials on its peers before it switches to
-//! them.
+//! Tests whether a running process accepts a secret, by performing a handshake and disconnecting. A
+//! process uses this to try a new secret on its peers before it switches to it.
 
 use std::time::Duration;
 
 use mcomp_wire::Status;
 use mcomp_wire::control::Hello;
 
-use crate::connection::handshake_error;
-use crate::tls::{CertificateProblem, problem_of_peer};
-use crate::{
-    CallError, Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts,
-};
+use crate::{ConnectError, Connection, Credentials, Endpoint, Timeouts};
 
 /// Result of a [`probe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,8 +21,7 @@ pub enum Acceptance {
 }
 
 /// Tests `credentials` by performing a handshake with the process at `host:port`. `timeout` applies
-/// to each step separately. We always use TCP, because a Unix socket wouldn't test the
-/// certificates.
+/// to each step separately.
 pub fn probe(
     address: &str,
     hello: &Hello,
@@ -39,41 +33,16 @@ pub fn probe(
         connect: timeout,
         request: timeout,
     };
-    let Ok(stream) = Stream::connect(&endpoint, timeout) else {
-        return Acceptance::Unknown;
-    };
-    match Connection::over(
-        stream,
-        &endpoint,
-        hello,
-        timeouts,
-        credentials,
-        &Cancellation::default(),
-    ) {
+    match Connection::open(&endpoint, hello, timeouts, credentials) {
         Ok(connection) => {
             connection.close();
             Acceptance::Accepted
         }
-        Err(error) if is_peer_certificate_invalid(&error) => Acceptance::Unknown,
-        Err(error) => match handshake_error(&endpoint, error, timeouts) {
-            ConnectError::Rejected {
-                status: Status::Denied,
-                message,
-                ..
-            } => Acceptance::Denied(message),
-            _ => Acceptance::Unknown,
-        },
+        Err(ConnectError::Rejected {
+            status: Status::Denied,
+            message,
+            ..
+        }) => Acceptance::Denied(message),
+        Err(_) => Acceptance::Unknown,
     }
-}
-
-/// Whether the handshake failed because the peer's certificate is invalid regardless of our
-/// credentials, for example because it has expired or was issued for another host.
-fn is_peer_certificate_invalid(error: &CallError) -> bool {
-    let CallError::Lost(error) = error else {
-        return false;
-    };
-    matches!(
-        problem_of_peer(error),
-        Some(CertificateProblem::Time(_) | CertificateProblem::Unfit(_))
-    )
 }

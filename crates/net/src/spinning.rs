@@ -23,7 +23,7 @@ impl<'a> BusyPollSocket<'a> {
     }
 
     /// Spins until the socket is readable or closed, or until `spin` has elapsed.
-    fn poll(&self) {
+    fn poll(&mut self) {
         let until = Instant::now() + self.spin;
         while self.stream.socket_state() == SocketState::Empty && Instant::now() < until {
             spin_loop();

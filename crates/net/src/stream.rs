@@ -1,5 +1,5 @@
-//! [`Stream`], a common interface to connected TCP, TLS and Unix sockets, and [`Endpoint`], their
-//! address type.
+//! [`Stream`], a connected TCP or Unix socket with optional TLS, and [`Endpoint`], its address
+//! type.
 
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -11,18 +11,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_process::Descriptor;
+use mcomp_wire::Role;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recv, recvmsg, send, sendmsg,
+    SendAncillaryMessage, SendFlags, recv, recvmsg, sendmsg,
 };
-use socket2::SockRef;
+use socket2::{SockAddr, Socket};
 
+use crate::Cancellation;
 use crate::socket::dial;
-use crate::socket::no_signal::{MAX_PARTS, NoSignal, receive_error};
-use crate::tls::{Tls, TlsStream};
-use crate::{CallError, Cancellation};
+use crate::socket::no_signal::{NoSignal, NoWait, receive_error};
+use crate::socket::state::{SocketState, WriteProgress};
+use crate::tls::TlsSession;
+
+mod tls_handshake;
 
 /// An address to connect to or listen on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -49,55 +54,46 @@ const LINGER: Duration = Duration::from_millis(200);
 
 /// A connected socket. Several handles can share it (see [`Stream::handle`]), and it is closed when
 /// the last one is dropped.
+///
+/// A stream starts out unencrypted. [`Stream::connect_tls`] and [`Stream::accept_tls`] turn on TLS.
 #[derive(Debug)]
-pub enum Stream {
-    /// A plain TCP connection, with `TCP_NODELAY` set.
-    Tcp(Arc<Descriptor<TcpStream>>),
-    /// A Unix stream socket.
-    Unix(Arc<Descriptor<UnixStream>>),
-    /// A TCP connection encrypted with TLS.
-    Tls(Box<TlsStream>),
+pub struct Stream {
+    socket: Arc<Descriptor<Socket>>,
+    is_unix: bool,
+    /// Set while the connection is encrypted.
+    tls: Option<Box<TlsSession>>,
+    peer_role: Option<Role>,
 }
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Stream {
-        Stream::Tcp(Arc::new(socket.into()))
+        Stream::tcp(Socket::from(socket).into())
     }
 }
 
 impl From<UnixStream> for Stream {
     fn from(socket: UnixStream) -> Stream {
-        Stream::Unix(Arc::new(socket.into()))
+        Stream::unix(Socket::from(socket).into())
     }
 }
 
-/// What a read from a socket would currently find.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SocketState {
-    /// No data is available, so a read would block.
-    Empty,
-    /// Data is available to read.
-    Readable,
-    /// The connection has been closed or has failed.
-    Closed,
-}
-
-/// Evaluates an expression with `$socket` bound to a [`Stream`]'s socket, whichever variant it is.
-/// For TLS, this is the underlying TCP socket.
-macro_rules! on {
-    ($stream:expr, $socket:ident => $do:expr) => {
-        match $stream {
-            Stream::Tcp($socket) => $do,
-            Stream::Unix($socket) => $do,
-            Stream::Tls(tls) => {
-                let $socket = tls.socket();
-                $do
-            }
-        }
-    };
-}
-
 impl Stream {
+    pub(crate) fn tcp(socket: Descriptor<Socket>) -> Stream {
+        Stream {
+            socket: Arc::new(socket),
+            is_unix: false,
+            tls: None,
+            peer_role: None,
+        }
+    }
+
+    fn unix(socket: Descriptor<Socket>) -> Stream {
+        Stream {
+            is_unix: true,
+            ..Stream::tcp(socket)
+        }
+    }
+
     /// Connects to `endpoint` within `timeout`. If a host name resolves to several addresses, they
     /// are all tried.
     pub fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Stream> {
@@ -106,57 +102,41 @@ impl Stream {
         match endpoint {
             Endpoint::Tcp(address) => {
                 let found = dial::resolve(address, deadline, &never)?;
-                dial::tcp(found, deadline, &never)
-                    .map(Arc::new)
-                    .map(Stream::Tcp)
+                dial::tcp(found, deadline, &never).map(Stream::tcp)
             }
-            Endpoint::Unix(name) => dial::unix(name, deadline, &never)
-                .map(Arc::new)
-                .map(Stream::Unix),
+            Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Stream::unix),
         }
     }
 
-    /// Performs the client's TLS handshake within `timeout`, if this is a TCP connection and `tls`
-    /// is set. Any other connection is returned unchanged.
-    pub(crate) fn secure(
-        self,
-        tls: Option<&Tls>,
-        endpoint: &Endpoint,
-        timeout: Duration,
-        cancellation: &Cancellation,
-    ) -> Result<Stream, CallError> {
-        match (self, tls, endpoint) {
-            (Stream::Tcp(socket), Some(tls), Endpoint::Tcp(address)) => tls
-                .connect(socket, address, timeout, cancellation)
-                .map(Box::new)
-                .map(Stream::Tls),
-            (stream, ..) => Ok(stream),
-        }
+    /// Whether this is a Unix socket, as opposed to TCP.
+    pub fn is_unix(&self) -> bool {
+        self.is_unix
     }
 
-    /// Performs the server's TLS handshake on an accepted connection, or does nothing if it doesn't
-    /// use TLS. Call this before reading the first frame. On failure, we have already tried to tell
-    /// the peer why.
-    pub fn handshake(&mut self) -> io::Result<()> {
-        let Stream::Tls(tls) = self else {
-            return Ok(());
-        };
-        let done = tls.handshake();
-        if done.is_err() {
-            self.drain();
-        }
-        done
+    /// Whether reads and writes currently go through TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
     }
 
     /// Returns another handle to the same socket, which lets another thread shut it down or check
     /// its state. This doesn't use an extra file descriptor.
     ///
-    /// For TLS, the handle refers to the underlying TCP socket, so don't read or write through it.
+    /// The handle bypasses TLS. To write from another thread, use [`Stream::sender`].
     pub fn handle(&self) -> Stream {
-        match self {
-            Stream::Tcp(socket) => Stream::Tcp(Arc::clone(socket)),
-            Stream::Tls(tls) => Stream::Tcp(Arc::clone(tls.socket())),
-            Stream::Unix(socket) => Stream::Unix(Arc::clone(socket)),
+        Stream {
+            socket: Arc::clone(&self.socket),
+            tls: None,
+            ..*self
+        }
+    }
+
+    /// Returns a handle through which another thread can write, even while this one is blocked
+    /// reading. The caller must ensure that only one thread writes at a time, and must not read
+    /// from the new handle.
+    pub fn sender(&self) -> Stream {
+        Stream {
+            tls: self.tls.as_ref().map(|tls| Box::new(tls.sender())),
+            ..self.handle()
         }
     }
 
@@ -164,7 +144,7 @@ impl Stream {
     /// false in a forked child, or if the application has closed the descriptor behind our back.
     /// See [`Descriptor::is_own`].
     pub fn is_own(&self) -> bool {
-        on!(self, socket => socket.is_own())
+        self.socket.is_own()
     }
 
     /// Checks that the file descriptor is still ours, and returns whether it is usable. In a forked
@@ -172,14 +152,14 @@ impl Stream {
     /// [`Descriptor::begin_call`].
     #[inline]
     pub fn begin_call(&self) -> bool {
-        on!(self, socket => socket.begin_call())
+        self.socket.begin_call()
     }
 
     /// Marks the end of the library call that [`Stream::begin_call`] started. A forked child goes
     /// back to checking the file descriptor before every operation.
     #[inline]
     pub fn end_call(&self) {
-        on!(self, socket => socket.end_call());
+        self.socket.end_call();
     }
 
     /// Shuts the socket down in both directions, which wakes any thread that is blocked reading or
@@ -187,63 +167,47 @@ impl Stream {
     pub fn shutdown(&self) {
         if self.is_own() {
             // An error means that the peer has already closed the connection.
-            let _ = on!(self, socket => socket.shutdown(Shutdown::Both));
+            let _ = self.socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// Shuts down the sending direction. The peer can read everything that we have sent, followed
-    /// by end-of-file.
-    pub fn finish_writing(&mut self) {
-        if let Stream::Tls(tls) = self {
-            tls.say_goodbye();
+    /// Shuts down the sending direction, without blocking. The peer can read everything that we
+    /// have sent, followed by end-of-file.
+    pub fn finish_writing(&self) {
+        if let Some(tls) = &self.tls {
+            tls.send_close_notify(self.as_fd());
         }
-        let _ = on!(self, socket => socket.shutdown(Shutdown::Write));
+        let _ = self.socket.shutdown(Shutdown::Write);
     }
 
     /// Shuts down the receiving direction, which wakes any thread that is blocked reading. Sending
     /// is unaffected.
     pub fn finish_reading(&self) {
-        let _ = on!(self, socket => socket.shutdown(Shutdown::Read));
+        let _ = self.socket.shutdown(Shutdown::Read);
     }
 
-    /// Prepares to close the connection after our last frame, by shutting down the sending
-    /// direction and briefly draining the input. Closing a socket that has unread input resets the
-    /// connection, which can discard what we sent.
-    pub fn linger(&mut self) {
+    /// Prepares to close the connection after our last frame. This shuts down the sending
+    /// direction, and discards input until the peer disconnects or about 200 ms have passed.
+    /// Closing a socket that has unread input resets the connection, which can discard what we
+    /// sent.
+    pub fn linger(&self) {
         self.finish_writing();
-        self.drain();
-    }
-
-    /// Reads and discards input until the peer disconnects or about [`LINGER`] has passed.
-    fn drain(&mut self) {
         if self.set_timeout(Some(LINGER)).is_err() {
             return;
         }
         let deadline = Instant::now() + LINGER;
         let mut unread = [0; 4096];
         while Instant::now() < deadline {
-            if let Ok(0) | Err(_) = self.discard(&mut unread) {
+            if let Ok(0) | Err(_) = NoSignal(self).read(&mut unread) {
                 break;
             }
         }
     }
 
-    /// Reads and discards some input, using `buffer` as scratch space. Frames can't be read
-    /// afterwards.
-    pub fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(socket) => NoSignal(socket).read(buffer),
-            Stream::Unix(socket) => NoSignal(socket).read(buffer),
-            Stream::Tls(tls) => tls.discard(buffer),
-        }
-    }
-
     /// Limits how long one read or write may block.
     pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        on!(self, socket => {
-            socket.set_read_timeout(timeout)?;
-            socket.set_write_timeout(timeout)
-        })
+        set_socket_timeout(self, Timeout::Recv, timeout)?;
+        Ok(set_socket_timeout(self, Timeout::Send, timeout)?)
     }
 
     /// Sets how long sent data can remain unacknowledged before the connection fails
@@ -252,36 +216,48 @@ impl Stream {
     /// Without this limit, the kernel keeps retransmitting with exponential backoff. After a
     /// one-minute network outage, it could take another minute to notice that the network is back.
     pub fn set_tcp_user_timeout(&self, max: Duration) -> io::Result<()> {
-        match self {
-            Stream::Tcp(socket) => SockRef::from(&**socket).set_tcp_user_timeout(Some(max)),
-            Stream::Tls(tls) => SockRef::from(&**tls.socket()).set_tcp_user_timeout(Some(max)),
-            Stream::Unix(_) => Ok(()),
+        if self.is_unix {
+            return Ok(());
         }
+        self.socket.set_tcp_user_timeout(Some(max))
     }
 
     /// Sets the send buffer size of a Unix socket, up to the system's limit. Does nothing for TCP,
     /// where the kernel tunes the buffer automatically.
     pub fn set_unix_send_buffer(&self, bytes: usize) -> io::Result<()> {
-        match self {
-            Stream::Unix(socket) => SockRef::from(&**socket).set_send_buffer_size(bytes),
-            Stream::Tcp(_) | Stream::Tls(_) => Ok(()),
+        if !self.is_unix {
+            return Ok(());
+        }
+        self.socket.set_send_buffer_size(bytes)
+    }
+
+    /// Frees the buffer that the TLS layer has allocated for large reads, unless it is in use. That
+    /// buffer is about as large as the largest read, up to [`crate::tls::BATCH_BYTES`].
+    pub fn shrink(&mut self) {
+        if let Some(tls) = &mut self.tls {
+            tls.shrink();
         }
     }
 
-    /// Whether the TLS layer has buffered input that we haven't read yet. Check this before calling
-    /// poll(2) on the socket, which doesn't know about that input.
+    /// Whether the TLS layer has decrypted input that we haven't read yet. Check this before
+    /// calling poll(2) on the socket, which doesn't know about that input.
     pub fn has_buffered(&self) -> bool {
-        matches!(self, Stream::Tls(tls) if tls.has_bytes())
+        self.tls.as_ref().is_some_and(|tls| tls.has_buffered())
     }
 
-    /// Checks whether the socket is readable or closed, without blocking or consuming any data.
-    pub fn socket_state(&self) -> SocketState {
-        if self.has_buffered() {
-            return SocketState::Readable;
+    /// Whether a read would block although poll(2) has reported the socket as readable. This
+    /// happens with TLS if only part of a record or a key update has arrived.
+    pub fn is_spurious_wakeup(&mut self) -> bool {
+        self.is_encrypted() && self.socket_state() == SocketState::Empty
+    }
+
+    /// Returns what a read would find, without blocking or consuming any data.
+    pub fn socket_state(&mut self) -> SocketState {
+        let socket = self.socket.as_fd();
+        if let Some(tls) = &mut self.tls {
+            return tls.socket_state(socket);
         }
-        let mut byte = [0u8; 1];
-        let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
-        match on!(self, socket => recv(socket, &mut byte, flags)) {
+        match recv(socket, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
             Ok((_, 1..)) => SocketState::Readable,
             Err(Errno::AGAIN | Errno::INTR) => SocketState::Empty,
             Ok(_) | Err(_) => SocketState::Closed,
@@ -292,7 +268,7 @@ impl Stream {
     /// writable only when much of its send buffer is free: about a third for TCP, and three
     /// quarters for a Unix socket.
     pub fn has_room(&self) -> bool {
-        let mut events = [on!(self, socket => PollFd::new(socket, PollFlags::OUT))];
+        let mut events = [PollFd::new(self, PollFlags::OUT)];
         poll(&mut events, Some(&Timespec::default())).is_ok()
             && events[0].revents().contains(PollFlags::OUT)
     }
@@ -301,7 +277,7 @@ impl Stream {
     /// unread data remains. Never blocks.
     pub fn has_ended(&self) -> bool {
         let flags = PollFlags::RDHUP;
-        let mut events = [on!(self, socket => PollFd::new(socket, flags))];
+        let mut events = [PollFd::new(self, flags)];
         // A failed `poll`, for example one that a signal has interrupted, tells us nothing about
         // the peer, so we assume that it is still connected.
         poll(&mut events, Some(&Timespec::default())).is_ok()
@@ -313,48 +289,45 @@ impl Stream {
     /// Whether the peer is connected over a Unix socket or a loopback address, and must therefore
     /// be on this machine.
     pub fn is_same_machine(&self) -> bool {
-        match self {
-            Stream::Unix(_) => true,
-            Stream::Tcp(_) | Stream::Tls(_) => {
-                self.peer_addr().is_ok_and(|peer| peer.ip().is_loopback())
-            }
-        }
+        self.is_unix || self.peer_addr().is_ok_and(|peer| peer.ip().is_loopback())
     }
 
     /// Describes the peer's address for logs and error messages.
     pub fn peer(&self) -> String {
-        match self {
-            Stream::Unix(_) => "unix".to_owned(),
-            Stream::Tcp(_) | Stream::Tls(_) => self
-                .peer_addr()
-                .map_or_else(|_| "gone".to_owned(), |peer| peer.to_string()),
+        if self.is_unix {
+            return "unix".to_owned();
+        }
+        self.peer_addr()
+            .map_or_else(|_| "gone".to_owned(), |peer| peer.to_string())
+    }
+
+    /// Writes as much of `parts` as the socket accepts without blocking. This may modify `parts`.
+    pub fn write_now(&self, parts: &mut [IoSlice<'_>]) -> io::Result<WriteProgress> {
+        if let Some(tls) = &self.tls {
+            return tls.write_now(self.as_fd(), parts);
+        }
+        let taken = match NoWait(self).write_vectored(parts) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            sent => sent?,
+        };
+        if taken == parts.iter().map(|part| part.len()).sum() {
+            Ok(WriteProgress::Done)
+        } else {
+            Ok(WriteProgress::Blocked { taken })
         }
     }
 
-    /// Writes as much of `parts` as the socket accepts without blocking, and returns the number of
-    /// bytes written. With TLS, this always writes nothing, because a TLS record must be written in
-    /// full.
-    pub fn write_now(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let Some(socket) = self.plaintext_socket() else {
-            return Ok(0);
-        };
-        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        let sent = match &parts[..parts.len().min(MAX_PARTS)] {
-            [alone] => send(socket, alone, flags),
-            parts => sendmsg(socket, parts, &mut SendAncillaryBuffer::default(), flags),
-        };
-        match sent {
-            Err(Errno::AGAIN | Errno::INTR) => Ok(0),
-            sent => Ok(sent?),
-        }
+    /// Returns the socket if it can pass file descriptors, which requires an unencrypted Unix
+    /// socket.
+    fn socket_for_files(&self) -> io::Result<BorrowedFd<'_>> {
+        let socket = self.plaintext_socket().filter(|_| self.is_unix);
+        socket.ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
     /// Writes all of `bytes` to a Unix socket, and passes the file descriptor `file` along with the
     /// first byte.
     pub fn write_with_file(&mut self, bytes: &[u8], file: BorrowedFd<'_>) -> io::Result<()> {
-        let Stream::Unix(socket) = self else {
-            return Err(io::ErrorKind::Unsupported.into());
-        };
+        let socket = self.socket_for_files()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let files = [file];
         let mut with = SendAncillaryBuffer::new(&mut space);
@@ -378,9 +351,7 @@ impl Stream {
         buffer: &mut [u8],
         file: &mut Option<OwnedFd>,
     ) -> io::Result<usize> {
-        let Stream::Unix(socket) = self else {
-            return Err(io::ErrorKind::Unsupported.into());
-        };
+        let socket = self.socket_for_files()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
         let received = recvmsg(
@@ -403,56 +374,52 @@ impl Stream {
     /// Returns the raw socket if the caller can write to it directly. Returns `None` for TLS, where
     /// all data must go through the encryption layer.
     pub fn plaintext_socket(&self) -> Option<BorrowedFd<'_>> {
-        match self {
-            Stream::Tcp(socket) => Some(socket.as_fd()),
-            Stream::Unix(socket) => Some(socket.as_fd()),
-            Stream::Tls(_) => None,
-        }
+        self.tls.is_none().then(|| self.as_fd())
     }
 
     /// Returns the local and the peer address of a TCP connection, or `None` for a Unix socket.
-    pub(crate) fn addresses(&self) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
-        let socket = match self {
-            Stream::Unix(_) => return Ok(None),
-            Stream::Tcp(socket) => socket,
-            Stream::Tls(tls) => tls.socket(),
-        };
-        Ok(Some((socket.local_addr()?, socket.peer_addr()?)))
+    pub fn addresses(&self) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
+        if self.is_unix {
+            return Ok(None);
+        }
+        let local = ip_address(&self.socket.local_addr()?)?;
+        Ok(Some((local, self.peer_addr()?)))
     }
 
     /// Returns the peer's address. Fails for a Unix socket.
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        match self {
-            Stream::Unix(_) => Err(io::ErrorKind::Unsupported.into()),
-            Stream::Tcp(socket) => socket.peer_addr(),
-            Stream::Tls(tls) => tls.socket().peer_addr(),
-        }
+        ip_address(&self.socket.peer_addr()?)
     }
 }
 
-/// Exposes the socket for poll(2). For TLS, this is the underlying TCP socket.
+fn ip_address(address: &SockAddr) -> io::Result<SocketAddr> {
+    address
+        .as_socket()
+        .ok_or_else(|| io::ErrorKind::Unsupported.into())
+}
+
+/// Exposes the underlying socket, for example for poll(2).
 impl AsFd for Stream {
+    #[inline]
     fn as_fd(&self) -> BorrowedFd<'_> {
-        on!(self, socket => socket.as_fd())
+        self.socket.as_fd()
     }
 }
 
 impl Read for Stream {
     #[inline]
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(socket) => NoSignal(socket).read(buffer),
-            Stream::Unix(socket) => NoSignal(socket).read(buffer),
-            Stream::Tls(tls) => tls.read(buffer),
+        match &mut self.tls {
+            Some(tls) => tls.read(self.socket.as_fd(), &mut [IoSliceMut::new(buffer)]),
+            None => NoSignal(&self.socket).read(buffer),
         }
     }
 
     #[inline]
     fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(socket) => NoSignal(socket).read_vectored(buffers),
-            Stream::Unix(socket) => NoSignal(socket).read_vectored(buffers),
-            Stream::Tls(tls) => tls.read_vectored(buffers),
+        match &mut self.tls {
+            Some(tls) => tls.read(self.socket.as_fd(), buffers),
+            None => NoSignal(&self.socket).read_vectored(buffers),
         }
     }
 }
@@ -460,43 +427,41 @@ impl Read for Stream {
 impl Write for Stream {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(socket) => NoSignal(socket).write(bytes),
-            Stream::Unix(socket) => NoSignal(socket).write(bytes),
-            Stream::Tls(tls) => tls.write(bytes),
+        match &self.tls {
+            Some(tls) => tls.write(self.as_fd(), &[IoSlice::new(bytes)]),
+            None => NoSignal(&self.socket).write(bytes),
         }
     }
 
     #[inline]
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(socket) => NoSignal(socket).write_vectored(parts),
-            Stream::Unix(socket) => NoSignal(socket).write_vectored(parts),
-            Stream::Tls(tls) => tls.write_vectored(parts),
+        match &self.tls {
+            Some(tls) => tls.write(self.as_fd(), parts),
+            None => NoSignal(&self.socket).write_vectored(parts),
         }
     }
 
-    /// Sends any data that a timed-out write has left buffered in the TLS session. Does nothing for
-    /// other sockets.
+    /// Sends any data that a timed-out or non-blocking write has left queued in the TLS layer.
+    #[inline]
     fn flush(&mut self) -> io::Result<()> {
-        if let Stream::Tls(tls) = self {
-            tls.flush()
-        } else {
-            Ok(())
+        match &self.tls {
+            Some(tls) => tls.flush(self.as_fd()),
+            None => Ok(()),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use socket2::{Domain, SockAddr, Socket, Type};
+    use socket2::{Domain, SockRef, Type};
 
     use super::*;
+    use crate::socket::no_signal::MAX_PARTS;
 
     #[test]
     fn the_end_is_seen_despite_unread_bytes() {
         let (near, far) = UnixStream::pair().unwrap();
-        let near = Stream::from(near);
+        let mut near = Stream::from(near);
         let mut far = Stream::from(far);
         assert!(!near.has_ended());
         far.write_all(b"last words").unwrap();
@@ -510,16 +475,18 @@ mod tests {
         let (near, mut far) = UnixStream::pair().unwrap();
         let near = Stream::from(near);
         let bytes = vec![7; 64 << 20];
-        let taken = near.write_now(&[IoSlice::new(&bytes)]).unwrap();
-        assert!((1..bytes.len()).contains(&taken));
-        assert_eq!(near.write_now(&[IoSlice::new(&bytes)]).unwrap(), 0);
+        let write = |bytes| near.write_now(&mut [IoSlice::new(bytes)]).unwrap();
+        let WriteProgress::Blocked { taken: taken @ 1.. } = write(&bytes) else {
+            panic!("the socket accepts only a part");
+        };
+        assert_eq!(write(&bytes), WriteProgress::Blocked { taken: 0 });
         far.read_exact(&mut vec![0; taken]).unwrap();
-        assert!(near.write_now(&[IoSlice::new(b"more")]).unwrap() > 0);
+        assert_eq!(write(b"more"), WriteProgress::Done);
         let (near, _far) = UnixStream::pair().unwrap();
-        let parts = vec![IoSlice::new(b"x"); MAX_PARTS + 1];
+        let mut parts = vec![IoSlice::new(b"x"); MAX_PARTS + 1];
         assert_eq!(
-            Stream::from(near).write_now(&parts).unwrap(),
-            MAX_PARTS,
+            Stream::from(near).write_now(&mut parts).unwrap(),
+            WriteProgress::Blocked { taken: MAX_PARTS },
             "the kernel accepts no more"
         );
     }

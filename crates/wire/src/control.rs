@@ -4,7 +4,7 @@
 //! version, a field must therefore never be added, removed or reordered.
 //!
 //! Every connection starts with a [`Hello`] from the client, and the server accepts it with a
-//! [`Welcome`]. If the cluster has a secret, a [`Challenge`] and a [`Prove`] come in between.
+//! [`Welcome`]. If the cluster has a secret, a TLS handshake comes first.
 //!
 //! A snapshot captures all servers at one instant, the *cut*. The snapshot master sends each of
 //! these steps to every server, and waits for all replies before it goes on:
@@ -49,10 +49,10 @@ pub mod features {
     pub const STAGING: u32 = 1 << 2;
     /// The server's `Welcome` includes the cluster's ID and a checksum of its server list.
     pub const CLUSTER_ID: u32 = 1 << 3;
-    /// Frames after the handshake carry no message authentication code. The server accepts this
-    /// only on a Unix socket, and only if the client's nonce starts with the user IDs of both ends,
-    /// which rules out a relay by another user.
-    pub const NO_MAC: u32 = 1 << 4;
+    /// Both sides stop using TLS after the server's `Welcome`. The server accepts this on a Unix
+    /// socket that nobody relays (see [`SocketUsers`](super::SocketUsers)), and on TCP if it has
+    /// `security.encrypt = false`.
+    pub const PLAINTEXT: u32 = 1 << 4;
     /// The session has a *progress record* in the server's segment, which counts how much of its
     /// last ACCUMULATE request has been applied. The client can then safely resend that request
     /// even after the server has restarted.
@@ -80,8 +80,7 @@ pub mod features {
 }
 
 /// The first message on every connection, from the client to a server or snapshot process. It lets
-/// the receiver check that both sides have the same configuration. The reply is a [`Welcome`], or a
-/// [`Challenge`] if authentication is required.
+/// the receiver check that both sides have the same configuration. The reply is a [`Welcome`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The cluster's name. The server rejects the connection if its own is different.
@@ -100,14 +99,23 @@ pub struct Hello {
     pub session: Uuid,
     /// The [`features`] that the client requests.
     pub features: u32,
-    /// A nonce of [`NONCE_LEN`] random bytes that starts authentication, or empty if the client has
-    /// no secret.
-    pub auth: Vec<u8>,
+    /// The users at both ends of the client's Unix socket. `None` over TCP, and without a secret.
+    pub socket_users: Option<SocketUsers>,
+}
+
+/// The user IDs at both ends of a Unix socket. If the client and the server see different ones,
+/// another process may be relaying their connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SocketUsers {
+    /// The user ID of the process that connected.
+    pub client: u32,
+    /// The user ID of the process that listens.
+    pub listener: u32,
 }
 
 impl Hello {
-    /// Creates a minimal HELLO, which has no session, features or nonce, and doesn't specify the
-    /// number of servers.
+    /// Creates a minimal HELLO, which has no session or features, and doesn't specify the number of
+    /// servers.
     pub fn new(cluster: &str, role: Role, server: u32, k: u64) -> Hello {
         Hello {
             cluster: cluster.to_owned(),
@@ -117,41 +125,12 @@ impl Hello {
             n: 0,
             session: Uuid::nil(),
             features: 0,
-            auth: Vec::new(),
+            socket_users: None,
         }
     }
 }
 
-/// The length in bytes of the nonces in the handshake.
-pub const NONCE_LEN: usize = 32;
-
-/// Identifies a key without revealing it. The ID is a MAC of the client's nonce under that key, so
-/// it is different in every handshake.
-pub type KeyId = [u8; 8];
-
-/// The reply to a [`Hello`] from a server that requires authentication. The client must answer with
-/// a [`Prove`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Challenge {
-    /// The server's random nonce, which is new for each connection.
-    pub nonce: [u8; NONCE_LEN],
-    /// The keys that the server accepts for the client's role. There are at most two, to allow for
-    /// key rotation.
-    pub keys: Vec<KeyId>,
-}
-
-/// The client's answer to a [`Challenge`], which proves that it knows one of the accepted keys. The
-/// reply is a [`Welcome`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prove {
-    /// The key that the client chose from the challenge's list.
-    pub key: KeyId,
-    /// A MAC of the [`Hello`] and [`Challenge`] frames under the chosen key.
-    pub proof: [u8; 32],
-}
-
-/// The server's reply that completes the handshake. It answers the [`Hello`], or the [`Prove`] if
-/// the client had to authenticate.
+/// The server's reply to a [`Hello`], which completes the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// The ID of the replying server or snapshot process.
@@ -261,6 +240,9 @@ pub struct ServerStatus {
     pub moving: Option<MoveProgress>,
     /// The cluster versions that the server can run.
     pub versions: VersionRange,
+    /// Whether the server has a secret and `security.encrypt = false`, so that it stops encrypting
+    /// TCP connections for peers that ask for it.
+    pub allows_plaintext: bool,
 }
 
 /// How a server was started. Monitoring tools use this to suggest commands that work on this
@@ -916,7 +898,7 @@ mod tests {
             n: 3,
             session: Uuid::from_u128(0x0102),
             features: features::CHECKSUM,
-            auth: Vec::new(),
+            socket_users: None,
         };
         let bytes = encode(&hello);
         #[rustfmt::skip]

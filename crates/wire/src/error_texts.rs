@@ -7,15 +7,10 @@
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
-/// The message of the DENIED reply that a process with a shared secret sends to a client whose
-/// HELLO doesn't start authentication (it contains no nonce).
-pub const SECRET_REQUIRED: &str = "this server requires authentication: set security.secret_file";
-
-/// Whether `message` is [`SECRET_REQUIRED`] or a prefix of it. The message can be truncated,
-/// because a server never sends an unauthenticated client more bytes than it has received.
-pub fn is_secret_required(message: &str) -> bool {
-    SECRET_REQUIRED.starts_with(message)
-}
+/// The message of the DENIED reply that a process with a secret sends to a client that doesn't
+/// start with a TLS handshake. The client shows it to the user, so "it" is the server.
+pub const SECRET_REQUIRED: &str = "it requires a secret, and this side has none or runs an older \
+                                   version: set security.secret_file to the cluster's secret";
 
 /// The message of a WRONG_CLUSTER reply to HELLO. It says which setting differs between the client
 /// and the process that rejected it.
@@ -180,13 +175,5 @@ mod tests {
             );
         }
         assert_eq!(Mismatch::find("it belongs to another cluster"), None);
-    }
-
-    #[test]
-    fn a_missing_secret_is_recognized_at_any_length() {
-        for len in 0..=SECRET_REQUIRED.len() {
-            assert!(is_secret_required(&SECRET_REQUIRED[..len]), "{len} bytes");
-        }
-        assert!(!is_secret_required("this server has no secret"));
     }
 }

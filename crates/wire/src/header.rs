@@ -30,9 +30,6 @@ pub mod flags {
     pub const CHECKSUM: u16 = 1 << 1;
     /// The reply continues in another frame.
     pub const MORE: u16 = 1 << 2;
-    /// A message authentication code follows the body, and is not counted in the header's `length`.
-    /// Whether frames carry one is negotiated in the handshake.
-    pub const MAC: u16 = 1 << 3;
     /// The body of this data request starts with a fencing token, which is counted in the header's
     /// `length`.
     pub const FENCED: u16 = 1 << 4;
@@ -48,7 +45,7 @@ pub mod flags {
     /// retry ID. The server then searches its whole history of results for the first attempt.
     pub const REPEATED: u16 = 1 << 7;
     /// All defined flags. A frame with any other flag is rejected.
-    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID | OWNED | REPEATED;
+    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | FENCED | RETRY_ID | OWNED | REPEATED;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -134,9 +131,6 @@ pub enum FrameError {
         "not a request: it has a status, a cut epoch or the flags of a reply, or no body checksum"
     )]
     NotARequest,
-    /// The frame's message authentication code is wrong, missing or unexpected.
-    #[error("the frame's MAC {0}")]
-    Mac(&'static str),
     /// The body's checksum doesn't match.
     #[error("wrong body checksum: computed {found:#010x}, but the frame says {expected:#010x}")]
     BodyChecksum {
@@ -153,7 +147,6 @@ impl FrameError {
         match self {
             FrameError::Version(_) => Status::Version,
             FrameError::TooLong { .. } => Status::TooLarge,
-            FrameError::Mac(_) => Status::Denied,
             FrameError::HeaderChecksum { .. } | FrameError::BodyChecksum { .. } => Status::Checksum,
             FrameError::Magic(_)
             | FrameError::Flags(_)

@@ -51,17 +51,11 @@ numbered! {
         /// because it received an invalid frame. The body is an error message.
         Error = 0x00 "error",
         /// The client's first frame on every connection, a [`crate::control::Hello`]. The reply is
-        /// a [`crate::control::Welcome`], or a CHALLENGE frame if authentication is required.
+        /// a [`crate::control::Welcome`].
         Hello = 0x01 "hello",
         /// The last frame from a client that is disconnecting for good, which lets the server
         /// discard the replies that it has cached for retries. There is no reply.
         Bye = 0x02 "bye",
-        /// The reply to HELLO from a server that requires authentication, a
-        /// [`crate::control::Challenge`]. The client answers it with PROVE.
-        Challenge = 0x03 "challenge",
-        /// The client's answer to CHALLENGE, a [`crate::control::Prove`], which shows that it knows
-        /// the key for its role. The reply is a [`crate::control::Welcome`].
-        Prove = 0x04 "prove",
         /// Reads a range of memory.
         Read = 0x10 "read",
         /// Writes bytes to a range of memory.

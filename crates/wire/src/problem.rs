@@ -90,13 +90,9 @@ pub enum ProblemKind {
     PeerGone,
     /// Another server is missing part of its memory or metadata.
     PeerIncomplete,
-    /// The server's TLS certificate has expired or is not valid yet, so peers reject it.
-    Certificate,
     /// Some blocks are unreadable, because a crash left them half-written or their latest contents
     /// were lost.
     TornBlocks,
-    /// The server's TLS certificate will expire soon.
-    CertificateExpires,
     /// The last snapshot failed.
     Snapshots,
     /// A program that maps the server's memory is not responding, and others are waiting for it.
@@ -123,7 +119,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// Every kind of problem, from most to least severe.
-    pub const ALL: [ProblemKind; 22] = [
+    pub const ALL: [ProblemKind; 20] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -134,9 +130,7 @@ impl ProblemKind {
         ProblemKind::NoLeader,
         ProblemKind::PeerGone,
         ProblemKind::PeerIncomplete,
-        ProblemKind::Certificate,
         ProblemKind::TornBlocks,
-        ProblemKind::CertificateExpires,
         ProblemKind::Snapshots,
         ProblemKind::UnresponsiveProgram,
         ProblemKind::ExpiredPager,
@@ -161,9 +155,7 @@ impl ProblemKind {
             ProblemKind::NoLeader => "no_leader",
             ProblemKind::PeerGone => "peer_gone",
             ProblemKind::PeerIncomplete => "peer_incomplete",
-            ProblemKind::Certificate => "certificate",
             ProblemKind::TornBlocks => "torn_blocks",
-            ProblemKind::CertificateExpires => "certificate_expires",
             ProblemKind::Snapshots => "snapshots",
             ProblemKind::UnresponsiveProgram => "unresponsive_program",
             ProblemKind::ExpiredPager => "expired_pager",
@@ -185,7 +177,7 @@ impl ProblemKind {
     /// Whether this problem makes the server fail its readiness check. All other kinds are only
     /// warnings.
     pub fn prevents_ready(self) -> bool {
-        self <= ProblemKind::Certificate
+        self <= ProblemKind::PeerIncomplete
     }
 }
 

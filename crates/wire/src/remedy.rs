@@ -26,12 +26,9 @@ pub enum Remedy {
     /// Reload the server with this process ID, so that it recreates its deleted segment file
     /// without losing the memory.
     NameSegment(Supervision, u32),
-    /// Install a new TLS certificate, and reload the server with this process ID.
-    RenewCertificate(Supervision, u32),
     /// Run `mcomp doctor` on the affected process's machine to find the cause.
     Doctor,
-    /// Check the secret and certificates on this machine, because the remote process may well be
-    /// healthy.
+    /// Check the secret on this machine, because the remote process may well be healthy.
     CheckCredentials,
     /// Wait, or run `mcomp health` to find the underlying cause of this symptom.
     Health,
@@ -172,14 +169,6 @@ impl fmt::Display for Remedy {
                 write!(
                     f,
                     "run `{}` on its machine, which keeps the memory; do not kill it",
-                    by.reload_command(*pid)
-                )
-            }
-            Remedy::RenewCertificate(by, pid) => {
-                write!(
-                    f,
-                    "install a new certificate from the same authority, and run `{}` on its \
-                     machine",
                     by.reload_command(*pid)
                 )
             }

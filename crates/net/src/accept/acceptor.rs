@@ -78,6 +78,14 @@ pub enum AcceptError {
         /// Maximum number of connections from one address or local user.
         max: usize,
     },
+    /// The peer's address or local user has started too many TLS handshakes that didn't succeed.
+    #[error(
+        "{origin} has started too many handshakes that failed or are unfinished: try again later"
+    )]
+    FailedHandshakes {
+        /// The network address or local user that started the handshakes.
+        origin: PeerOrigin,
+    },
     /// The process has run out of file descriptors.
     #[error("this process is out of file descriptors (ulimit -n): try again later")]
     OpenFiles,
@@ -95,6 +103,7 @@ impl AcceptError {
         match self {
             AcceptError::Full { .. } => RejectionCause::MaxConnections,
             AcceptError::FullForOrigin { .. } => RejectionCause::MaxConnectionsPerAddress,
+            AcceptError::FailedHandshakes { .. } => RejectionCause::FailedHandshakes,
             AcceptError::OpenFiles => RejectionCause::OpenFiles,
             AcceptError::Thread(_) => RejectionCause::Threads,
         }
@@ -193,7 +202,7 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
 
     /// Gives a connection a thread if it has sent data, drops it if it has closed, and otherwise
     /// parks it in the waiting room.
-    fn advance(&mut self, accepted: Accepted<H::Permit>) {
+    fn advance(&mut self, mut accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
             SocketState::Empty => {
                 if let Some(unwatched) = self.room.enter(accepted) {

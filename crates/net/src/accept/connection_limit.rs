@@ -161,6 +161,13 @@ impl ConnectionLimiter {
     }
 }
 
+impl ConnectionPermit {
+    /// Returns where the connection comes from.
+    pub fn origin(&self) -> PeerOrigin {
+        self.origin
+    }
+}
+
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = self.limiter.open.lock();

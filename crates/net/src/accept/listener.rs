@@ -20,7 +20,6 @@ use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 use crate::socket::local::is_open_to_others;
-use crate::tls::Tls;
 use crate::{Endpoint, Stream, socket_name};
 
 /// Length of the kernel's queue of TCP connections that are waiting for `accept`. When the queue is
@@ -34,8 +33,6 @@ pub struct Listener {
     endpoint: Endpoint,
     /// The non-blocking listening sockets, which may be shared with [`KeptListeners`]. Never empty.
     sockets: Vec<Arc<Socket>>,
-    /// The certificates for accepted TCP connections, or `None` if they don't use TLS.
-    tls: Option<Tls>,
     /// A round-robin counter that selects the socket to try first, so that a flood on one socket
     /// can't starve the others. Relaxed ordering suffices, because it synchronizes nothing.
     turn: AtomicUsize,
@@ -109,13 +106,8 @@ impl KeptListeners {
     }
 
     /// Listens on `host:port` if `scope` allows it, reusing the kept sockets for that address if
-    /// there are any. Connections use TLS if `tls` is set.
-    pub fn open_tcp(
-        &self,
-        address: &str,
-        tls: Option<&Tls>,
-        scope: ListenScope,
-    ) -> Result<Listener, ListenError> {
+    /// there are any.
+    pub fn open_tcp(&self, address: &str, scope: ListenScope) -> Result<Listener, ListenError> {
         let endpoint = Endpoint::Tcp(address.to_owned());
         let sockets = match self.find(&endpoint) {
             Some(kept) => kept,
@@ -125,7 +117,7 @@ impl KeptListeners {
         // Check the addresses that are actually bound, because the host name may have resolved
         // differently when the sockets were created.
         scope.check_bound(&sockets)?;
-        Ok(Listener::new(endpoint, sockets, tls.cloned())?)
+        Ok(Listener::new(endpoint, sockets)?)
     }
 
     /// Listens on the Unix socket `name`, reusing the kept sockets for that name if there are any.
@@ -142,7 +134,7 @@ impl KeptListeners {
         if let Ok(socket) = socket_name::bind_exactly(name) {
             sockets.push(Arc::new(socket.into()));
         }
-        Listener::new(endpoint, sockets, None)
+        Listener::new(endpoint, sockets)
     }
 
     fn find(&self, endpoint: &Endpoint) -> Option<Vec<Arc<Socket>>> {
@@ -154,7 +146,7 @@ impl KeptListeners {
 }
 
 impl Listener {
-    /// Starts listening on `endpoint`, without TLS and without restricting the address to loopback.
+    /// Starts listening on `endpoint`, without restricting the address to loopback.
     /// We set `SO_REUSEADDR`, so a TCP port can be reused as soon as its previous owner has exited.
     ///
     /// # Errors
@@ -165,14 +157,10 @@ impl Listener {
             Endpoint::Tcp(address) => bind_tcp(address)?,
             Endpoint::Unix(name) => vec![bind_unix(name)?],
         };
-        Listener::new(endpoint.clone(), sockets, None)
+        Listener::new(endpoint.clone(), sockets)
     }
 
-    fn new(
-        endpoint: Endpoint,
-        sockets: Vec<Arc<Socket>>,
-        tls: Option<Tls>,
-    ) -> io::Result<Listener> {
+    fn new(endpoint: Endpoint, sockets: Vec<Arc<Socket>>) -> io::Result<Listener> {
         for socket in &sockets {
             socket.set_nonblocking(true)?;
         }
@@ -180,7 +168,6 @@ impl Listener {
         Ok(Listener {
             endpoint,
             sockets,
-            tls,
             turn: AtomicUsize::new(0),
             is_closed: AtomicBool::new(false),
             closed,
@@ -193,8 +180,7 @@ impl Listener {
         tcp_address(&self.sockets[0])
     }
 
-    /// Waits for the next connection. Call [`Stream::handshake`] before using the returned
-    /// stream.
+    /// Waits for the next connection.
     pub fn accept(&self) -> io::Result<Stream> {
         self.stream_of(self.accept_socket()?)
     }
@@ -274,8 +260,7 @@ impl Listener {
         Err(Errno::AGAIN.into())
     }
 
-    /// Wraps an accepted socket in a [`Stream`], setting up the TCP options and the TLS session if
-    /// they apply.
+    /// Wraps an accepted socket in a [`Stream`], setting the TCP options if they apply.
     pub(crate) fn stream_of(&self, socket: OwnedFd) -> io::Result<Stream> {
         if matches!(self.endpoint, Endpoint::Unix(_)) {
             return Ok(UnixStream::from(socket).into());
@@ -284,13 +269,7 @@ impl Listener {
         // This failure affects only one connection. Report it as aborted, so that the accept loop
         // carries on with the next.
         set_options(&socket).map_err(|_| Errno::CONNABORTED)?;
-        match &self.tls {
-            Some(tls) => tls
-                .accept(Arc::new(socket.into()))
-                .map(Box::new)
-                .map(Stream::Tls),
-            None => Ok(socket.into()),
-        }
+        Ok(socket.into())
     }
 }
 
@@ -409,7 +388,7 @@ mod tests {
     #[test]
     fn other_machines_reach_all_but_loopback() {
         let is_open = |address| {
-            let open = |kept: &KeptListeners, scope| kept.open_tcp(address, None, scope);
+            let open = |kept: &KeptListeners, scope| kept.open_tcp(address, scope);
             let none = KeptListeners::default();
             let is_rejected = matches!(
                 open(&none, ListenScope::Loopback),
@@ -447,7 +426,7 @@ mod tests {
             "127.0.0.1:0",
         ];
         let sockets = (0..10).find_map(|_| bind(&addresses).ok()).unwrap();
-        let listener = Listener::new(Endpoint::Tcp(String::new()), sockets, None).unwrap();
+        let listener = Listener::new(Endpoint::Tcp(String::new()), sockets).unwrap();
         let port = listener.tcp_address().unwrap().port();
         for host in ["[::1]", "127.0.0.1"] {
             let _peer = Stream::connect(&Endpoint::Tcp(format!("{host}:{port}")), TIMEOUT).unwrap();

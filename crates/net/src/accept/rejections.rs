@@ -4,11 +4,13 @@
 //! status is too vague, or if no reply was sent, it is counted under a [`RejectionCause`] instead.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_wire::{FrameError, Status};
 
 use crate::Phase;
+use crate::tls::TlsFailure;
 
 const STATUSES: usize = Status::ALL.len();
 
@@ -43,11 +45,7 @@ impl Rejection {
 
     /// Creates the rejection for an invalid frame.
     pub fn of_frame(error: &FrameError) -> Rejection {
-        let cause = match error {
-            FrameError::Mac(_) => Some(RejectionCause::BadMac),
-            _ if error.status() == Status::Malformed => Some(RejectionCause::BadFrame),
-            _ => None,
-        };
+        let cause = (error.status() == Status::Malformed).then_some(RejectionCause::BadFrame);
         Rejection {
             status: error.status(),
             message: error.to_string(),
@@ -64,6 +62,9 @@ pub enum RejectionCause {
     MaxConnections,
     /// The peer's network address or local user had reached its connection limit.
     MaxConnectionsPerAddress,
+    /// The peer's network address or local user had started too many handshakes that didn't
+    /// succeed.
+    FailedHandshakes,
     /// The process had run out of file descriptors.
     OpenFiles,
     /// The process could not start a thread for a connection.
@@ -80,13 +81,11 @@ pub enum RejectionCause {
     WriteTimeout,
     /// The peer sent bytes that aren't a valid frame.
     BadFrame,
-    /// A frame's MAC was missing or wrong.
-    BadMac,
-    /// Authentication was required, but the peer didn't offer a proof of knowing a key.
-    NoProof,
-    /// The peer tried to authenticate with the wrong key.
-    BadProof,
-    /// The peer didn't use TLS, or one side rejected the other's certificate.
+    /// Authentication was required, but the peer didn't use TLS or presented no key.
+    NoKey,
+    /// One side rejected the other's key, or the peer requested a role that its key doesn't grant.
+    WrongKey,
+    /// The peer violated the TLS protocol, or a record was modified in transit.
     BadTls,
 }
 
@@ -94,6 +93,7 @@ impl RejectionCause {
     const ALL: [RejectionCause; 14] = [
         RejectionCause::MaxConnections,
         RejectionCause::MaxConnectionsPerAddress,
+        RejectionCause::FailedHandshakes,
         RejectionCause::OpenFiles,
         RejectionCause::Threads,
         RejectionCause::BufferBudget,
@@ -102,9 +102,8 @@ impl RejectionCause {
         RejectionCause::RequestTimeout,
         RejectionCause::WriteTimeout,
         RejectionCause::BadFrame,
-        RejectionCause::BadMac,
-        RejectionCause::NoProof,
-        RejectionCause::BadProof,
+        RejectionCause::NoKey,
+        RejectionCause::WrongKey,
         RejectionCause::BadTls,
     ];
 
@@ -115,6 +114,7 @@ impl RejectionCause {
         match self {
             RejectionCause::MaxConnections => "max_connections",
             RejectionCause::MaxConnectionsPerAddress => "max_connections_per_address",
+            RejectionCause::FailedHandshakes => "failed_handshakes",
             RejectionCause::OpenFiles => "open_files",
             RejectionCause::Threads => "threads",
             RejectionCause::BufferBudget => "buffer_budget",
@@ -123,11 +123,20 @@ impl RejectionCause {
             RejectionCause::RequestTimeout => "request_timeout",
             RejectionCause::WriteTimeout => "write_timeout",
             RejectionCause::BadFrame => "bad_frame",
-            RejectionCause::BadMac => "bad_mac",
-            RejectionCause::NoProof => "no_proof",
-            RejectionCause::BadProof => "bad_proof",
+            RejectionCause::NoKey => "no_key",
+            RejectionCause::WrongKey => "wrong_key",
             RejectionCause::BadTls => "bad_tls",
         }
+    }
+
+    /// Returns the cause to count for a connection that failed with `error`, or `None` if the error
+    /// didn't come from the TLS layer.
+    pub fn of_tls_error(error: &io::Error) -> Option<RejectionCause> {
+        Some(match TlsFailure::of(error)? {
+            TlsFailure::NoKey => RejectionCause::NoKey,
+            TlsFailure::PeerKeyRejected | TlsFailure::OwnKeyRejected => RejectionCause::WrongKey,
+            TlsFailure::Protocol => RejectionCause::BadTls,
+        })
     }
 
     /// Returns the cause to count when the watchdog disconnects a peer that timed out in `phase`,

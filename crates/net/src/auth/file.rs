@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
-use super::keyring::{BadSecret, Keyring};
+use super::keyring::{BadSecret, Keyring, SecretProblem};
 use crate::bundle::{self, Part};
 use crate::private::{self, UnsafeFile};
 
-/// Maximum size of a secret file. A bundle, which also contains the configuration and certificates,
+/// Maximum size of a secret file. A bundle, which also contains the configuration,
 /// can serve as the secret file, so the bundle limit applies.
 const MAX_BYTES: u64 = bundle::MAX_BYTES;
 
@@ -64,6 +64,12 @@ pub enum SecretError {
         owner: u32,
         /// User ID that this process runs as.
         ours: u32,
+    },
+    /// The file is an export from before exports contained the servers' public key.
+    #[error("the secret {path} is not valid: {}", SecretProblem::NoServerKey)]
+    OutdatedExport {
+        /// Path of the secret file.
+        path: PathBuf,
     },
     /// The path isn't a regular file, or the file's contents aren't a valid secret.
     #[error("the secret {path} is not valid: {what}")]
@@ -125,6 +131,9 @@ impl Keyring {
         let text = String::from_utf8(Part::Secret.or_whole(bytes))
             .map_err(|_| bad("it is not text".into()))?;
         Keyring::parse(&text).map_err(|BadSecret { line, what }| match line {
+            0 if what == SecretProblem::NoServerKey => {
+                SecretError::OutdatedExport { path: path.into() }
+            }
             0 => bad(what.to_string()),
             line => bad(format!("line {line}: {what}")),
         })
@@ -135,7 +144,7 @@ impl Keyring {
     ///
     /// An existing file is an error unless `replace` is set. The replacement keeps the old file's
     /// owner, group and mode. If `path` is a symlink, its target is replaced. We refuse to replace
-    /// a bundle, because it also holds the configuration and the certificates.
+    /// a bundle, because it also holds the configuration.
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
         let unwritable = |source: io::Error| SecretError::Io {
             path: path.into(),
@@ -262,7 +271,7 @@ mod tests {
     fn a_bundle_is_not_replaced_even_if_we_would_not_load_it() {
         let folder = folder();
         let path = folder.path().join("client.bundle");
-        let bundle = "# mcomp bundle 1: client\n";
+        let bundle = "# mcomp bundle 2: client\n";
         std::fs::write(&path, bundle).unwrap();
         rustix::fs::chmod(&path, Mode::from_raw_mode(0o644)).unwrap();
         let error = Keyring::random()

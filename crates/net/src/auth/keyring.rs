@@ -9,18 +9,23 @@
 //!
 //! `client` is for programs that use the memory, `node` for servers and snapshot processes, and
 //! `admin` for an operator's commands. A machine that only runs client programs needs just the
-//! `client` line.
+//! `client` line, and a way to recognize the servers. A secret without the node key therefore has a
+//! line `server 5d20…` with the servers' public key, which is otherwise derived from the node key.
 //!
 //! A role can have two keys, so that the secret can be rotated one machine at a time. A server
 //! accepts both, and a connecting peer uses the first of its keys that the server knows.
 //!
-//! The `file` module reads and writes the secret file, and `handshake` authenticates with the keys.
+//! The `file` module reads and writes the secret file.
 
 use mcomp_wire::Role;
-use mcomp_wire::control::KeyId;
+use ring::hmac;
+use ring::signature::{Ed25519KeyPair, KeyPair};
 
 /// Length of a key in bytes.
 const KEY_BYTES: usize = 32;
+
+/// The first word of a line that contains a public key of the servers.
+const SERVER: &str = "server";
 
 /// Maximum number of keys per role. A role has both an old and a new key during a key rotation.
 pub const MAX_KEYS: usize = 2;
@@ -29,11 +34,18 @@ pub const MAX_KEYS: usize = 2;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; KEY_BYTES]);
 
+/// An Ed25519 public key. `Display` prints it in hexadecimal, as it appears in a secret file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PublicKey(pub(crate) [u8; KEY_BYTES]);
+
 /// The keys of a cluster's secret, by role. A keyring contains at least one key, and at most
 /// [`MAX_KEYS`] per role.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<(Role, Key)>,
+    /// The servers' public keys, newest first. This is empty if and only if we have a node key to
+    /// derive them from.
+    exported_server_keys: Vec<PublicKey>,
 }
 
 /// An error from parsing the text of a secret file.
@@ -52,18 +64,24 @@ pub enum SecretProblem {
     /// The text contains only comments and blank lines.
     #[error("it has no key: create a secret with `mcomp secret create`")]
     NoKey,
-    /// The first word of the line is not a role.
-    #[error("a line must begin with client, node or admin")]
+    /// The text has neither a node key nor the servers' public key.
+    #[error(
+        "it lacks the servers' public key, probably because an older version exported it: run \
+         `mcomp secret export` or `mcomp bundle` again where the whole secret is"
+    )]
+    NoServerKey,
+    /// The first word of the line is neither a role nor `server`.
+    #[error("a line must begin with client, node, admin or server")]
     UnknownRole,
-    /// The role is not followed by exactly one well-formed key.
+    /// The first word is not followed by exactly one well-formed key.
     #[error("after {0} there must be one key of 64 hexadecimal digits")]
-    MalformedKey(Role),
+    MalformedKey(&'static str),
     /// The key already appears on an earlier line.
     #[error("the key of {0} is in the file twice: each role must have keys of its own")]
     DuplicateKey(Role),
-    /// The role has more than [`MAX_KEYS`] keys.
+    /// More than [`MAX_KEYS`] lines start with this word.
     #[error("{0} has more than {MAX_KEYS} keys: remove the old ones with `mcomp secret retire`")]
-    TooManyKeys(Role),
+    TooManyKeys(&'static str),
 }
 
 impl Key {
@@ -76,49 +94,59 @@ impl Key {
 
     /// Returns the key in hexadecimal, as it is stored in the secret file.
     pub fn to_hex(&self) -> String {
-        blake3::Hash::from_bytes(self.0).to_hex().to_string()
+        to_hex(self.0)
     }
 
     /// Returns a short hash of the key, which lets operators compare keys without revealing them.
     pub fn fingerprint(&self) -> String {
-        self.hash("mcomp key fingerprint", &[]).to_hex()[..16].to_owned()
+        to_hex(self.derive("mcomp key fingerprint", &[]))[..16].to_owned()
     }
 
-    /// Returns the ID that identifies this key during one handshake. It is a keyed hash of the
-    /// handshake's nonce, so an eavesdropper without the key learns nothing from it.
-    pub(super) fn id(&self, nonce: &[u8]) -> KeyId {
-        *self
-            .hash("mcomp key id", &[nonce])
-            .as_bytes()
-            .first_chunk()
-            .expect("a hash is longer")
+    /// Returns the Ed25519 seed with which a client that has this key authenticates in `role`.
+    pub(crate) fn client_seed(&self, role: Role) -> [u8; KEY_BYTES] {
+        self.tls_seed(role.word())
+    }
+
+    /// Returns the Ed25519 seed with which servers authenticate, if this is a node key.
+    pub(crate) fn server_seed(&self) -> [u8; KEY_BYTES] {
+        self.tls_seed(SERVER)
+    }
+
+    /// Unlike [`Key::derive`], this uses HMAC-SHA256, so that clients in other languages need
+    /// nothing beyond their standard library to compute it.
+    fn tls_seed(&self, purpose: &str) -> [u8; KEY_BYTES] {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        let tag = hmac::sign(&key, format!("mcomp tls {purpose}").as_bytes());
+        tag.as_ref().try_into().expect("SHA-256 yields 32 bytes")
+    }
+
+    fn server_public_key(&self) -> PublicKey {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&self.server_seed())
+            .expect("any 32 bytes are an Ed25519 seed");
+        let public = pair.public_key().as_ref().try_into();
+        PublicKey(public.expect("an Ed25519 key has 32 bytes"))
     }
 
     /// Derives a subkey for `purpose`. The subkey reveals nothing about this key or about subkeys
     /// for other purposes.
     pub fn derive(&self, purpose: &str, context: &[u8]) -> [u8; KEY_BYTES] {
-        *self.hash(purpose, &[context]).as_bytes()
-    }
-
-    /// Computes a keyed hash of `purpose` followed by `parts`. The purpose is length-prefixed for
-    /// domain separation, so that calls with different purposes never hash the same input.
-    pub(super) fn hash(&self, purpose: &str, parts: &[&[u8]]) -> blake3::Hash {
+        // The purpose is length-prefixed, so that different purposes never hash the same input.
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        hasher
-            .update(&(purpose.len() as u64).to_le_bytes())
-            .update(purpose.as_bytes());
-        for part in parts {
-            hasher.update(part);
-        }
-        hasher.finalize()
+        hasher.update(&(purpose.len() as u64).to_le_bytes());
+        hasher.update(purpose.as_bytes());
+        hasher.update(context);
+        hasher.finalize().into()
     }
+}
 
-    fn parse(text: &str) -> Option<Key> {
-        // We borrow BLAKE3's hex parser, which accepts exactly 64 digits in either case.
-        blake3::Hash::from_hex(text)
-            .ok()
-            .map(|hash| Key(*hash.as_bytes()))
-    }
+// We borrow BLAKE3's conversions between 32 bytes and 64 hexadecimal digits.
+
+fn to_hex(bytes: [u8; KEY_BYTES]) -> String {
+    blake3::Hash::from_bytes(bytes).to_hex().to_string()
+}
+
+fn from_hex(text: &str) -> Option<[u8; KEY_BYTES]> {
+    blake3::Hash::from_hex(text).ok().map(Into::into)
 }
 
 impl Keyring {
@@ -128,12 +156,18 @@ impl Keyring {
             .iter()
             .map(|&role| Ok((role, Key::random()?)))
             .collect::<std::io::Result<_>>()?;
-        Ok(Keyring { keys })
+        Ok(Keyring {
+            keys,
+            exported_server_keys: Vec::new(),
+        })
     }
 
     /// Parses the contents of a secret file.
     pub fn parse(text: &str) -> Result<Keyring, BadSecret> {
-        let mut keyring = Keyring { keys: Vec::new() };
+        let mut keyring = Keyring {
+            keys: Vec::new(),
+            exported_server_keys: Vec::new(),
+        };
         for (number, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             if !line.is_empty() {
@@ -143,35 +177,52 @@ impl Keyring {
                 })?;
             }
         }
+        let problem = |what| Err(BadSecret { line: 0, what });
         if keyring.keys.is_empty() {
-            return Err(BadSecret {
-                line: 0,
-                what: SecretProblem::NoKey,
-            });
+            return problem(SecretProblem::NoKey);
+        }
+        if keyring.has_node_key() {
+            keyring.exported_server_keys.clear();
+        } else if keyring.exported_server_keys.is_empty() {
+            return problem(SecretProblem::NoServerKey);
         }
         Ok(keyring)
     }
 
     fn parse_line(&mut self, line: &str) -> Result<(), SecretProblem> {
-        let mut words = line.split_whitespace();
-        let role = words.next().unwrap_or_default();
-
-        let Some(&role) = Role::ALL.iter().find(|known| known.word() == role) else {
+        let (word, digits) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+        let bytes = from_hex(digits.trim_start());
+        if word == SERVER {
+            let bytes = bytes.ok_or(SecretProblem::MalformedKey(SERVER))?;
+            return self.add_server_key(PublicKey(bytes));
+        }
+        let Some(&role) = Role::ALL.iter().find(|role| role.word() == word) else {
             return Err(SecretProblem::UnknownRole);
         };
-        let Some(key) = words.next().and_then(Key::parse) else {
-            return Err(SecretProblem::MalformedKey(role));
-        };
-        if words.next().is_some() {
-            return Err(SecretProblem::MalformedKey(role));
+        let bytes = bytes.ok_or(SecretProblem::MalformedKey(role.word()))?;
+        self.add_key(role, Key(bytes))
+    }
+
+    fn add_server_key(&mut self, key: PublicKey) -> Result<(), SecretProblem> {
+        // Concatenating the exports of two roles repeats this line, which is harmless.
+        if self.exported_server_keys.contains(&key) {
+            return Ok(());
         }
+        if self.exported_server_keys.len() == MAX_KEYS {
+            return Err(SecretProblem::TooManyKeys(SERVER));
+        }
+        self.exported_server_keys.push(key);
+        Ok(())
+    }
+
+    fn add_key(&mut self, role: Role, key: Key) -> Result<(), SecretProblem> {
         // Roles must not share a key, or knowing the key for one role would also grant the other
         // role.
         if self.keys.iter().any(|(_, known)| *known == key) {
             return Err(SecretProblem::DuplicateKey(role));
         }
         if self.of(role).count() == MAX_KEYS {
-            return Err(SecretProblem::TooManyKeys(role));
+            return Err(SecretProblem::TooManyKeys(role.word()));
         }
         self.keys.push((role, key));
         Ok(())
@@ -179,10 +230,24 @@ impl Keyring {
 
     /// Formats the keys as the contents of a secret file.
     pub fn to_text(&self) -> String {
-        self.keys
-            .iter()
-            .map(|(role, key)| format!("{:<6} {}\n", role.word(), key.to_hex()))
-            .collect()
+        let mut text = String::new();
+        for (role, key) in &self.keys {
+            text += &format!("{:<6} {}\n", role.word(), key.to_hex());
+        }
+        for key in &self.exported_server_keys {
+            text += &format!("{SERVER} {key}\n");
+        }
+        text
+    }
+
+    /// Returns the public keys by which we recognize the cluster's servers, newest first.
+    pub fn server_keys(&self) -> Vec<PublicKey> {
+        let derived = self.of(Role::Node).map(Key::server_public_key);
+        derived.chain(self.exported_server_keys.clone()).collect()
+    }
+
+    fn has_node_key(&self) -> bool {
+        self.of(Role::Node).next().is_some()
     }
 
     /// Returns the keys for `role`, in the order in which we prefer to authenticate with them.
@@ -200,6 +265,11 @@ impl Keyring {
             .any(|own| other.of(role).any(|key| key == own))
     }
 
+    /// Whether a rotation is in progress, so that some role has both a new and an old key.
+    pub fn has_old_keys(&self) -> bool {
+        Role::ALL.iter().any(|&role| self.of(role).count() > 1)
+    }
+
     /// Starts a key rotation. In the returned keyring, each of our roles has a new random key,
     /// followed by its current first key. Any older key is dropped.
     pub fn rotated(&self) -> std::io::Result<Keyring> {
@@ -209,7 +279,10 @@ impl Keyring {
                 keys.extend([(role, Key::random()?), (role, old.clone())]);
             }
         }
-        Ok(Keyring { keys })
+        Ok(Keyring {
+            keys,
+            exported_server_keys: self.exported_server_keys.clone(),
+        })
     }
 
     /// Finishes a key rotation: returns a keyring with only the first, newest key of each role.
@@ -217,10 +290,12 @@ impl Keyring {
         let first = |&role: &Role| Some((role, self.of(role).next()?.clone()));
         Keyring {
             keys: Role::ALL.iter().filter_map(first).collect(),
+            exported_server_keys: self.exported_server_keys.iter().copied().take(1).collect(),
         }
     }
 
-    /// Returns a keyring with only the keys for `roles`, or `None` if it would be empty.
+    /// Returns a keyring with only the keys for `roles` and the servers' public keys, or `None` if
+    /// we have no key for any of these roles.
     pub fn only(&self, roles: &[Role]) -> Option<Keyring> {
         let keys: Vec<_> = self
             .keys
@@ -228,7 +303,20 @@ impl Keyring {
             .filter(|(role, _)| roles.contains(role))
             .cloned()
             .collect();
-        (!keys.is_empty()).then_some(Keyring { keys })
+        let mut part = Keyring {
+            keys,
+            exported_server_keys: Vec::new(),
+        };
+        if !part.has_node_key() {
+            part.exported_server_keys = self.server_keys();
+        }
+        (!part.keys.is_empty()).then_some(part)
+    }
+}
+
+impl std::fmt::Display for PublicKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&to_hex(self.0))
     }
 }
 
@@ -256,7 +344,7 @@ mod tests {
         let keyring = Keyring::random().unwrap();
         assert_eq!(Keyring::parse(&keyring.to_text()), Ok(keyring.clone()));
         assert!(Role::ALL.iter().all(|&role| keyring.of(role).count() == 1));
-        let text = format!("# made today\n\n  client {ONE}   # new\nclient {TWO}\n");
+        let text = format!("# made today\n\n  client {ONE}   # new\nclient {TWO}\nserver {ONE}");
         let keyring = Keyring::parse(&text).unwrap();
         assert_eq!(
             keyring
@@ -284,6 +372,9 @@ mod tests {
                 3,
             ),
             ("client\n".into(), 1),
+            (format!("client {ONE}\n"), 0),
+            (format!("server {ONE}\n"), 0),
+            (format!("client {ONE}\nserver 12\n"), 2),
             (format!("client {}\n", ONE.replace('1', "g")), 1),
         ];
         for (text, line) in bad {
@@ -318,8 +409,30 @@ mod tests {
     }
 
     #[test]
+    fn an_export_has_the_public_server_keys_instead_of_the_node_keys() {
+        let whole = Keyring::random().unwrap().rotated().unwrap();
+        let text = whole.only(&[Role::Client]).unwrap().to_text();
+        assert!(
+            whole
+                .of(Role::Node)
+                .all(|key| !text.contains(&key.to_hex()))
+        );
+        let client = Keyring::parse(&text).unwrap();
+        assert_eq!(client.server_keys().len(), 2);
+        assert_eq!(client.server_keys(), whole.server_keys());
+        assert_eq!(
+            client.retired().server_keys(),
+            whole.retired().server_keys()
+        );
+        assert_eq!(client.only(&[Role::Client]), Some(client));
+        let admin = whole.only(&[Role::Admin]).unwrap().to_text();
+        let both = Keyring::parse(&(text + &admin)).unwrap();
+        assert_eq!(both.server_keys(), whole.server_keys());
+    }
+
+    #[test]
     fn debug_output_shows_no_key() {
-        let keyring = Keyring::parse(&format!("client {ONE}")).unwrap();
+        let keyring = Keyring::parse(&format!("node {ONE}")).unwrap();
         assert!(!format!("{keyring:?}").contains("1111"), "{keyring:?}");
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use mcomp_test_support::stranger::{Grip, try_hold_name};
-use mcomp_wire::error_texts::SECRET_REQUIRED;
 
 use super::*;
 use crate::{
@@ -159,17 +158,6 @@ fn message_of_rejection(status: Status, body: &[u8]) -> String {
         panic!("{rejected:?}")
     };
     message
-}
-
-#[test]
-fn only_the_rejection_for_a_missing_secret_is_explained() {
-    let explained = message_of_rejection(Status::Denied, &SECRET_REQUIRED.as_bytes()[..20]);
-    assert!(explained.starts_with("it requires a secret"), "{explained}");
-    let other = "without a secret, the role admin is for user 0";
-    assert_eq!(
-        message_of_rejection(Status::Denied, other.as_bytes()),
-        other
-    );
 }
 
 #[test]

@@ -2,16 +2,14 @@
 //! lookup.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mcomp_process::{Descriptor, thread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use socket2::{Domain, SockAddr, SockRef, Socket, Type};
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::Cancellation;
 use crate::cancel::is_timeout;
@@ -54,7 +52,7 @@ pub(crate) fn tcp(
     addresses: Vec<SocketAddr>,
     deadline: Instant,
     cancellation: &Cancellation,
-) -> io::Result<Descriptor<TcpStream>> {
+) -> io::Result<Descriptor<Socket>> {
     let mut addresses = addresses.into_iter();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let mut pending = Vec::new();
@@ -93,17 +91,17 @@ pub(crate) fn tcp(
 
 /// Starts a non-blocking connect. The socket becomes writable when the attempt has succeeded or
 /// failed.
-fn begin(address: &SocketAddr) -> io::Result<Descriptor<TcpStream>> {
-    let socket = open::<TcpStream>(Domain::for_address(*address))?;
+fn begin(address: &SocketAddr) -> io::Result<Descriptor<Socket>> {
+    let socket = open(Domain::for_address(*address))?;
     socket.set_nonblocking(true)?;
-    match SockRef::from(&socket).connect(&SockAddr::from(*address)) {
+    match socket.connect(&SockAddr::from(*address)) {
         Err(error) if error.raw_os_error() != Some(Errno::INPROGRESS.raw_os_error()) => Err(error),
         _ => Ok(socket),
     }
 }
 
 /// Waits up to `time` for one of the connection attempts to succeed or fail, and returns its index.
-fn first_ready(sockets: &[Descriptor<TcpStream>], time: Duration) -> Option<usize> {
+fn first_ready(sockets: &[Descriptor<Socket>], time: Duration) -> Option<usize> {
     let mut events: Vec<_> = sockets
         .iter()
         .map(|socket| PollFd::new(socket, PollFlags::OUT))
@@ -118,7 +116,7 @@ fn first_ready(sockets: &[Descriptor<TcpStream>], time: Duration) -> Option<usiz
 }
 
 /// Checks the result of a non-blocking connect, and switches the socket back to blocking mode.
-fn finish(socket: Descriptor<TcpStream>) -> io::Result<Descriptor<TcpStream>> {
+fn finish(socket: Descriptor<Socket>) -> io::Result<Descriptor<Socket>> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
@@ -131,7 +129,7 @@ fn finish(socket: Descriptor<TcpStream>) -> io::Result<Descriptor<TcpStream>> {
             "no process listens there",
         ));
     }
-    socket.set_nodelay(true)?;
+    socket.set_tcp_nodelay(true)?;
     Ok(socket)
 }
 
@@ -140,15 +138,15 @@ pub(crate) fn unix(
     name: &str,
     deadline: Instant,
     cancellation: &Cancellation,
-) -> io::Result<Descriptor<UnixStream>> {
-    let socket = open::<UnixStream>(Domain::UNIX)?;
+) -> io::Result<Descriptor<Socket>> {
+    let socket = open(Domain::UNIX)?;
     let address = SockAddr::unix(format!("\0{name}"))?;
     // `connect` blocks while the listener's accept queue is full, which could be forever if that
     // process is frozen. The socket's write timeout bounds this wait: see unix(7), and
     // `SO_SNDTIMEO` in socket(7).
     let connected = cancellation.wait(deadline, |time| {
         let limited = socket.set_write_timeout(Some(time.max(Duration::from_millis(1))));
-        match limited.and_then(|()| SockRef::from(&socket).connect(&address)) {
+        match limited.and_then(|()| socket.connect(&address)) {
             Err(error) if is_timeout(&error) || error.kind() == io::ErrorKind::Interrupted => None,
             connected => Some(connected),
         }
@@ -158,18 +156,19 @@ pub(crate) fn unix(
     Ok(socket)
 }
 
-fn open<T: AsFd + From<OwnedFd>>(domain: Domain) -> io::Result<Descriptor<T>> {
-    let socket = OwnedFd::from(Socket::new(domain, Type::STREAM, None)?);
-    Ok(T::from(socket).into())
+fn open(domain: Domain) -> io::Result<Descriptor<Socket>> {
+    Ok(Socket::new(domain, Type::STREAM, None)?.into())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{TcpListener, TcpStream};
+
+    use socket2::SockRef;
 
     use super::*;
 
-    fn connect(address: &str, timeout: Duration) -> io::Result<Descriptor<TcpStream>> {
+    fn connect(address: &str, timeout: Duration) -> io::Result<Descriptor<Socket>> {
         let deadline = Instant::now() + timeout;
         let cancellation = Cancellation::default();
         tcp(
@@ -185,7 +184,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
         let stream = connect(&address, Duration::from_secs(10)).unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
+        assert_eq!(
+            stream.peer_addr().unwrap(),
+            listener.local_addr().unwrap().into()
+        );
     }
 
     /// With the usual delay for each address, the last one would be tried after the deadline.
@@ -208,7 +210,7 @@ mod tests {
         };
         // On a loaded machine, an attempt may get too little time.
         let stream = (0..20).find_map(attempt).unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), address);
+        assert_eq!(stream.peer_addr().unwrap(), address.into());
     }
 
     #[test]

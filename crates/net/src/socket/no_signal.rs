@@ -10,7 +10,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, readv, retry_on_intr};
@@ -61,6 +61,36 @@ impl<S: AsFd> Write for NoSignal<S> {
     }
 }
 
+/// Like [`NoSignal`], but fails with `WouldBlock` instead of waiting.
+pub(crate) struct NoWait<S>(pub(crate) S);
+
+impl<S: AsFd> Read for NoWait<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (received, _) = recv(&self.0, buffer, RecvFlags::DONTWAIT)?;
+        Ok(received)
+    }
+}
+
+impl<S: AsFd> Write for NoWait<S> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    #[inline]
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        Ok(match &parts[..parts.len().min(MAX_PARTS)] {
+            [only] => send(&self.0, only, flags)?,
+            parts => sendmsg(&self.0, parts, &mut SendAncillaryBuffer::default(), flags)?,
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Converts the error from a receive system call, making sure that signals can't postpone the
 /// socket's timeout forever.
 ///
@@ -90,14 +120,25 @@ fn finish_wait(socket: BorrowedFd<'_>, timeout: Timeout, event: PollFlags) -> Er
     let Ok(Some(timeout)) = socket_timeout(socket, timeout) else {
         return Errno::INTR;
     };
-    let began = Instant::now();
-    let wait = || {
-        let left = Timespec::try_from(timeout.saturating_sub(began.elapsed())).ok();
-        poll(&mut [PollFd::new(&socket, event)], left.as_ref())
-    };
-    if retry_on_intr(wait) == Ok(0) {
+    if poll_through_signals(socket, event, Some(timeout)) == Ok(false) {
         Errno::AGAIN
     } else {
         Errno::INTR
     }
+}
+
+/// Waits for `event`, and returns false if `timeout` expires first. Signals neither end nor extend
+/// the wait.
+pub(crate) fn poll_through_signals(
+    socket: BorrowedFd<'_>,
+    event: PollFlags,
+    timeout: Option<Duration>,
+) -> Result<bool, Errno> {
+    let began = Instant::now();
+    let wait = || {
+        let left = timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+        let left = left.and_then(|left| Timespec::try_from(left).ok());
+        poll(&mut [PollFd::new(&socket, event)], left.as_ref())
+    };
+    Ok(retry_on_intr(wait)? > 0)
 }

@@ -1,376 +1,373 @@
-//! A blocking TLS connection on top of a TCP socket.
+//! Encrypts and decrypts the bytes of one connection.
 //!
-//! - A timeout covers an entire handshake or read, so a peer can't extend it by trickling bytes. On
-//!   the server side, the watchdog enforces the timeouts by shutting the socket down.
-//! - We treat a closed socket as end-of-file even if the peer sent no `close_notify`. This is safe
-//!   because frames are length-prefixed, so the caller detects truncation.
-//! - After an error, the connection must be closed.
+//! One thread reads from a connection, but another thread may have to write to it meanwhile, for
+//! example to send a deferred reply. The rustls state is therefore behind a mutex, which we never
+//! hold during a blocking system call:
+//!
+//! - A reader blocks in `recv` on its own buffer, and takes the lock only to decrypt.
+//! - A writer encrypts and sends without blocking while it holds the lock. rustls keeps whatever
+//!   the socket doesn't accept, and the writer then waits in `poll` without the lock.
+//!
+//! The socket's state says little about what a read would do. A readable socket may contain only
+//! part of a record or a key update, and decrypted bytes may be waiting although the socket is
+//! empty. Ask [`TlsSession::socket_state`] instead.
+//!
+//! A forked child must never send on an inherited session. It would reuse its parent's nonces,
+//! which breaks AES-GCM. The socket's [`Descriptor`](mcomp_process::Descriptor) prevents this,
+//! because it makes every system call of the child fail.
+//!
+//! We report a closed socket as end-of-file even if the peer sent no `close_notify`. This is safe
+//! because frames are length-prefixed, so the caller detects truncation.
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use mcomp_process::Descriptor;
-use mcomp_wire::{Kind, MAGIC, Status, limits};
-use rustix::net::{RecvFlags, recv};
-use rustls::{ClientConnection, Connection, ServerConnection};
+use mcomp_wire::MAGIC;
+use parking_lot::Mutex;
+use rustix::event::PollFlags;
+use rustix::net::sockopt::{Timeout, socket_timeout};
+use rustls::Connection;
+use rustls::pki_types::CertificateDer;
 
-use super::Tls;
-use super::certificates::server_name;
-use crate::call_error::{closed, denied};
-use crate::cancel::is_timeout;
-use crate::frame::{ReceiveBuffer, error_frame};
-use crate::socket::no_signal::{NoSignal, receive_error};
-use crate::{CallError, Cancellation};
+use super::io_error;
+use crate::call_error::closed;
+use crate::copy_speed::{PAGE, mid_page_offset, spacers};
+use crate::socket::no_signal::{NoSignal, NoWait, poll_through_signals};
+use crate::socket::state::{SocketState, WriteProgress};
 
-/// A connected socket with its TLS session.
+/// The most bytes that we encrypt for one `send`, or receive in one `recv`. Larger batches would
+/// save system calls, but no longer fit in the CPU's cache.
+pub const BATCH_BYTES: usize = 128 << 10;
+
+/// The smallest receive buffer, which is enough for a handshake or a small request.
+const MIN_BUFFER_BYTES: usize = 4 << 10;
+
+/// A receive buffer above this size is only needed for large frames.
+const LARGE_BUFFER_BYTES: usize = 32 << 10;
+
+/// We abort a handshake that hasn't finished after this many received bytes. Ours need less than
+/// 1 KiB, and a ClientHello with post-quantum key shares about 2 KiB. rustls itself would let a
+/// stranger make us parse and store 64 KiB per message.
+const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
+
+/// A TLS session. It doesn't own its socket, so the caller passes the same one to every method.
+/// After an error other than a timeout, the connection must be closed.
 #[derive(Debug)]
-pub struct TlsStream {
-    socket: Arc<Descriptor<TcpStream>>,
-    session: Connection,
-    /// Number of decrypted bytes that are waiting to be read from the TLS session.
-    waiting: usize,
-    /// Encrypted bytes that we have read from the socket but not yet passed to the TLS session.
-    received: Received,
+pub(crate) struct TlsSession {
+    /// Shared with the handles from [`TlsSession::sender`]. This is a leaf lock.
+    connection: Arc<Mutex<Connection>>,
+    input: Input,
+    /// The number of bytes that we received during the handshake.
+    handshake_bytes: usize,
 }
 
-/// Buffers up to [`MAX_BYTES`] of encrypted input to save system calls. On its own, rustls would
-/// read only 4 KiB at a time, which is a quarter of a full TLS record.
+/// The receiving side of a session, which only the reading thread uses.
+///
+/// Invariant: `unread` is empty unless `has_plaintext` or `end` is set. So if there is nothing to
+/// read, polling the socket tells us when that might change.
 #[derive(Debug, Default)]
-struct Received {
+struct Input {
+    /// Receives ciphertext from the socket. On its own, rustls would read only 4 KiB at a time.
     buffer: Vec<u8>,
+    /// How many bytes the latest read had room for. We grow `buffer` only to this size, so that a
+    /// connection with small frames stays small.
+    wanted: usize,
+    /// The part of `buffer` that we haven't passed to rustls yet.
     unread: Range<usize>,
+    /// Whether decrypted bytes are waiting in rustls.
+    has_plaintext: bool,
+    /// Set once no more plaintext can arrive: `Ok` if the peer closed the connection, and `Err` if
+    /// TLS failed. We report this only after the plaintext that preceded it has been read.
+    end: Option<Result<(), rustls::Error>>,
 }
 
-/// The initial size of the input buffer, which is enough for one small request or reply.
-const FIRST_BYTES: usize = 4 << 10;
-
-/// The maximum size of the input buffer, which is enough for two full TLS records.
-const MAX_BYTES: usize = 33 << 10;
-
-impl Received {
-    /// Returns the unread bytes, first reading from the socket if there are none. An empty result
-    /// means end-of-file.
-    fn fill(&mut self, socket: &Descriptor<TcpStream>) -> io::Result<&[u8]> {
-        while self.unread.is_empty() {
-            // If the previous read filled the whole buffer, more data was probably waiting, so grow
-            // the buffer.
-            let is_small = self.unread.end == self.buffer.len();
-            let len = if is_small && !self.buffer.is_empty() {
-                MAX_BYTES
-            } else {
-                FIRST_BYTES
-            };
-            if self.buffer.len() < len {
-                self.buffer.resize(len, 0);
-            }
-            match NoSignal(socket).read(&mut self.buffer) {
-                Ok(0) => break,
-                Ok(received) => self.unread = 0..received,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(&self.buffer[self.unread.clone()])
-    }
+/// The result of [`TlsSession::continue_handshake`].
+#[derive(Debug)]
+pub(crate) enum HandshakeStep {
+    /// We need more bytes from the peer.
+    Pending,
+    /// The handshake has succeeded on this side.
+    Done,
+    /// The peer sent these bytes, which start like one of our frames, instead of a TLS record.
+    Plaintext(Vec<u8>),
 }
 
-impl Tls {
-    /// Performs the client side of the TLS handshake within `timeout`. The server's certificate
-    /// must match the host in `address`.
-    pub(crate) fn connect(
-        &self,
-        socket: Arc<Descriptor<TcpStream>>,
-        address: &str,
-        timeout: Duration,
-        cancellation: &Cancellation,
-    ) -> Result<TlsStream, CallError> {
-        let deadline = Instant::now() + timeout;
-        let name = server_name(address).ok_or_else(|| {
-            denied(format!(
-                "there can be no certificate for the host in {address:?}: use a DNS name or an IP \
-                 address"
-            ))
-        })?;
-        let session = ClientConnection::new(self.client.clone(), name).map_err(tls_error)?;
-        let mut stream = TlsStream {
-            socket,
-            session: session.into(),
-            waiting: 0,
-            received: Received::default(),
-        };
-        stream.flush()?;
-        // Peek at the first byte to detect a server that replies with a plaintext frame.
-        let mut first = [0];
-        let peeked = stream.in_steps(deadline, timeout, cancellation, |stream| {
-            peek(&stream.socket, &mut first)
-        })?;
-        let is_plain_frame = peeked == 1 && first[0] == MAGIC[0];
-        if is_plain_frame {
-            return Err(stream.plain_reply(deadline, timeout));
+impl TlsSession {
+    pub(super) fn new(mut connection: Connection) -> TlsSession {
+        connection.set_buffer_limit(Some(BATCH_BYTES));
+        TlsSession {
+            connection: Arc::new(Mutex::new(connection)),
+            input: Input::default(),
+            handshake_bytes: 0,
         }
-        while stream.session.is_handshaking() {
-            if !stream.in_steps(deadline, timeout, cancellation, TlsStream::receive)? {
-                return Err(closed().into());
+    }
+
+    /// Returns a second handle to this session, which must only be used for writing.
+    pub(crate) fn sender(&self) -> TlsSession {
+        TlsSession {
+            connection: Arc::clone(&self.connection),
+            input: Input::default(),
+            handshake_bytes: 0,
+        }
+    }
+
+    /// Sends our pending handshake messages, then waits for one batch of bytes from the peer and
+    /// processes it. If the wait times out, the caller can simply call this again.
+    pub(crate) fn continue_handshake(
+        &mut self,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<HandshakeStep> {
+        self.flush(socket)?;
+        self.input.receive(NoSignal(socket))?;
+        let received = &self.input.buffer[self.input.unread.clone()];
+        if self.handshake_bytes == 0 && received.first() == Some(&MAGIC[0]) {
+            return Ok(HandshakeStep::Plaintext(received.to_vec()));
+        }
+        self.handshake_bytes += received.len();
+        self.decrypt();
+        if !self.connection.lock().is_handshaking() {
+            self.flush(socket)?;
+            return Ok(HandshakeStep::Done);
+        }
+        if self.input.end.is_some() {
+            self.check_failure(socket)?;
+            return Err(closed());
+        }
+        if self.handshake_bytes > MAX_HANDSHAKE_BYTES {
+            let message = format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes");
+            return Err(io_error(rustls::Error::General(message)));
+        }
+        Ok(HandshakeStep::Pending)
+    }
+
+    /// Returns the certificate with which the peer has authenticated.
+    pub(crate) fn peer_certificate(&self) -> Option<CertificateDer<'static>> {
+        self.connection.lock().peer_certificates()?.first().cloned()
+    }
+
+    /// Whether a read would return without touching the socket.
+    pub(crate) fn has_buffered(&self) -> bool {
+        self.input.has_plaintext || self.input.end.is_some()
+    }
+
+    /// Decrypts whatever has arrived, without blocking, and returns what a read would find.
+    pub(crate) fn socket_state(&mut self, socket: BorrowedFd<'_>) -> SocketState {
+        while !self.has_buffered() {
+            match self.input.receive(NoWait(socket)) {
+                Ok(()) => self.decrypt(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return SocketState::Empty,
+                Err(_) => return SocketState::Closed,
             }
         }
-        Ok(stream)
-    }
-
-    /// Creates the server side of a TLS connection, without starting the handshake yet.
-    pub(crate) fn accept(&self, socket: Arc<Descriptor<TcpStream>>) -> io::Result<TlsStream> {
-        let session = ServerConnection::new(self.server.clone()).map_err(tls_error)?;
-        Ok(TlsStream {
-            socket,
-            session: session.into(),
-            waiting: 0,
-            received: Received::default(),
-        })
-    }
-}
-
-impl TlsStream {
-    pub(crate) fn socket(&self) -> &Arc<Descriptor<TcpStream>> {
-        &self.socket
-    }
-
-    /// Whether we have buffered input, decrypted or not, that polling the socket wouldn't reveal.
-    pub(crate) fn has_bytes(&self) -> bool {
-        self.waiting > 0 || !self.received.unread.is_empty()
-    }
-
-    /// Discards buffered input, or else reads and discards raw bytes from the socket without
-    /// waiting for a complete TLS record. The stream can't be read normally afterwards.
-    pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let thrown =
-            std::mem::take(&mut self.waiting) + std::mem::take(&mut self.received.unread).len();
-        if thrown > 0 {
-            Ok(thrown)
+        if self.input.has_plaintext {
+            SocketState::Readable
         } else {
-            NoSignal(&self.socket).read(buffer)
+            SocketState::Closed
         }
     }
 
-    /// Performs the server side of the TLS handshake. On failure, we tell the peer why, using a
-    /// plaintext error frame if it doesn't speak TLS.
-    pub(crate) fn handshake(&mut self) -> io::Result<()> {
-        let result = self.try_handshake();
-        if result.is_err() {
-            // An error means that the peer has already disconnected.
-            let _ = self.socket.shutdown(Shutdown::Write);
+    /// Frees a large receive buffer, unless it contains unread bytes.
+    pub(crate) fn shrink(&mut self) {
+        if self.input.unread.is_empty() && self.input.is_large() {
+            self.input.buffer = Vec::new();
+            self.input.wanted = 0;
+            self.input.unread = 0..0;
         }
-        result
     }
 
-    fn try_handshake(&mut self) -> io::Result<()> {
-        let mut first = [0];
-        if peek(&self.socket, &mut first)? == 1 && first[0] == MAGIC[0] {
-            let mut out = Vec::new();
-            let message = "it requires TLS: name certificates in mcomp.cfg here too ([security] \
-                           tls_ca, tls_cert, tls_key)";
-            error_frame(&mut out, Kind::Hello as u8, 0, Status::Denied, message);
-            NoSignal(&self.socket).write_all(&out)?;
-            return Err(tls_error(rustls::Error::General(
-                "the peer does not use TLS".into(),
-            )));
+    /// Blocks until there is plaintext, and fills `buffers` with as much as has arrived. Returns 0
+    /// at end-of-file.
+    pub(crate) fn read(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+    ) -> io::Result<usize> {
+        self.input.wanted = buffers.iter().map(|buffer| buffer.len()).sum();
+        self.wait_for_plaintext(socket)?;
+        if !self.input.has_plaintext {
+            self.check_failure(socket)?;
+            return Ok(0);
         }
-        while self.session.is_handshaking() {
-            if !self.receive()? {
-                return Err(closed());
+        let mut connection = self.connection.lock();
+        let mut total = 0;
+        for buffer in buffers {
+            let mut filled = 0;
+            while filled < buffer.len() && self.input.has_plaintext {
+                filled += connection.reader().read(&mut buffer[filled..])?;
+                self.input.decrypt(&mut connection);
+            }
+            total += filled;
+        }
+        Ok(total)
+    }
+
+    /// Blocks until there is plaintext or the stream has ended. The socket's timeout covers the
+    /// whole wait, so that a peer can't extend it by trickling the bytes of a record.
+    fn wait_for_plaintext(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let began = Instant::now();
+        while !self.has_buffered() {
+            self.input.receive(NoSignal(socket))?;
+            self.decrypt();
+            if !self.has_buffered()
+                && let Some(timeout) = socket_timeout(socket, Timeout::Recv)?
+            {
+                let left = timeout.saturating_sub(began.elapsed());
+                if left.is_zero() || !poll_through_signals(socket, PollFlags::IN, Some(left))? {
+                    return Err(ErrorKind::WouldBlock.into());
+                }
             }
         }
         Ok(())
     }
 
-    /// Sends `close_notify`, if the handshake is complete.
-    pub(crate) fn say_goodbye(&mut self) {
-        if !self.session.is_handshaking() {
-            self.session.send_close_notify();
-            // Ignore errors, because our peers don't require a `close_notify`.
-            let _ = self.flush();
-        }
+    fn decrypt(&mut self) {
+        self.input.decrypt(&mut self.connection.lock());
     }
 
-    // The read and write functions are marked `#[cold]` to keep the callers' plaintext paths as
-    // short as in a build without TLS. The extra call is negligible compared with encrypting a
-    // record.
-
-    #[cold]
-    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.read_vectored(&mut [IoSliceMut::new(buffer)])
+    /// If TLS has failed, tries to send the alert that tells the peer why, and returns the error.
+    fn check_failure(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let Some(Err(error)) = &self.input.end else {
+            return Ok(());
+        };
+        let _ = send_now(&mut self.connection.lock(), socket);
+        Err(io_error(error.clone()))
     }
 
-    #[cold]
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_vectored(&[IoSlice::new(bytes)])
-    }
-
-    #[cold]
-    pub(crate) fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        self.wait_for_bytes()?;
-        let mut all = 0;
-        for buffer in buffers {
-            let mut at = 0;
-            while at < buffer.len() && self.waiting > 0 {
-                let count = self.session.reader().read(&mut buffer[at..])?;
-                self.waiting = if count == 0 {
-                    0
-                } else {
-                    self.waiting.saturating_sub(count)
-                };
-                at += count;
-                all += count;
-            }
-        }
-        Ok(all)
-    }
-
-    /// Encrypts and sends as much of `parts` as the TLS session accepts. If the socket times out,
-    /// the unsent data still counts as written: it stays buffered until the next write or
-    /// [`TlsStream::flush`].
-    #[cold]
-    pub(crate) fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.flush()?;
-        let taken = self.session.writer().write_vectored(parts)?;
-        match self.flush() {
-            Err(error) if !is_timeout(&error) => Err(error),
+    /// Encrypts and sends up to [`BATCH_BYTES`] of `parts`, and returns the number of bytes taken.
+    /// If the socket times out, the unsent bytes still count as written: they stay queued until the
+    /// next write or [`TlsSession::flush`].
+    pub(crate) fn write(&self, socket: BorrowedFd<'_>, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.flush(socket)?;
+        let taken = self.connection.lock().writer().write_vectored(parts)?;
+        match self.flush(socket) {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
             _ => Ok(taken),
         }
     }
 
-    /// Blocks until decrypted data is available or the stream has ended.
-    fn wait_for_bytes(&mut self) -> io::Result<()> {
-        let mut deadline = None;
-        while self.waiting == 0 {
-            if !self.receive()? || self.waiting > 0 {
-                break;
+    /// Encrypts and sends `parts` until the socket is full, without blocking.
+    pub(crate) fn write_now(
+        &self,
+        socket: BorrowedFd<'_>,
+        mut parts: &mut [IoSlice<'_>],
+    ) -> io::Result<WriteProgress> {
+        let mut connection = self.connection.lock();
+        let mut taken = 0;
+        IoSlice::advance_slices(&mut parts, 0);
+        while send_now(&mut connection, socket)? == WriteProgress::Done {
+            if parts.is_empty() {
+                return Ok(WriteProgress::Done);
             }
-            if !self.received.unread.is_empty() {
-                continue;
+            let count = connection.writer().write_vectored(parts)?;
+            if count == 0 {
+                return Err(ErrorKind::WriteZero.into());
             }
-            // Only part of a TLS record has arrived. Apply the socket's timeout to the record as a
-            // whole, so that a peer can't keep us waiting by trickling bytes.
-            let Some(limit) = self.socket.read_timeout()? else {
-                continue;
-            };
-            let now = Instant::now();
-            let deadline = *deadline.get_or_insert(now + limit);
-            if now >= deadline {
-                return Err(io::ErrorKind::TimedOut.into());
-            }
+            IoSlice::advance_slices(&mut parts, count);
+            taken += count;
         }
-        Ok(())
+        Ok(WriteProgress::Blocked { taken })
     }
 
-    /// Passes one batch of input to the TLS session and processes its records. Returns false at
-    /// end-of-file.
-    fn receive(&mut self) -> io::Result<bool> {
-        let mut bytes = self.received.fill(&self.socket)?;
-        let taken = self.session.read_tls(&mut bytes)?;
-        self.received.unread.start += taken;
-        let state = self.session.process_new_packets();
-        // Flush before checking for an error, so that the peer receives the TLS alert that explains
-        // it.
-        let sent = self.flush();
-        let state = state.map_err(tls_error)?;
-        sent?;
-        self.waiting = state.plaintext_bytes_to_read();
-        Ok(taken > 0 && !state.peer_has_closed())
-    }
-
-    /// Writes all of the TLS session's pending output to the socket.
-    pub(crate) fn flush(&mut self) -> io::Result<()> {
-        while self.session.wants_write() {
-            match self.session.write_tls(&mut NoSignal(&self.socket)) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-                _ => {}
+    /// Blocks until the socket has accepted all queued records. Like a blocking `send`, this fails
+    /// with `WouldBlock` if the socket accepts nothing for as long as its timeout.
+    pub(crate) fn flush(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let mut has_timed_out = false;
+        loop {
+            let progress = send_now(&mut self.connection.lock(), socket)?;
+            match progress {
+                WriteProgress::Done => return Ok(()),
+                WriteProgress::Blocked { taken: 0 } if has_timed_out => {
+                    return Err(ErrorKind::WouldBlock.into());
+                }
+                WriteProgress::Blocked { .. } => {}
             }
-        }
-        Ok(())
-    }
-
-    /// Calls `read` repeatedly until it completes, `deadline` passes, or the application cancels
-    /// the call. If the call can be cancelled, each attempt blocks for at most one cancellation
-    /// polling interval. `timeout` is used only in the error.
-    fn in_steps<T>(
-        &mut self,
-        deadline: Instant,
-        timeout: Duration,
-        cancellation: &Cancellation,
-        mut read: impl FnMut(&mut TlsStream) -> io::Result<T>,
-    ) -> Result<T, CallError> {
-        let result = cancellation.wait(deadline, |time| {
-            let result = self
-                .socket
-                .set_read_timeout(Some(time.max(Duration::from_millis(1))))
-                .and_then(|()| read(self));
-            match result {
-                Err(error) if is_timeout(&error) => None,
-                result => Some(result),
-            }
-        })?;
-        Ok(result.ok_or(CallError::TimedOut(timeout))??)
-    }
-
-    /// Sets the socket's read timeout to the time left until `deadline`, or fails if none is left.
-    /// `timeout` is used only in the error.
-    fn wait_at_most(&self, deadline: Instant, timeout: Duration) -> Result<(), CallError> {
-        match deadline.checked_duration_since(Instant::now()) {
-            Some(left) if !left.is_zero() => Ok(self.socket.set_read_timeout(Some(left))?),
-            _ => Err(CallError::TimedOut(timeout)),
+            // `poll` reports a socket as writable only when much of its buffer is free. A slow
+            // link might not get that far in time, so we try to send even after a timeout.
+            let timeout = socket_timeout(socket, Timeout::Send)?;
+            has_timed_out = !poll_through_signals(socket, PollFlags::OUT, timeout)?;
         }
     }
 
-    /// Builds the error for a server that answered our TLS handshake with a plaintext frame.
-    ///
-    /// An overloaded server rejects connections with a plaintext BUSY reply, so we pass that on. We
-    /// don't trust any other plaintext reply, because anyone could have forged it, and just report
-    /// that the server doesn't use TLS.
-    fn plain_reply(&mut self, deadline: Instant, timeout: Duration) -> CallError {
-        let mut input = ReceiveBuffer::new(limits::MAX_MESSAGE);
-        let reply = loop {
-            match input.take() {
-                Ok(Some(frame)) => break Some(frame),
-                Err(_) => break None,
-                Ok(None) => {}
-            }
-            if self.wait_at_most(deadline, timeout).is_err()
-                || !matches!(input.fill(&mut NoSignal(&self.socket)), Ok(1..))
-            {
-                break None;
-            }
-        };
-        if let Some(frame) =
-            reply.filter(|frame| Status::from_wire(frame.header.status) == Status::Busy)
-        {
-            return CallError::Rejected {
-                status: Status::Busy,
-                message: limits::decode_message(input.body(&frame)),
-            };
-        }
-        denied(
-            "it does not use TLS, and this side has certificates: name some in its mcomp.cfg too \
-             ([security] tls_ca, tls_cert, tls_key), or none here",
-        )
+    /// Sends `close_notify` if the socket has room. Our own processes don't need it, but other TLS
+    /// libraries report an error without it.
+    pub(crate) fn send_close_notify(&self, socket: BorrowedFd<'_>) {
+        let mut connection = self.connection.lock();
+        connection.send_close_notify();
+        let _ = send_now(&mut connection, socket);
     }
 }
 
-/// Waits for data to arrive and copies it to `into`, without consuming it from the socket.
-fn peek(socket: &Descriptor<TcpStream>, into: &mut [u8]) -> io::Result<usize> {
-    loop {
-        match recv(socket, &mut *into, RecvFlags::PEEK)
-            .map_err(|errno| receive_error(socket, errno))
-        {
-            Ok((_, received)) => return Ok(received),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+/// Sends queued records without blocking.
+fn send_now(connection: &mut Connection, socket: BorrowedFd<'_>) -> io::Result<WriteProgress> {
+    let mut taken = 0;
+    while connection.wants_write() {
+        match connection.write_tls(&mut NoWait(socket)) {
+            Ok(count) => taken += count,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                return Ok(WriteProgress::Blocked { taken });
+            }
             Err(error) => return Err(error),
         }
     }
+    Ok(WriteProgress::Done)
 }
 
-fn tls_error(error: rustls::Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
+impl Input {
+    fn is_large(&self) -> bool {
+        self.buffer.len() > LARGE_BUFFER_BYTES
+    }
+
+    /// Reads from the socket once, replacing the buffer's contents.
+    fn receive(&mut self, mut socket: impl Read) -> io::Result<()> {
+        let len = self.wanted.clamp(MIN_BUFFER_BYTES, BATCH_BYTES);
+        if self.buffer.len() < len {
+            let slack = if len > LARGE_BUFFER_BYTES { PAGE } else { 0 };
+            self.buffer = vec![0; len + slack];
+        }
+        let start = if self.is_large() {
+            mid_page_offset(&self.buffer)
+        } else {
+            0
+        };
+        let received = loop {
+            match socket.read(&mut self.buffer[start..]) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                result => break result?,
+            }
+        };
+        self.unread = start..start + received;
+        if received == 0 {
+            self.end = Some(Ok(()));
+        }
+        Ok(())
+    }
+
+    /// Passes ciphertext to rustls until that yields plaintext, which restores the invariant.
+    fn decrypt(&mut self, connection: &mut Connection) {
+        loop {
+            let next = connection.reader().into_first_chunk();
+            self.has_plaintext = next.is_ok_and(|bytes| !bytes.is_empty());
+            if self.has_plaintext || self.end.is_some() || self.unread.is_empty() {
+                return;
+            }
+            let mut ciphertext = &self.buffer[self.unread.clone()];
+            let processed = match connection.read_tls(&mut ciphertext) {
+                Ok(taken) => {
+                    self.unread.start += taken;
+                    let _spacers = self.is_large().then(spacers);
+                    connection.process_new_packets()
+                }
+                // Reading from a slice fails only if a handshake message exceeds rustls's limit.
+                Err(error) => Err(rustls::Error::General(error.to_string())),
+            };
+            match processed {
+                Ok(state) if state.peer_has_closed() => self.end = Some(Ok(())),
+                Ok(_) => {}
+                Err(error) => self.end = Some(Err(error)),
+            }
+        }
+    }
 }

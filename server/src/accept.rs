@@ -62,6 +62,9 @@ impl ConnectionHandler for ServerHandler {
         if self.context.is_stopping() {
             return Ok(());
         }
+        if self.context.tls.is_some() {
+            self.context.handshakes.begin(permit.origin)?;
+        }
         let context = Arc::clone(&self.context);
         // Construct the `ServedConnection` on its own thread. Dropping one shuts the socket down,
         // so if we built it here and no thread could be started, we couldn't tell the peer why.

@@ -13,15 +13,14 @@
 //! ([`crate::session::deferred_reply`]). After an invalid frame, the server sends an error and
 //! closes the connection.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mcomp_net::auth::MAC_LEN;
-use mcomp_net::tls::is_tls;
+use mcomp_net::tls::BATCH_BYTES;
 use mcomp_net::{
     BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
-    SocketState, Stream, UnprovenBytes, Watch,
+    SocketState, Stream, Watch, error_frame,
 };
 use mcomp_pager::PagerLink;
 use mcomp_shm::Staging;
@@ -34,7 +33,7 @@ use crate::counters::ConnectionCounters;
 use crate::memory::RequestError;
 use crate::metadata::PeerInbox;
 use crate::session::buffers::{BudgetShare, FLUSH_BYTES, SendBuffer};
-use crate::session::deferred_reply::{DeferredReply, LentEncoder, TimeoutReply};
+use crate::session::deferred_reply::{DeferredReply, PendingReply, TimeoutReply};
 use crate::session::reply_cache::ReplyCache;
 
 use pipelined_write::PipelinedWrites;
@@ -112,13 +111,12 @@ pub(crate) struct ServedConnection {
     /// The number of servers that the peer believes the cluster has, or 0 if it didn't say.
     expected_servers: u32,
     encoder: FrameEncoder,
-    /// Set while another thread is responsible for replying to the last request. Contains the frame
-    /// encoder that we lent to that thread, and the request's header.
-    lent: Option<(Arc<LentEncoder>, Header)>,
-    /// Large replicated writes that are still in flight. To keep replies in order, we neither lend
-    /// out the encoder nor queue a reply to a later request until they have finished.
+    /// Set while another thread is responsible for replying to the last request, whose header this
+    /// also contains.
+    deferred: Option<(Arc<PendingReply>, Header)>,
+    /// Large replicated writes that are still in flight. To keep replies in order, we neither defer
+    /// nor queue a reply to a later request until they have finished.
     pipelined: PipelinedWrites,
-    unproven_bytes: UnprovenBytes,
     // `context` must be dropped before `guard`. A stopping server waits until the last guard is
     // gone, and then expects that no connection still references the segment.
     context: Arc<ServerContext>,
@@ -156,9 +154,8 @@ impl ServedConnection {
             staging: None,
             expected_servers: 0,
             encoder: FrameEncoder::default(),
-            lent: None,
+            deferred: None,
             pipelined: PipelinedWrites::default(),
-            unproven_bytes: UnprovenBytes::new(context.keyring.is_some()),
             guard,
             context,
         }
@@ -167,10 +164,7 @@ impl ServedConnection {
     /// Serves the peer until it disconnects, sends an invalid frame or misses a deadline, or until
     /// the server stops.
     pub(crate) fn run(mut self) {
-        let Err(end) = self
-            .secure()
-            .and_then(|()| self.shake_hands())
-            .and_then(|()| self.serve());
+        let Err(end) = self.shake_hands().and_then(|()| self.serve());
         // Wait for operations that are still in flight, because the connection must count as busy
         // until they have finished.
         self.collect_replies();
@@ -187,7 +181,8 @@ impl ServedConnection {
 
     fn serve(&mut self) -> Result<std::convert::Infallible, ConnectionEnd> {
         // Whether the watchdog's deadline is running for a partially received frame or Raft
-        // message. A frame's deadline starts with its first byte, and is never extended.
+        // message. A frame's deadline starts once we can read its first byte, and is never
+        // extended. A peer that stalls before it completes a TLS record is simply idle.
         let mut is_timed = false;
         loop {
             while let Some(frame) = self.next_frame()? {
@@ -247,12 +242,12 @@ impl ServedConnection {
             return Err(ConnectionEnd::Stopping);
         }
         let growth = self.input.next_growth();
-        if growth > 0 && !self.share.grow_to(self.buffer_bytes() + growth) {
+        if growth > 0 && !self.share.grow_to(self.buffer_bytes_after(growth)) {
             self.collect_replies();
             // Freeing the buffers of finished pipelined writes may release enough budget.
             self.pipelined.shrink();
             self.share.shrink_to(self.buffer_bytes());
-            if !self.share.grow_to(self.buffer_bytes() + growth) {
+            if !self.share.grow_to(self.buffer_bytes_after(growth)) {
                 self.reject_buffers(Header::default());
                 return Err(ConnectionEnd::Rejected);
             }
@@ -261,9 +256,8 @@ impl ServedConnection {
         match self.input.fill(&mut socket)? {
             0 if self.context.is_stopping() => Err(ConnectionEnd::Stopping),
             0 => Err(ConnectionEnd::Peer),
-            received => {
+            _ => {
                 self.received_at = self.context.counters.wants_durations().then(Instant::now);
-                self.unproven_bytes.received(received);
                 Ok(())
             }
         }
@@ -275,7 +269,8 @@ impl ServedConnection {
         if self.out.bytes.is_empty() {
             return Ok(());
         }
-        self.send_with(ServedConnection::send)?;
+        self.send_with(|this| this.stream.write_all(&this.out.bytes))?;
+        self.out.bytes.clear();
         if self.share.budget().is_running_low() {
             self.shrink_buffers();
         }
@@ -307,32 +302,36 @@ impl ServedConnection {
         Ok(sent)
     }
 
-    /// Writes the queued replies to the socket. Unlike `flush`, this doesn't start a new write
-    /// deadline, so the peer's current deadline still applies.
-    fn send(&mut self) -> io::Result<()> {
-        self.stream.write_all(&self.out.bytes)?;
-        self.unproven_bytes.sent(self.out.bytes.len());
-        self.out.bytes.clear();
-        Ok(())
-    }
-
     /// Returns how many bytes of receive buffers count against the server's buffer budget.
     fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes_after(0)
+    }
+
+    /// Like [`ServedConnection::buffer_bytes`], if the receive buffer grew by `growth` bytes.
+    fn buffer_bytes_after(&self, growth: usize) -> usize {
+        let frames = self.input.excess_bytes() + growth + self.pipelined.buffer_bytes();
+        // The TLS layer's buffer for ciphertext grows along with ours, up to one batch.
+        let ciphertext = if self.stream.is_encrypted() {
+            frames.min(BATCH_BYTES)
+        } else {
+            0
+        };
         let staging = self
             .staging
             .as_ref()
             .map_or(0, |staging| staging.len_bytes());
-        self.input.excess_bytes()
-            + self.pipelined.buffer_bytes()
-            + staging
-            + self.peer_inbox.bytes()
+        frames + ciphertext + staging + self.peer_inbox.bytes()
     }
 
     /// Frees large buffers that are not in use.
     fn shrink_buffers(&mut self) {
-        self.input.shrink();
+        // The TLS buffer's reservation depends on our receive buffers, so we free all or none.
+        if !self.stream.has_buffered() {
+            self.stream.shrink();
+            self.input.shrink();
+            self.pipelined.shrink();
+        }
         self.out.shrink();
-        self.pipelined.shrink();
         self.share.shrink_to(self.buffer_bytes());
     }
 
@@ -389,24 +388,25 @@ impl ServedConnection {
     }
 
     /// Whether we can let another thread send the reply to the current request. That requires that
-    /// no earlier reply is queued, that the connection doesn't use TLS, and that the socket has
-    /// room. The other thread must never block, and a peer might send many requests before it reads
-    /// any reply.
+    /// no earlier reply is queued and that the socket has room. The other thread must never block,
+    /// and a peer might send many requests before it reads any reply.
     fn can_defer(&self) -> bool {
-        self.out.bytes.is_empty()
-            && self.stream.plaintext_socket().is_some()
-            && self.stream.has_room()
+        self.out.bytes.is_empty() && self.stream.has_room()
     }
 
-    /// Lends our frame encoder to a [`DeferredReply`], so that another thread can answer `request`.
-    /// If no result arrives, the peer receives `on_timeout` instead.
+    /// Returns a [`DeferredReply`] with which another thread can answer `request`. If no result
+    /// arrives, the peer receives `on_timeout` instead.
     fn defer_reply(&mut self, request: Header, on_timeout: TimeoutReply) -> DeferredReply {
         let header = self.context.reply_header(&request, Status::Ok);
-        let encoder = std::mem::take(&mut self.encoder);
         let counters = Arc::clone(&self.context.counters);
-        let (reply, lent) =
-            DeferredReply::new(self.stream.handle(), header, encoder, on_timeout, counters);
-        self.lent = Some((lent, request));
+        let (reply, pending) = DeferredReply::new(
+            self.stream.sender(),
+            header,
+            self.encoder,
+            on_timeout,
+            counters,
+        );
+        self.deferred = Some((pending, request));
         reply
     }
 
@@ -422,7 +422,7 @@ impl ServedConnection {
     /// Whether a deferred or pipelined request is still waiting for its reply.
     #[inline]
     fn owes_replies(&self) -> bool {
-        self.lent.is_some() || !self.pipelined.is_empty()
+        self.deferred.is_some() || !self.pipelined.is_empty()
     }
 
     /// Like [`ServedConnection::collect_replies`], but doesn't wait if `next` is a large write that
@@ -441,17 +441,16 @@ impl ServedConnection {
     }
 
     fn collect_deferred_reply(&mut self) {
-        let Some((lent, request)) = self.lent.take() else {
+        let Some((pending, request)) = self.deferred.take() else {
             return;
         };
         // Cancel the peer's deadline, since it isn't to blame while we wait for other servers.
         self.watch.enter(Phase::Idle);
-        let (encoder, was_sent) = lent.wait();
-        self.encoder = encoder;
+        let was_sent = pending.wait();
         if !was_sent {
             let TimeoutReply {
                 status, message, ..
-            } = lent.on_timeout;
+            } = pending.on_timeout;
             self.reject(request, status, message);
         }
     }
@@ -473,10 +472,14 @@ impl ServedConnection {
 
     /// Queues an error reply. The caller must count the rejection.
     fn reply_error(&mut self, request: Header, status: Status, message: &str) {
-        self.out.make_room(limits::MAX_MESSAGE + MAC_LEN);
-        let max = self.unproven_bytes.max_message_len(self.out.bytes.len());
-        self.encoder
-            .rejection(&mut self.out.bytes, &request, status, message, max);
+        self.out.make_room(limits::MAX_MESSAGE);
+        error_frame(
+            &mut self.out.bytes,
+            request.kind,
+            request.request_id,
+            status,
+            message,
+        );
     }
 
     fn reject_and_close(
@@ -505,17 +508,12 @@ impl ServedConnection {
     }
 
     /// Sends a final frame, after all replies, to say that the server is stopping. It tells the
-    /// client that none of its unanswered requests was executed. An unauthenticated peer doesn't
-    /// get this frame: it hasn't sent any request, and we never send such a peer more bytes than it
-    /// has sent us.
+    /// client that none of its unanswered requests was executed.
     ///
     /// Never inlined, because its stack frame contains a 4 KiB buffer, and stack pages that a
     /// connection's thread has touched stay resident while it is idle.
     #[inline(never)]
     fn announce_stop(&mut self) {
-        if self.unproven_bytes.awaits_proof() {
-            return;
-        }
         self.collect_replies();
         let message = "this server is stopping: no request without a reply was executed";
         self.reply_error(
@@ -533,11 +531,10 @@ impl ServedConnection {
         // Closing a socket with unread input resets the connection, which could discard our final
         // frame. So read whatever has arrived, but don't wait for more, because that would delay a
         // restart.
+        let mut socket = self.stream.handle();
         let mut unread = [0; 4096];
         for _ in 0..DISCARD_READS {
-            if self.stream.socket_state() != SocketState::Readable
-                || self.stream.discard(&mut unread).is_err()
-            {
+            if socket.socket_state() != SocketState::Readable || socket.read(&mut unread).is_err() {
                 return;
             }
         }
@@ -548,8 +545,8 @@ impl ServedConnection {
     fn report(&self, error: &io::Error) {
         if let Some(cause) = self.watch.overdue().and_then(RejectionCause::of_overdue) {
             self.context.counters.count_cause(cause);
-        } else if is_tls(error) {
-            self.context.counters.count_cause(RejectionCause::BadTls);
+        } else if let Some(cause) = RejectionCause::of_tls_error(error) {
+            self.context.counters.count_cause(cause);
         } else {
             tracing::debug!(peer = self.stream.peer(), %error, "connection lost");
         }

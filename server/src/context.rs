@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::Config;
-use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
+use mcomp_net::{AcceptError, HandshakeLimiter, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, features};
@@ -70,7 +69,8 @@ pub(crate) struct ServerContext {
     pub(crate) watchdog: Watchdog,
     pub(crate) oplog: Option<OpLog>,
     /// The keys that peers authenticate with. `None` if the cluster has no secret.
-    pub(crate) keyring: Option<Arc<Keyring>>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) handshakes: HandshakeLimiter,
     /// How long a connection's thread busy-polls for the next request before it blocks.
     pub(crate) spin: Duration,
     pub(crate) cluster: String,
@@ -83,8 +83,6 @@ pub(crate) struct ServerContext {
     replica_count: u32,
     /// The number of servers, including one that is still being added.
     servers: u32,
-    /// Our TLS certificate, and the address that it must be valid for.
-    pub(crate) certificate: Option<(Tls, String)>,
     pub(crate) launch: Launch,
     /// The cluster versions that this server supports.
     pub(crate) versions: VersionRange,
@@ -110,7 +108,6 @@ pub(crate) struct ServerContext {
 /// The files that a server opens or loads before it starts serving.
 pub(crate) struct OpenedFiles {
     pub(crate) oplog: Option<OpLog>,
-    pub(crate) keyring: Option<Arc<Keyring>>,
     pub(crate) tls: Option<Tls>,
     pub(crate) log: OpenLog,
 }
@@ -139,12 +136,7 @@ impl ServerContext {
         files: OpenedFiles,
         spawn: SpawnThread,
     ) -> Result<ServerContext, StartError> {
-        let OpenedFiles {
-            oplog,
-            keyring,
-            tls,
-            log,
-        } = files;
+        let OpenedFiles { oplog, tls, log } = files;
         let id = options.id;
         let limits = config.limits();
         let members = log.members().clone();
@@ -171,10 +163,7 @@ impl ServerContext {
             request: Duration::MAX,
         };
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
-        let certificate = tls
-            .clone()
-            .map(|tls| (tls, config.servers()[id as usize].address.to_string()));
-        let connector = PeerConnector::new(config, id, keyring.clone(), tls, Arc::clone(&segment));
+        let connector = PeerConnector::new(config, id, tls.clone(), Arc::clone(&segment));
         let replicas = match config.replicas() {
             1 => None,
             count => {
@@ -259,7 +248,8 @@ impl ServerContext {
             budget: Budget::new(usize::try_from(limits.buffer_budget_bytes).unwrap_or(usize::MAX)),
             watchdog,
             oplog,
-            keyring,
+            tls,
+            handshakes: HandshakeLimiter::default(),
             spin: config.spin().server,
             segment,
             cluster: config.name().to_owned(),
@@ -267,7 +257,6 @@ impl ServerContext {
             space,
             replica_count: config.replicas(),
             servers: members.shape.servers(),
-            certificate,
             launch: launch::describe(config),
             versions: options.versions,
             has_caught_up: AtomicBool::new(false),
@@ -347,11 +336,6 @@ impl ServerContext {
     pub(crate) fn check_hello(&self, hello: &Hello) -> Result<(), RequestError> {
         if self.is_stopping() {
             return Err(RequestError::new(Status::Busy, "this server is stopping"));
-        }
-        if self.keyring.is_none() && !hello.auth.is_empty() {
-            let message = "this server has no secret, and the client has one: set \
-                           security.secret_file here too";
-            return Err(RequestError::new(Status::Denied, message));
         }
         match self.mismatch(hello) {
             Some(mismatch) => Err(RequestError::new(

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use mcomp_config::format_size;
 use mcomp_meta::CorruptState;
 use mcomp_net::auth::SecretError;
-use mcomp_net::tls::TlsError;
 use mcomp_net::{Endpoint, ListenError};
 use mcomp_shm::ShmError;
 use mcomp_wire::versions::VersionRange;
@@ -82,9 +81,14 @@ pub enum StartError {
     /// The cluster's secret can't be loaded.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// The TLS certificates can't be loaded.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
+    /// The secret is an export that lacks a key which this process needs.
+    #[error("the secret {path} has no key for the role {role}: copy the whole secret")]
+    MissingKey {
+        /// Path of the secret file.
+        path: PathBuf,
+        /// The first role without a key.
+        role: mcomp_wire::Role,
+    },
     /// The server would be reachable from other machines, but has no secret to authenticate clients
     /// with.
     #[error(

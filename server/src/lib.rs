@@ -159,5 +159,5 @@ pub use metadata::{
 pub use monitoring::health::ReadyWait;
 pub use options::{OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
-pub use server::{Server, segment_spec};
+pub use server::{Server, check_keys, segment_spec};
 pub use threads::STACK_BYTES;

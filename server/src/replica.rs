@@ -61,7 +61,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::auth::MAC_LEN;
 use mcomp_quorum::{Incarnation, OpId, ReplicaSet};
 use mcomp_shm::{ReplicaLayout, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::meta::MembersReport;
@@ -106,14 +105,14 @@ const BACK_OFF_US: std::ops::Range<u64> = 1000..5000;
 const HOME_BACK_OFF_US: std::ops::Range<u64> = 300..1000;
 /// Maximum size of a frame to another replica. Smaller frames let the receiver start work while we
 /// build the next one, but each frame costs a thread wakeup on both sides. This size fits into a
-/// 256 KiB buffer together with the header and MAC.
-const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN - MAC_LEN;
+/// 256 KiB buffer together with the header.
+const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN;
 const _: () = assert!(FRAME_BYTES <= limits::MAX_PAYLOAD);
 /// If a request has at least this many blocks, we send their contents with vectored IO instead of
 /// copying them into the frame. For fewer blocks, copying is cheaper.
 const SHARED_BLOCKS: usize = 16;
 /// The bytes that a frame needs in addition to its messages.
-const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + MAC_LEN;
+const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN;
 /// Number of shards. Each has its own lock.
 const SHARDS: u64 = 64;
 /// Number of consecutive blocks that map to the same shard, which improves locality for sequential

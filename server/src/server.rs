@@ -9,12 +9,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
+use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
 use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::MappingSpec;
-use mcomp_wire::{Problem, Status};
+use mcomp_wire::{Problem, Role, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
@@ -40,6 +41,25 @@ const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new server waits for the previous one to exit and release the segment.
 const PREVIOUS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Fails if `keyring`, the secret that `config` names, lacks a key for one of `roles`. Servers and
+/// snapshot processes need [`Role::ALL`], because they have to authenticate every kind of peer.
+pub fn check_keys(
+    config: &Config,
+    keyring: Option<&Keyring>,
+    roles: &[Role],
+) -> Result<(), StartError> {
+    let Some((keyring, path)) = keyring.zip(config.secret_file()) else {
+        return Ok(());
+    };
+    for &role in roles {
+        if keyring.of(role).next().is_none() {
+            let path = path.to_owned();
+            return Err(StartError::MissingKey { path, role });
+        }
+    }
+    Ok(())
+}
 
 /// A running server. Dropping it stops it.
 #[derive(Debug)]
@@ -70,23 +90,17 @@ impl Server {
             .get(id as usize)
             .ok_or(StartError::NoSuchServer { id, last })?;
         check_noted_version(&config.metadata_file(id), options.versions)?;
-        let keyring = config
-            .secret_file()
-            .map(in_effect::keyring)
-            .transpose()?
-            .map(Arc::new);
+        let keyring = config.secret_file().map(in_effect::keyring).transpose()?;
+        check_keys(config, keyring.as_ref(), Role::ALL)?;
+        let tls = keyring.map(|keyring| Tls::new(&keyring, config.encrypt()));
         let address = entry.address.to_string();
-        let tls = config
-            .tls()
-            .map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key))
-            .transpose()?;
         let local = options
             .listen
             .map_or_else(|| address.clone(), |local| local.to_string());
         let http = entry.http.as_ref().map(ToString::to_string);
         // Check the addresses before we create or take over the segment. Without a secret, only
         // loopback addresses are allowed.
-        let scope = ListenScope::new(keyring.is_some());
+        let scope = ListenScope::new(tls.is_some());
         check_addresses(id, scope, [&address, &local], http.as_deref())?;
         let start_http = |address: &str| start_http(options, address, scope, config, spawn);
         // Start the HTTP endpoint early, so that it responds while we allocate the memory. If this
@@ -103,7 +117,6 @@ impl Server {
             options,
             &unix_name(config.name(), id, &address),
             &local,
-            tls.as_ref(),
             scope,
         );
         let server = listeners.and_then(|listeners| {
@@ -123,12 +136,7 @@ impl Server {
             let log = OpenLog::open(config, id, &segment, options.is_invited)?;
             let config = config_of_members(config, id, log.members())
                 .map_err(|source| log.corrupt(source))?;
-            let files = OpenedFiles {
-                oplog,
-                keyring,
-                tls: tls.clone(),
-                log,
-            };
+            let files = OpenedFiles { oplog, tls, log };
             let context = Arc::new(ServerContext::new(
                 &config,
                 options,
@@ -547,7 +555,6 @@ fn listen(
     options: &ServerOptions,
     unix: &str,
     tcp: &str,
-    tls: Option<&Tls>,
     scope: ListenScope,
 ) -> Result<Vec<Arc<Listener>>, StartError> {
     let id = options.id;
@@ -557,7 +564,7 @@ fn listen(
         .open_unix(unix)
         .map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
     let tcp = kept
-        .open_tcp(tcp, tls, scope)
+        .open_tcp(tcp, scope)
         .map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
     Ok(vec![Arc::new(unix), Arc::new(tcp)])
 }
@@ -571,10 +578,7 @@ fn start_http(
     spawn: SpawnThread,
 ) -> Result<Http, StartError> {
     let failed = |error| StartError::listen(options.id, &Endpoint::Tcp(address.to_owned()), error);
-    let listener = options
-        .listeners
-        .open_tcp(address, None, scope)
-        .map_err(failed)?;
+    let listener = options.listeners.open_tcp(address, scope).map_err(failed)?;
     Http::start(listener, config.limits(), spawn).map_err(StartError::Thread)
 }
 
@@ -588,7 +592,7 @@ mod tests {
     #[test]
     fn an_open_socket_without_a_secret_is_rejected() {
         let unix = format!("mcomp-server-open.{}", std::process::id());
-        let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", None, scope);
+        let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", scope);
         assert!(matches!(
             open(ListenScope::Loopback),
             Err(StartError::Exposed { .. })
@@ -608,7 +612,6 @@ mod tests {
                 &ServerOptions::default(),
                 &unix,
                 &address,
-                None,
                 ListenScope::Loopback,
             )
         };

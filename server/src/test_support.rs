@@ -124,7 +124,7 @@ impl Running {
             n: self.config.n(),
             session,
             features: 0,
-            auth: Vec::new(),
+            socket_users: None,
         };
         Connection::open(
             endpoint,

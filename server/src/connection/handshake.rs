@@ -1,10 +1,10 @@
 //! The connection handshake: authenticates the peer, then establishes its role, session and
 //! features.
 //!
-//! [`Admission`] does the authentication. The server changes no state until that has succeeded, so
-//! only an authenticated client can create or resume a session.
+//! The server changes no state until authentication has succeeded, so only an authenticated client
+//! can create or resume a session. The watchdog's handshake deadline covers both TLS and HELLO.
 
-use mcomp_net::{Admission, AdmissionStep, Phase, ReceivedFrame, admit_without_secret};
+use mcomp_net::{ReceivedFrame, admit};
 use mcomp_wire::control::{Hello, Welcome, encode, features};
 use mcomp_wire::{BLOCK_SIZE, Header, Role, Status, limits};
 use uuid::Uuid;
@@ -14,30 +14,29 @@ use crate::memory::RequestError;
 use crate::session::progress_records::InUse;
 
 impl ServedConnection {
-    /// Performs the TLS handshake, if the connection uses TLS.
-    pub(super) fn secure(&mut self) -> Result<(), ConnectionEnd> {
-        Ok(self.stream.handshake()?)
-    }
-
     pub(super) fn shake_hands(&mut self) -> Result<(), ConnectionEnd> {
-        let (hello, last) = self.authenticate()?;
-        self.register_role(last, &hello)?;
-        let welcome = self.accept_hello(&hello);
-        let welcome =
-            welcome.map_err(|error| self.reject_and_close(last, error.status, &error.message))?;
-        self.input.set_max_body(limits::MAX_BODY);
-        self.reply_to_control(last, &encode(&welcome));
-        // Turn MACs off only now. The reply above must carry one, because it proves to the peer
-        // that the server knows the secret.
-        if welcome.features & features::NO_MAC != 0 {
-            self.encoder.signer = None;
-            self.input.omit_macs();
+        if let Some(tls) = &self.context.tls {
+            self.stream.accept_tls(tls)?;
+            self.context.handshakes.succeeded(self.guard.origin);
         }
+        let frame = self.handshake_frame()?;
+        let request = frame.header;
+        let hello = admit(&self.stream, &self.input, &frame)
+            .map_err(|rejection| self.close_with(request, &rejection))?;
+        self.register_role(request, &hello)?;
+        let welcome = self
+            .accept_hello(&hello)
+            .map_err(|error| self.reject_and_close(request, error.status, &error.message))?;
+        self.input.set_max_body(limits::MAX_BODY);
+        self.reply_to_control(request, &encode(&welcome));
         self.encoder.checksum = welcome.features & features::CHECKSUM != 0;
         self.accepts_corrections = welcome.features & features::CORRECTIONS != 0;
         self.may_stage = welcome.features & features::STAGING != 0;
-        self.watch.enter(Phase::Idle);
-        self.flush()
+        self.flush()?;
+        if welcome.features & features::PLAINTEXT != 0 {
+            self.stream.stop_encrypting()?;
+        }
+        Ok(())
     }
 
     /// Counts the connection under its role, and rejects a client or an admin if their connection
@@ -55,57 +54,12 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Exchanges frames until the peer has been authenticated for the role that it asked for.
-    /// Returns the peer's HELLO, and the header of its last frame, which we still have to answer.
-    fn authenticate(&mut self) -> Result<(Hello, Header), ConnectionEnd> {
-        let keyring = self.context.keyring.clone();
-        let mut admission = Admission::new(keyring.as_deref());
-        loop {
-            let frame = match self.handshake_frame() {
-                Ok(frame) => frame,
-                Err(end) => {
-                    self.count_leaving(&admission, &end);
-                    return Err(end);
-                }
-            };
-            let reply = self.context.reply_header(&frame.header, Status::Ok);
-            let step = admission.step(&frame.header, self.input.body(&frame), reply);
-            match step.map_err(|rejection| self.close_with(frame.header, &rejection))? {
-                AdmissionStep::Challenge(challenge) => {
-                    self.out.make_room(challenge.len());
-                    self.out.bytes.extend_from_slice(&challenge);
-                    // Don't use `flush`, which would cancel the watchdog's deadline. That deadline
-                    // has to cover the whole handshake.
-                    self.send()?;
-                }
-                AdmissionStep::Proven(hello, keys) => {
-                    keys.install(&mut self.input, &mut self.encoder, &mut self.unproven_bytes);
-                    return Ok((hello, frame.header));
-                }
-                AdmissionStep::NoSecret(hello) => {
-                    let admitted = admit_without_secret(&self.stream, hello.role);
-                    admitted.map_err(|rejection| self.close_with(frame.header, &rejection))?;
-                    return Ok((hello, frame.header));
-                }
-            }
-        }
-    }
-
     fn handshake_frame(&mut self) -> Result<ReceivedFrame, ConnectionEnd> {
         loop {
             match self.next_frame()? {
                 Some(frame) => return Ok(frame),
                 None => self.receive()?,
             }
-        }
-    }
-
-    /// Updates the rejection counters if the peer hung up during authentication. Timeouts are
-    /// counted elsewhere.
-    fn count_leaving(&self, admission: &Admission<'_>, end: &ConnectionEnd) {
-        let has_left = matches!(end, ConnectionEnd::Peer) && self.watch.overdue().is_none();
-        if has_left && let Some(cause) = admission.cause_of_leaving() {
-            self.context.counters.count_cause(cause);
         }
     }
 

@@ -64,8 +64,15 @@ impl ServedConnection {
         while !self.input.is_mid_frame()
             && !self.stream.has_buffered()
             && let Some(link) = &mut self.pager_link
-            && link.await_push(self.stream.as_fd())?
+            && !link.is_detached()
         {
+            let has_push = link.await_push(self.stream.as_fd())?;
+            if !has_push {
+                if self.stream.is_spurious_wakeup() {
+                    continue;
+                }
+                break;
+            }
             self.received_at = None;
             self.emit_to_pager(Header {
                 kind: Kind::PagerPush as u8,

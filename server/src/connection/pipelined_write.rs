@@ -71,9 +71,6 @@ impl ServedConnection {
             && header.length as usize > MIN_BYTES
             && self.context.replicas.is_some()
             && !self.input.is_mid_frame()
-            // TLS is excluded, because the socket's state doesn't tell us whether the next request
-            // can be read without blocking.
-            && self.stream.plaintext_socket().is_some()
     }
 
     /// Starts a pipelined write. Returns false if the write has to take the ordinary path instead.
@@ -151,12 +148,12 @@ impl ServedConnection {
     /// Whether we must drain the pipeline before reading from the socket, because writes are in
     /// flight and the read would block.
     #[inline]
-    pub(super) fn must_finish_writes(&self) -> bool {
+    pub(super) fn must_finish_writes(&mut self) -> bool {
         !self.pipelined.is_empty() && self.has_nothing_to_receive()
     }
 
     #[cold]
-    fn has_nothing_to_receive(&self) -> bool {
+    fn has_nothing_to_receive(&mut self) -> bool {
         self.stream.socket_state() != SocketState::Readable
     }
 

@@ -10,12 +10,12 @@
 //! ([`mcomp_shm::Staging`]), and sends only their position over the socket.
 //!
 //! Neither is used for replicated memory, where other servers need the bytes too. Nor are they used
-//! on connections with TLS, checksums or MACs, because the server would have to process every byte.
+//! with encryption or checksums, because the server would have to process every byte.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
 
-use mcomp_net::{ReceivedFrame, Stream, begin_frame, may_omit_macs};
+use mcomp_net::{ReceivedFrame, begin_frame, may_use_plaintext};
 use mcomp_shm::{Span, Staging};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{CORRECTION_HEAD_LEN, Header, Request, Status, flags, limits};
@@ -33,16 +33,15 @@ impl ServedConnection {
     /// provide.
     pub(super) fn agree_on(&self, hello: &Hello) -> u32 {
         let checksum = hello.features & features::CHECKSUM;
-        let no_mac = if may_omit_macs(&self.stream, hello) {
-            features::NO_MAC
+        let plaintext = if may_use_plaintext(&self.stream, self.context.tls.as_ref(), hello) {
+            features::PLAINTEXT
         } else {
             0
         };
-        let has_macs = self.encoder.signer.is_some() && no_mac == 0;
-        let is_plain = checksum == 0 && !has_macs && self.stream.plaintext_socket().is_some();
-        let is_direct = is_plain && self.context.replicas.is_none();
+        let stays_encrypted = self.stream.is_encrypted() && plaintext == 0;
+        let is_direct = checksum == 0 && !stays_encrypted && self.context.replicas.is_none();
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
-        let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) {
+        let staging = if is_direct && self.stream.is_unix() {
             features::STAGING
         } else {
             0
@@ -53,7 +52,7 @@ impl ServedConnection {
             0
         };
         let offered = corrections | staging | features::CLUSTER_ID | features::SEED;
-        checksum | no_mac | progress | (hello.features & offered)
+        checksum | plaintext | progress | (hello.features & offered)
     }
 
     /// Returns the span of the segment to send, if this request is a large read that qualifies for

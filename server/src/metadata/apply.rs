@@ -579,7 +579,7 @@ mod tests {
     fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
         let config = scratch.cluster.config();
         let connections = Connections::new(4, None, 0);
-        let connector = PeerConnector::new(&config, 0, None, None, Arc::clone(&scratch.segment));
+        let connector = PeerConnector::new(&config, 0, None, Arc::clone(&scratch.segment));
         let transport = RaftTransport::new(
             0,
             sync_channel(1).0,

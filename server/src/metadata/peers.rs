@@ -61,8 +61,7 @@ struct PeerTable {
 struct LastHeard {
     at: Option<Instant>,
     state: Option<PeerState>,
-    /// Whether our last attempt to connect to the server failed authentication (a wrong secret or
-    /// certificate).
+    /// Whether our last attempt to connect to the server failed because our secrets differ.
     is_denied: bool,
 }
 
@@ -139,14 +138,13 @@ impl PeerStates {
             .is_some_and(|heard| heard.state.is_some())
     }
 
-    /// Returns the number of servers for which our last connection attempt failed authentication.
-    pub(crate) fn denied(&self) -> usize {
-        self.known
-            .lock()
-            .heard
-            .iter()
-            .filter(|heard| heard.is_denied)
-            .count()
+    /// Returns the servers for which our last connection attempt failed authentication.
+    pub(crate) fn denied(&self) -> Vec<u32> {
+        (0..)
+            .zip(&self.known.lock().heard)
+            .filter(|(_, heard)| heard.is_denied)
+            .map(|(server, _)| server)
+            .collect()
     }
 
     /// Sets the state that this server reports to the others.

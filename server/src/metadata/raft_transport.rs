@@ -282,13 +282,21 @@ impl PeerSender {
         let TransportContext {
             connector, states, ..
         } = &*self.context;
+        let mut was_denied = false;
         while !self.queue.lock().is_stopped {
             let own_disk = connector.disk();
             let opened = connector.open_for_messages(&self.address, self.server, TIMEOUT);
-            states.set_denied(
-                self.server,
-                opened.as_ref().is_err_and(PeerError::is_denied),
-            );
+            let is_denied = opened.as_ref().is_err_and(PeerError::is_denied);
+            states.set_denied(self.server, is_denied);
+            if is_denied && !was_denied {
+                tracing::warn!(
+                    "server {} at {} has another secret than this server: compare `mcomp secret \
+                     show` on both machines, correct the wrong file, and reload",
+                    self.server,
+                    self.address
+                );
+            }
+            was_denied = is_denied;
             match opened {
                 Ok((connection, disk)) => {
                     self.serve(

@@ -8,11 +8,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use mcomp_config::format_size;
 use mcomp_consensus::PeerState;
-use mcomp_net::tls::CertificateProblem;
 use mcomp_pager::NotRevoked;
 use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
 use mcomp_wire::control::{ServerState, ServerStatus};
@@ -24,14 +23,17 @@ use crate::metadata::LogStatus;
 use crate::monitoring::pager_health::PagerHealth;
 use crate::peers::backoff::interval_factor;
 
+/// The remedy if we can't connect to a server because our secrets differ.
+const SHARE_SECRET: Remedy = Remedy::Plain(
+    "give all servers the same secret, and reload them; see \"Other secret\" in docs/operations.md",
+);
+
 /// How often a server that isn't ready re-checks its health. This also limits how often a server
 /// announces health changes to the others.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a healthy server checks for changes that trigger no event, such as another server
 /// becoming unresponsive.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long before a certificate expires we start warning about it.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// We warn that the cluster is nearly full once this percentage of its memory is allocated.
 const NEARLY_FULL_PERCENT: u128 = 90;
 
@@ -44,7 +46,6 @@ impl ServerContext {
     fn problems_with(&self, pager_health: &PagerHealth) -> Vec<Problem> {
         let mut problems = self.own_problems();
         problems.extend(self.problems_of_peers());
-        problems.extend(self.certificate_problem());
         problems.extend(pager_health.problems());
         problems.extend(self.snapshot_problem());
         problems.extend(self.unresponsive_program());
@@ -152,16 +153,17 @@ impl ServerContext {
                 remedy,
             );
         } else if !driver.has_leader() {
-            let remedy = Remedy::Plain(
+            let mut text = "the metadata has no leader that this server can reach".to_owned();
+            let mut remedy = Remedy::Plain(
                 "start the other servers, because a majority must run, and check the network \
                  between them; if their machines are lost, see \"Lost metadata\" in \
                  docs/operations.md",
             );
-            add(
-                ProblemKind::NoLeader,
-                "the metadata has no leader that this server can reach",
-                remedy,
-            );
+            if let Some(denied) = self.metadata.peers.denied().first() {
+                text += &format!(", and server {denied} has another secret");
+                remedy = SHARE_SECRET;
+            }
+            add(ProblemKind::NoLeader, &text, remedy);
         }
         let lacks_log = matches!(log, LogStatus::New | LogStatus::Waiting);
         let is_behind_leader = driver.has_leader()
@@ -222,11 +224,15 @@ impl ServerContext {
         let incomplete: Vec<_> = alive.into_iter().filter(is_incomplete).collect();
         let mut problems = Vec::new();
         if let Some((first, _)) = gone.first() {
-            let text = format!(
+            let mut text = format!(
                 "no messages arrive from server {first}{}",
                 and_others(gone.len())
             );
-            let remedy = Remedy::Plain("check that server, and the network between the two");
+            let mut remedy = Remedy::Plain("check that server, and the network between the two");
+            if self.metadata.peers.denied().contains(first) {
+                text += &format!(", and server {first} has another secret");
+                remedy = SHARE_SECRET;
+            }
             problems.push(Problem::new(ProblemKind::PeerGone, text, remedy));
         }
         if let Some((first, _)) = incomplete.first() {
@@ -258,30 +264,6 @@ impl ServerContext {
             ));
         }
         problems
-    }
-
-    fn certificate_problem(&self) -> Option<Problem> {
-        let (tls, address) = self.certificate.as_ref()?;
-        let expiry_at = |time| match tls.doubt(Some(address), time) {
-            Some(CertificateProblem::Time(why)) => {
-                Some(format!("the certificate of this server {why}"))
-            }
-            _ => None,
-        };
-        let remedy = || Remedy::RenewCertificate(self.launch.supervision(), std::process::id());
-        let now = SystemTime::now();
-        if let Some(text) = expiry_at(now) {
-            return Some(Problem::new(ProblemKind::Certificate, text, remedy()));
-        }
-        if expiry_at(now + EXPIRY_NOTICE).is_some() {
-            let text = "the certificate of this server expires within 14 days";
-            return Some(Problem::new(
-                ProblemKind::CertificateExpires,
-                text,
-                remedy(),
-            ));
-        }
-        None
     }
 
     fn rejected_reload(&self) -> Option<Problem> {
@@ -446,6 +428,7 @@ impl ServerContext {
             cluster_size: self.placement().shape(),
             moving: self.move_progress(),
             versions: self.versions,
+            allows_plaintext: self.tls.as_ref().is_some_and(|tls| !tls.encrypts()),
         }
     }
 

@@ -62,15 +62,6 @@ fn state(context: &ServerContext, page: &mut MetricsPage) {
         .value(segment.restore_epoch());
     page.gauge("cut_epoch", "Number that grows with each snapshot")
         .value(segment.epoch());
-    let expiry = context
-        .certificate
-        .as_ref()
-        .and_then(|(tls, _)| tls.expiry());
-    page.gauge(
-        "certificate_expiry_time_seconds",
-        "Time at which the certificate expires",
-    )
-    .value(expiry.unwrap_or(0));
 }
 
 fn peers(context: &ServerContext, page: &mut MetricsPage) {
@@ -81,7 +72,7 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
         .zip(&states)
         .filter(|(server, state)| *server != context.id && state.is_some())
         .count();
-    let denied = context.metadata.peers.denied();
+    let denied = context.metadata.peers.denied().len();
     page.gauge("servers", "Servers of the cluster")
         .value(context.servers());
     page.gauge("replicas", "Copies that each block should have")
@@ -91,11 +82,8 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
         "Other servers whose messages arrive, here or at the leader",
     )
     .value(reachable);
-    page.gauge(
-        "peers_denied",
-        "Other servers with which the secret or a certificate fails",
-    )
-    .value(denied);
+    page.gauge("peers_denied", "Other servers that have a different secret")
+        .value(denied);
 
     let has_memory = |server: u32| match &context.replicas {
         Some(replicas) if server == context.id => replicas.has_memory(),

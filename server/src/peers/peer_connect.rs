@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mcomp_config::Config;
-use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
     CallError, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts,
@@ -43,7 +42,7 @@ pub(crate) enum PeerError {
 }
 
 impl PeerError {
-    /// Whether one side rejected the other's secret or certificate.
+    /// Whether one side rejected the other's secret.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(
             self,
@@ -86,7 +85,6 @@ pub(crate) struct PeerConnector {
     /// [`PeerConnector::take_stray_bootstrap`]. Relaxed, because it guards no other data.
     stray_bootstrap: Arc<AtomicBool>,
     pub(crate) book: Arc<AddressBook>,
-    keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
     /// Our segment, whose header stores the cluster ID.
     segment: Arc<Segment>,
@@ -96,7 +94,6 @@ impl PeerConnector {
     pub(crate) fn new(
         config: &Config,
         id: u32,
-        keyring: Option<Arc<Keyring>>,
         tls: Option<Tls>,
         segment: Arc<Segment>,
     ) -> PeerConnector {
@@ -117,7 +114,6 @@ impl PeerConnector {
             disk: Arc::default(),
             stray_bootstrap: Arc::default(),
             book,
-            keyring,
             tls,
             segment,
         }
@@ -342,7 +338,6 @@ impl PeerConnector {
             request: timeout,
         };
         let credentials = Credentials {
-            keyring: self.keyring.as_deref(),
             tls: self.tls.as_ref(),
             ..Credentials::default()
         };

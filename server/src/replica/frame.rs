@@ -17,8 +17,7 @@ use super::block_contents::to_step;
 /// A frame under construction.
 #[derive(Debug, Default)]
 pub(super) struct OutgoingFrame {
-    /// The frame's own bytes: space for the header, then the envelope, the messages, and finally
-    /// the MAC.
+    /// The frame's own bytes: space for the header, then the envelope and the messages.
     bytes: Vec<u8>,
     /// Block contents that aren't copied into `bytes`, each with the offset in `bytes` at which it
     /// is inserted when sending. Sorted by offset.
@@ -117,9 +116,8 @@ impl OutgoingFrame {
         }
     }
 
-    /// Fills in the header and appends the MAC. This frame must be the next one sent on
-    /// `connection`.
-    pub(super) fn finish(&mut self, connection: &mut Connection, number: u64) {
+    /// Fills in the header for sending this frame on `connection`.
+    pub(super) fn finish(&mut self, connection: &Connection, number: u64) {
         let header = connection.header(Kind::Replicas, number);
         if self.shared.is_empty() {
             return connection.finish_frame(&mut self.bytes, 0, header);
@@ -127,9 +125,8 @@ impl OutgoingFrame {
         let mut parts = Vec::with_capacity(2 * self.shared.len() + 1);
         self.for_each_part(|part| parts.push(part));
         parts[0] = &parts[0][HEADER_LEN..];
-        let (header, mac) = connection.finish_parts(header, &parts);
+        let header = header.for_parts(&parts, connection.handshake().checksum);
         self.bytes[..HEADER_LEN].copy_from_slice(&header.emit());
-        self.bytes.extend(mac.iter().flatten());
     }
 
     /// Calls `visit` with each slice of the frame, in the order in which they are sent.
@@ -237,9 +234,9 @@ mod tests {
             }
             assert_eq!(copied.len(), sharing.len());
         }
-        let mut connection = running.connect_as(Role::Node, Uuid::nil()).unwrap();
+        let connection = running.connect_as(Role::Node, Uuid::nil()).unwrap();
         let frames = [copied, sharing].map(|mut frame| {
-            frame.finish(&mut connection, 1);
+            frame.finish(&connection, 1);
             with_slices(&[frame], |slices| {
                 slices
                     .iter()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::{CallError, ConnectError, Connection, Stream};
+use mcomp_net::{CallError, ConnectError, Connection, WriteProgress};
 use mcomp_wire::Kind;
 use mcomp_wire::control::{ServerState, ServerStatus};
 use mcomp_wire::meta::MembersReport;
@@ -98,7 +98,7 @@ struct FrameQueue {
 struct SendState {
     connection: Connection,
     frames: Vec<OutgoingFrame>,
-    /// How many bytes of `frames` the socket has accepted so far.
+    /// How many bytes of `frames` the connection has accepted so far.
     sent: usize,
     /// The sequence number of the last frame.
     number: u64,
@@ -382,14 +382,10 @@ impl ReplicaSender {
             let SendState {
                 connection, frames, ..
             } = &mut *state;
-            let sent = with_slices(frames, |slices| {
-                let len: usize = slices.iter().map(|part| part.len()).sum();
-                connection.send_now(slices).map(|sent| (sent, sent == len))
-            });
-            match sent {
-                Ok((_, true)) => state.frames.clear(),
-                Ok((sent, false)) => {
-                    state.sent = sent;
+            match with_slices(frames, |slices| connection.send_now(slices)) {
+                Ok(WriteProgress::Done) => state.frames.clear(),
+                Ok(WriteProgress::Blocked { taken }) => {
+                    state.sent = taken;
                     let mut queue = self.queue.lock();
                     if state.generation == queue.generation {
                         queue.blocked = Some(state);
@@ -421,7 +417,7 @@ impl ReplicaSender {
                 .open_for_messages(&self.address(), self.peer, TIMEOUT)
             {
                 Ok((connection, _)) => {
-                    let is_near = matches!(connection.stream(), Stream::Unix(_));
+                    let is_near = connection.stream().is_unix();
                     // Try to fit two full frames into the socket buffer. If the system grants less,
                     // large frames just take a little longer.
                     let _ = connection
@@ -540,11 +536,11 @@ impl ReplicaSender {
 }
 
 impl SendState {
-    /// Adds a header and MAC to each frame.
+    /// Fills in the header of each frame.
     fn finish_frames(&mut self) {
         for frame in &mut self.frames {
             self.number += 1;
-            frame.finish(&mut self.connection, self.number);
+            frame.finish(&self.connection, self.number);
         }
     }
 }
@@ -610,7 +606,6 @@ mod tests {
         let connector = PeerConnector::new(
             &running.config,
             1,
-            None,
             None,
             Arc::clone(&running.server.context.segment),
         );

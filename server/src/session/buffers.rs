@@ -9,9 +9,10 @@
 //!
 //! A connection reserves separately for its receive and send buffers, at most one frame's worth for
 //! each. It can also reserve up to four frames for pipelined writes to replicated memory, or one
-//! for a staging buffer. Once half of the budget is in use, connections free their large buffers
-//! after every reply, and no new staging buffers are granted. Idle connections therefore hold at
-//! most half of the budget.
+//! for a staging buffer. An encrypted connection also reserves its buffer for received ciphertext.
+//! (Unsent ciphertext isn't counted: it is at most 128 KiB, and exists only during a write.) Once
+//! half of the budget is in use, connections free their large buffers after every reply, and no new
+//! staging buffers are granted. Idle connections therefore hold at most half of the budget.
 //!
 //! For fairness, the connections from one *origin* (an IP address or a local user) can reserve at
 //! most [`GREED`] times as much as remains free (Choudhury and Hahne, *Dynamic queue length
@@ -23,7 +24,6 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use mcomp_net::PeerOrigin;
-use mcomp_net::auth::MAC_LEN;
 use mcomp_wire::{HEADER_LEN, limits};
 use parking_lot::Mutex;
 
@@ -39,7 +39,7 @@ const MIN: usize = 4 << 10;
 
 /// The maximum capacity that a send buffer needs. A reply is only appended while fewer than
 /// `FLUSH_BYTES` are queued.
-const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + MAC_LEN;
+const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY;
 
 /// The CPU's page size in bytes.
 const PAGE: usize = 4 << 10;
@@ -67,7 +67,7 @@ impl SendBuffer {
     /// budget is exhausted.
     #[inline]
     pub(crate) fn make_room(&mut self, body: usize) -> bool {
-        let needed = self.bytes.len() + HEADER_LEN + body + MAC_LEN;
+        let needed = self.bytes.len() + HEADER_LEN + body;
         needed <= self.bytes.capacity() || self.grow(needed)
     }
 
@@ -301,7 +301,7 @@ mod tests {
         let mut out = SendBuffer::new(Budget::new(0).share(ORIGIN));
         out.bytes.resize(FLUSH_BYTES - 1, 0);
         assert!(!out.make_room(limits::MAX_PAYLOAD));
-        assert!(out.make_room(SMALL - FLUSH_BYTES - HEADER_LEN - MAC_LEN));
+        assert!(out.make_room(SMALL - FLUSH_BYTES - HEADER_LEN));
         assert!(out.bytes.capacity() <= SMALL);
     }
 

@@ -2,21 +2,21 @@
 //! thread.
 //!
 //! Some requests have to wait for other servers. Waking the connection's thread afterwards would
-//! cost more than sending the few bytes of the reply. So that thread lends its frame encoder to a
-//! [`DeferredReply`], and goes back to waiting for the next request. It takes the encoder back
-//! before it sends anything else, which keeps the replies in request order.
+//! cost more than sending the few bytes of the reply. So that thread creates a
+//! [`DeferredReply`], and goes back to waiting for the next request. Before it sends anything else,
+//! it waits on the [`PendingReply`], which keeps the replies in request order.
 //!
-//! We never defer replies on TLS connections, or replies that a snapshot cut might have to
-//! withhold. The latter doesn't affect replicated writes, because a cut of replicated memory
-//! quiesces the servers instead of withholding replies.
+//! We never defer replies that a snapshot cut might have to withhold. This doesn't affect
+//! replicated writes, because a cut of replicated memory quiesces the servers instead of
+//! withholding replies.
 
 use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_meta::CommandError;
-use mcomp_net::{FrameEncoder, RejectionCause, Stream, begin_frame};
-use mcomp_wire::{Header, Status, control, limits};
+use mcomp_net::{FrameEncoder, RejectionCause, Stream, WriteProgress, begin_frame, error_frame};
+use mcomp_wire::{Header, Status, control};
 use parking_lot::{Condvar, Mutex};
 use serde::Serialize;
 
@@ -31,8 +31,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct TimeoutReply {
     pub(crate) status: Status,
     pub(crate) message: &'static str,
-    /// How long the connection's thread waits for the result, starting when it needs its frame
-    /// encoder back.
+    /// How long the connection's thread waits for the result, starting when it has something else
+    /// to send.
     timeout: Duration,
 }
 
@@ -56,70 +56,67 @@ pub(crate) const WRITE_UNKNOWN: TimeoutReply = TimeoutReply {
 /// without sending a result sends the [`TimeoutReply`].
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
-    lent: Arc<LentEncoder>,
-    /// A second handle to the connection's socket.
+    pending: Arc<PendingReply>,
+    /// A second handle to the connection, from [`Stream::sender`].
     stream: Stream,
     /// The reply's header. Its status and length are filled in when it is sent.
     header: Header,
+    encoder: FrameEncoder,
     counters: Arc<LiveCounters>,
 }
 
-/// The slot through which a connection lends its frame encoder to a [`DeferredReply`], and later
-/// gets it back.
+/// The connection's view of a [`DeferredReply`]. It decides which thread answers the request.
 #[derive(Debug)]
-pub(crate) struct LentEncoder {
+pub(crate) struct PendingReply {
     pub(crate) on_timeout: TimeoutReply,
-    /// Who currently has the encoder. Nothing is sent, and no other lock is acquired, while this
-    /// lock is held.
+    /// Nothing is sent, and no other lock is acquired, while this lock is held.
     state: Mutex<ReplyState>,
-    returned: Condvar,
+    sent: Condvar,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReplyState {
-    /// The reply hasn't been sent yet.
-    Lent(FrameEncoder),
-    /// Either a thread is sending the reply right now, or the connection has taken its encoder
-    /// back.
-    Taken,
-    /// The reply has been sent, and the connection can take its encoder back.
-    Returned(FrameEncoder),
+    /// No result has arrived yet.
+    Waiting,
+    /// A thread is sending the reply right now.
+    Sending,
+    Sent,
+    /// The connection's thread has stopped waiting, and answers the request itself.
+    TimedOut,
 }
 
 impl DeferredReply {
-    /// Creates a reply that will be sent over `stream`. Also returns the handle through which the
-    /// connection gets `encoder` back.
+    /// Creates a reply that will be sent over `stream`, and the handle through which the connection
+    /// waits for it.
     pub(crate) fn new(
         stream: Stream,
         header: Header,
         encoder: FrameEncoder,
         on_timeout: TimeoutReply,
         counters: Arc<LiveCounters>,
-    ) -> (DeferredReply, Arc<LentEncoder>) {
-        let state = Mutex::new(ReplyState::Lent(encoder));
-        let lent = Arc::new(LentEncoder {
+    ) -> (DeferredReply, Arc<PendingReply>) {
+        let pending = Arc::new(PendingReply {
             on_timeout,
-            state,
-            returned: Condvar::new(),
+            state: Mutex::new(ReplyState::Waiting),
+            sent: Condvar::new(),
         });
-        (
-            DeferredReply {
-                lent: Arc::clone(&lent),
-                stream,
-                header,
-                counters,
-            },
-            lent,
-        )
+        let reply = DeferredReply {
+            pending: Arc::clone(&pending),
+            stream,
+            header,
+            encoder,
+            counters,
+        };
+        (reply, pending)
     }
 
     /// Sends the result of a metadata command.
     pub(crate) fn send_result<T: Serialize>(self, result: Result<T, CommandError>) {
         match result {
-            Ok(result) => self.send(|encoder, out| {
+            Ok(result) => self.send(|out| {
                 let at = begin_frame(out);
                 out.extend_from_slice(&control::encode(&result));
-                encoder.frame(out, at, self.header);
+                self.encoder.frame(out, at, self.header);
             }),
             Err(CommandError { status, message }) => self.reject(status, &message),
         }
@@ -128,7 +125,7 @@ impl DeferredReply {
     /// Sends the reply to a data request. `write` must append the reply's body, or return the error
     /// to send instead.
     pub(crate) fn send_body(self, write: impl FnOnce(&mut Vec<u8>) -> Result<(), RequestError>) {
-        self.send(|encoder, out| {
+        self.send(|out| {
             let at = begin_frame(out);
             let body = out.len();
             let status = match write(out) {
@@ -138,7 +135,7 @@ impl DeferredReply {
                     error.reply(out, &self.counters)
                 }
             };
-            encoder.frame(
+            self.encoder.frame(
                 out,
                 at,
                 Header {
@@ -150,31 +147,36 @@ impl DeferredReply {
     }
 
     fn reject(&self, status: Status, message: &str) {
-        self.send(|encoder, out| {
+        self.send(|out| {
             self.counters.count_status(status);
-            encoder.rejection(out, &self.header, status, message, limits::MAX_MESSAGE);
+            error_frame(
+                out,
+                self.header.kind,
+                self.header.request_id,
+                status,
+                message,
+            );
         });
     }
 
     /// Sends the frame that `write` produces. Does nothing if a reply was already sent, or if the
-    /// connection's thread has timed out and taken its encoder back.
-    fn send(&self, write: impl FnOnce(&mut FrameEncoder, &mut Vec<u8>)) {
-        let Some(mut encoder) = self.lent.take() else {
+    /// connection's thread has timed out.
+    fn send(&self, write: impl FnOnce(&mut Vec<u8>)) {
+        if !self.pending.begin_sending() {
             return;
-        };
+        }
         let mut out = Vec::with_capacity(256);
-        write(&mut encoder, &mut out);
+        write(&mut out);
         // This thread must never block on the peer. The write should succeed, because the socket
-        // had room when the encoder was lent and nothing was sent since. If it is cut short anyway,
-        // we close the connection. Socket errors are left to the connection's thread, which sees
-        // them too.
-        if let Ok(sent) = self.stream.write_now(&[IoSlice::new(&out)])
-            && sent < out.len()
+        // had room when the reply was deferred and nothing was sent since. If it is cut short
+        // anyway, we close the connection. Socket errors are left to the connection's thread, which
+        // sees them too.
+        if let Ok(WriteProgress::Blocked { .. }) = self.stream.write_now(&mut [IoSlice::new(&out)])
         {
             self.counters.count_cause(RejectionCause::WriteTimeout);
             self.stream.shutdown();
         }
-        self.lent.release(encoder);
+        self.pending.finish_sending();
     }
 }
 
@@ -182,46 +184,44 @@ impl Drop for DeferredReply {
     fn drop(&mut self) {
         let TimeoutReply {
             status, message, ..
-        } = self.lent.on_timeout;
+        } = self.pending.on_timeout;
         self.reject(status, message);
     }
 }
 
-impl LentEncoder {
-    /// Waits until the reply has been sent or the timeout expires. Returns the encoder, and whether
-    /// the reply was sent. If it wasn't, it never will be, so the caller must send one itself.
-    pub(crate) fn wait(&self) -> (FrameEncoder, bool) {
+impl PendingReply {
+    /// Waits until the reply has been sent or the timeout expires, and returns whether it was sent.
+    /// If it wasn't, it never will be, so the caller must send one itself.
+    pub(crate) fn wait(&self) -> bool {
         let mut state = self.state.lock();
-        self.returned.wait_while_for(
+        self.sent.wait_while_for(
             &mut state,
-            |state| matches!(state, ReplyState::Lent(_)),
+            |state| *state == ReplyState::Waiting,
             self.on_timeout.timeout,
         );
         // If another thread is sending the reply right now, wait for it without a timeout. It only
-        // makes one non-blocking system call.
-        self.returned
-            .wait_while(&mut state, |state| matches!(state, ReplyState::Taken));
-        match std::mem::replace(&mut *state, ReplyState::Taken) {
-            ReplyState::Lent(encoder) => (encoder, false),
-            ReplyState::Returned(encoder) => (encoder, true),
-            ReplyState::Taken => unreachable!("the loop above waits while a thread sends"),
+        // makes a non-blocking system call.
+        self.sent
+            .wait_while(&mut state, |state| *state == ReplyState::Sending);
+        if *state == ReplyState::Waiting {
+            *state = ReplyState::TimedOut;
         }
+        *state == ReplyState::Sent
     }
 
-    fn take(&self) -> Option<FrameEncoder> {
+    /// Claims the right to send the reply. Returns false if it is too late for that.
+    fn begin_sending(&self) -> bool {
         let mut state = self.state.lock();
-        match std::mem::replace(&mut *state, ReplyState::Taken) {
-            ReplyState::Lent(encoder) => Some(encoder),
-            other => {
-                *state = other;
-                None
-            }
+        if *state != ReplyState::Waiting {
+            return false;
         }
+        *state = ReplyState::Sending;
+        true
     }
 
-    fn release(&self, encoder: FrameEncoder) {
-        *self.state.lock() = ReplyState::Returned(encoder);
-        self.returned.notify_one();
+    fn finish_sending(&self) {
+        *self.state.lock() = ReplyState::Sent;
+        self.sent.notify_one();
     }
 }
 
@@ -231,17 +231,17 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use mcomp_net::ReceiveBuffer;
-    use mcomp_wire::Kind;
+    use mcomp_wire::{Kind, limits};
 
     use super::*;
 
-    fn lend() -> (DeferredReply, Arc<LentEncoder>, Stream, Arc<LiveCounters>) {
-        lend_with(METADATA_TIMEOUT)
+    fn defer() -> (DeferredReply, Arc<PendingReply>, Stream, Arc<LiveCounters>) {
+        defer_with(METADATA_TIMEOUT)
     }
 
-    fn lend_with(
+    fn defer_with(
         on_timeout: TimeoutReply,
-    ) -> (DeferredReply, Arc<LentEncoder>, Stream, Arc<LiveCounters>) {
+    ) -> (DeferredReply, Arc<PendingReply>, Stream, Arc<LiveCounters>) {
         let (near, far) = UnixStream::pair().unwrap();
         let header = Header {
             kind: Kind::Command as u8,
@@ -249,18 +249,15 @@ mod tests {
             ..Header::default()
         };
         let counters = Arc::default();
-        let encoder = FrameEncoder {
-            checksum: true,
-            signer: None,
-        };
-        let (reply, lent) = DeferredReply::new(
+        let encoder = FrameEncoder { checksum: true };
+        let (reply, pending) = DeferredReply::new(
             Stream::from(near),
             header,
             encoder,
             on_timeout,
             Arc::clone(&counters),
         );
-        (reply, lent, Stream::from(far), counters)
+        (reply, pending, Stream::from(far), counters)
     }
 
     /// Status, request id and body of the only reply.
@@ -277,17 +274,16 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_sent_at_once_and_returns_the_encoder() {
-        let (reply, lent, mut far, _) = lend();
+    fn a_reply_is_sent_at_once() {
+        let (reply, pending, mut far, _) = defer();
         reply.send_result(Ok(5u64));
         assert_eq!(received(&mut far), (Status::Ok, 7, control::encode(&5u64)));
-        let (encoder, was_sent) = lent.wait();
-        assert!(was_sent && encoder.checksum);
+        assert!(pending.wait());
     }
 
     #[test]
     fn a_dropped_reply_sends_the_timeout_reply() {
-        let (reply, lent, mut far, counters) = lend();
+        let (reply, pending, mut far, counters) = defer();
         drop(reply);
         assert_eq!(
             received(&mut far),
@@ -297,32 +293,35 @@ mod tests {
                 METADATA_TIMEOUT.message.as_bytes().to_vec()
             )
         );
-        assert!(lent.wait().1);
+        assert!(pending.wait());
         assert_eq!(counters.report().rejected.values().sum::<u64>(), 1);
     }
 
     #[test]
     fn a_late_reply_is_not_sent() {
-        let (reply, lent, mut far, _) = lend_with(TimeoutReply {
+        let (reply, pending, mut far, _) = defer_with(TimeoutReply {
             timeout: Duration::ZERO,
             ..METADATA_TIMEOUT
         });
         assert!(
-            !lent.wait().1,
+            !pending.wait(),
             "the connection's thread sends the reply itself"
         );
         reply.send_result(Ok(5u64));
-        drop(lent);
+        drop(pending);
         assert_eq!(far.read(&mut [0]).unwrap(), 0);
     }
 
     #[test]
     fn a_peer_that_reads_nothing_is_disconnected() {
-        let (reply, lent, mut far, counters) = lend();
-        while reply.stream.write_now(&[IoSlice::new(&[0; 4096])]).unwrap() > 0 {}
-        while reply.stream.write_now(&[IoSlice::new(&[0])]).unwrap() > 0 {}
+        let (reply, pending, mut far, counters) = defer();
+        for filler in [&[0; 4096][..], &[0]] {
+            while reply.stream.write_now(&mut [IoSlice::new(filler)]).unwrap()
+                == WriteProgress::Done
+            {}
+        }
         reply.send_result(Ok(5u64));
-        assert!(lent.wait().1);
+        assert!(pending.wait());
         assert_eq!(counters.report().rejected.values().sum::<u64>(), 1);
         std::io::copy(&mut far, &mut std::io::sink()).expect("the connection has ended");
     }

@@ -691,7 +691,14 @@ impl Uplink {
         } else if !self.is_closed {
             self.last_programs.clear();
         }
-        if is_buffered || own.get(1) == Some(&true) {
+        let has_push = match &mut self.connection {
+            Some(_) if is_buffered => true,
+            Some(connection) if own.get(1) == Some(&true) => {
+                !connection.stream_mut().is_spurious_wakeup()
+            }
+            _ => false,
+        };
+        if has_push {
             self.receive_push()
         } else {
             Ok(())

@@ -348,6 +348,9 @@ impl Uplink {
                 if !is_readable {
                     return Err(ExchangeError::TimedOut);
                 }
+                if connection.stream_mut().is_spurious_wakeup() {
+                    continue;
+                }
             }
             match connection.receive(deadline) {
                 Err(CallError::TimedOut(_))

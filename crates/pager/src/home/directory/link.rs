@@ -226,10 +226,16 @@ impl PagerLink {
         handled
     }
 
+    /// Whether the pager has detached, so that we will never push to it again.
+    pub fn is_detached(&self) -> bool {
+        self.is_detached
+    }
+
     /// Waits until `socket` is readable, or until we have messages to push to the pager. Returns
-    /// true in the second case, and the caller must then call [`PagerLink::emit`].
+    /// true in the second case, and the caller must then call [`PagerLink::emit`]. The pager must
+    /// not have detached.
     pub fn await_push(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
-        while !self.is_detached {
+        loop {
             let mut state = self.directory.state.lock();
             // If this connection is no longer valid, also report a pending push. Building it will
             // fail, which makes the caller close the connection.
@@ -242,11 +248,10 @@ impl PagerLink {
             let events = [event::readable(&socket), event::readable(&*self.waker)];
             let is_socket_readable = event::wait(events, None)?[0];
             if is_socket_readable {
-                break;
+                return Ok(false);
             }
             self.waker.reset();
         }
-        Ok(false)
     }
 
     /// Builds the body of the next frame for the pager, which is either a reply or a push. `room`

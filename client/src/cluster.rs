@@ -109,9 +109,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::Options`]: the options contradict each other, or the secret or the certificates
-    ///   are invalid.
-    /// - [`Error::File`]: the secret or the certificates can't be read.
+    /// - [`Error::Options`]: the options contradict each other, or the secret is invalid.
+    /// - [`Error::File`]: the secret can't be read.
     pub fn with_options(options: Options) -> Result<Cluster, Error> {
         options.check()?;
         let k = options.space.k();

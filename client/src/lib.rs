@@ -233,6 +233,6 @@ pub use ops::batch::{Batch, BatchOutcome};
 pub use ops::range_io::RangeIo;
 pub use ops::signal::Signal;
 pub use ops::stream::Chunks;
-pub use options::{Checksum, Options, TlsFiles};
+pub use options::{Checksum, Options};
 pub use place::{OpenPlace, Place};
 pub use placement::{Shard, split_rows};

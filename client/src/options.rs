@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use mcomp_config::Checksum;
 use mcomp_config::Config;
-pub use mcomp_config::{Checksum, TlsFiles};
 use mcomp_net::Cancellation;
 use mcomp_wire::{BLOCK_SIZE, Role, Space, limits};
 
@@ -57,8 +57,8 @@ pub struct Options {
     /// How long a thread busy-polls its socket for a reply before it sleeps. Polling avoids the
     /// wakeup latency, but keeps a core busy. Default: zero.
     pub spin: Duration,
-    /// Whether the bodies of requests and replies carry a CRC-32. Default: only on connections to
-    /// other machines.
+    /// Whether the bodies of requests and replies carry a CRC-32. Default: only on unencrypted
+    /// connections to other machines.
     pub checksum: Checksum,
     /// The client's role, which determines the requests that it is allowed to make. Default:
     /// [`Role::Client`].
@@ -66,8 +66,10 @@ pub struct Options {
     /// The file that contains the cluster's authentication keys. If it is set, the client refuses
     /// servers that don't authenticate. Default: none.
     pub secret_file: Option<PathBuf>,
-    /// The certificates for encrypted connections. Requires the `tls` feature. Default: none.
-    pub tls: Option<TlsFiles>,
+    /// Whether to insist on encrypting TCP connections. If this is false and a server has
+    /// `security.encrypt = false` too, only the handshake is protected, and anyone on the network
+    /// path can read or modify the traffic. Has no effect without a secret. Default: true.
+    pub encrypt: bool,
     /// The user ID under which the servers on this machine run. The client also trusts local
     /// servers that run as root, as this process's user, or as the owner of the server's shared
     /// memory segment, and refuses all others. Default: none.
@@ -121,7 +123,7 @@ impl Options {
             checksum: Checksum::Auto,
             role: Role::Client,
             secret_file: None,
-            tls: None,
+            encrypt: true,
             server_user: None,
             pager: variable("MCOMP_PAGER").map(|name| name.to_string_lossy().into_owned()),
             pager_program: variable("MCOMP_PROGRAM")
@@ -151,7 +153,7 @@ impl Options {
             spin: config.spin().client,
             checksum: client.checksum,
             secret_file: config.secret_file().map(Path::to_path_buf),
-            tls: config.tls().cloned(),
+            encrypt: config.encrypt(),
             server_user: config.server_user(),
             cache_bytes: config.mapping().cache_bytes,
             wait_max: config.mapping().wait_max,

@@ -38,11 +38,13 @@ impl Options {
         format!("{}.{}", self.pager_name(&self.servers), job::id())
     }
 
+    /// The name depends on `encrypt`, so that a program that requires encryption never sends its
+    /// data through another program's unencrypted pager.
     fn pager_name(&self, servers: &[String]) -> String {
         format!(
             "{}.{:08x}",
             self.cluster,
-            crc32fast::hash(&control::encode(&(servers, &self.pager)))
+            crc32fast::hash(&control::encode(&(servers, &self.pager, self.encrypt)))
         )
     }
 }

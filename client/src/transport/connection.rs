@@ -523,7 +523,7 @@ impl SessionConnection {
     /// daemons do. We verify the descriptor once here instead of before every use, and trust it
     /// until the call ends with [`SessionConnection::mark_idle`].
     #[inline]
-    pub(crate) fn begin_call(&self) -> bool {
+    pub(crate) fn begin_call(&mut self) -> bool {
         self.socket.stream().begin_call() && !self.is_stale()
     }
 
@@ -537,14 +537,14 @@ impl SessionConnection {
     /// Whether this idle connection has become unusable: the server has closed it or moved to
     /// another address, or the program has closed our file descriptor. We only inspect the socket
     /// once it has been idle for [`FRESH_MS`].
-    pub(crate) fn is_stale(&self) -> bool {
+    pub(crate) fn is_stale(&mut self) -> bool {
         if self.address.is_stale() {
             return true;
         }
         if now_ms().saturating_sub(self.idle_since_ms) < FRESH_MS {
             return false;
         }
-        let stream = self.socket.stream();
+        let stream = self.socket.stream_mut();
         // Any bytes waiting on an idle connection can only be an error frame, after which the
         // server closes the connection.
         !stream.is_own() || stream.socket_state() != SocketState::Empty

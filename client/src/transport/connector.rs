@@ -11,8 +11,8 @@ use mcomp_wire::control::{Hello, features};
 use crate::transport::credentials::{ClientCredentials, CredentialSet};
 use crate::{Checksum, Error, Options};
 
-/// Everything that is needed to open a connection: the client's options, and the keys and
-/// certificates loaded from the files named there.
+/// Everything that is needed to open a connection: the client's options, and the keys from the
+/// secret file named there.
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) options: Options,
@@ -46,9 +46,9 @@ impl Connector {
 
     /// Connects to `address` and performs the handshake, within `timeout`.
     ///
-    /// If the server rejects our keys or certificates, they might have been rotated, so we reread
-    /// their files and try once more. We only keep the new credentials if the server accepts them.
-    /// That way, a bad file can't lock us out of servers that still accept the old ones.
+    /// If the server rejects our keys, they might have been rotated, so we reread the secret file
+    /// and try once more. We only keep the new keys if the server accepts them. That way, a bad
+    /// file can't lock us out of servers that still accept the old ones.
     pub(crate) fn open(
         &self,
         address: &PeerAddress,
@@ -91,13 +91,18 @@ impl Connector {
             None
         };
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
+        // TLS detects corruption by itself, so `Auto` adds a checksum only without it.
+        let checks_network = match options.checksum {
+            Checksum::On => true,
+            Checksum::Auto => credentials.tls.is_none() || !options.encrypt,
+            Checksum::Off => false,
+        };
         let dialer = Dialer {
             hello: Hello {
                 features: hello.features | transfer_features(options.checksum == Checksum::On),
                 ..hello.clone()
             },
             credentials: Credentials {
-                keyring: credentials.keyring.as_ref(),
                 tls: credentials.tls.as_ref(),
                 server_users: &server_users,
             },
@@ -111,9 +116,7 @@ impl Connector {
             } else {
                 Sockets::Tcp
             },
-            network_features: Some(
-                hello.features | transfer_features(options.checksum != Checksum::Off),
-            ),
+            network_features: Some(hello.features | transfer_features(checks_network)),
             cancellation: options.cancellation.clone(),
         };
         let mut connection = dialer

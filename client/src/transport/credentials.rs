@@ -1,34 +1,38 @@
-//! Loads the keys and certificates with which the client authenticates itself, and reloads them
-//! after they have been rotated.
+//! Loads the keys with which the client authenticates itself, and reloads them after they have been
+//! rotated.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mcomp_net::auth::{Keyring, SecretError};
+use mcomp_net::auth::Keyring;
 use mcomp_net::in_effect;
-use mcomp_net::tls::{Tls, TlsError};
+use mcomp_net::tls::Tls;
 
 use crate::{Error, Options};
 
-/// The keys and certificates that the client currently uses. They come from the files named in the
-/// options, which we reread if a server rejects them.
+/// The keys that the client currently uses. They come from the secret file named in the options,
+/// which we reread if a server rejects them.
 #[derive(Debug)]
 pub(crate) struct ClientCredentials(ArcSwap<CredentialSet>);
 
-/// The keys and certificates as they were read from their files at one point in time.
+/// The contents of the secret file at one point in time. Both fields are `None` without a secret.
 #[derive(Debug)]
 pub(crate) struct CredentialSet {
-    pub(crate) keyring: Option<Keyring>,
+    keyring: Option<Keyring>,
     pub(crate) tls: Option<Tls>,
 }
 
 impl ClientCredentials {
-    /// Loads the credentials from the files named in the options. If this client runs inside one of
-    /// mcomp's own daemons, such as the gateway, we use the credentials that the daemon has already
-    /// loaded instead.
+    /// Loads the secret file named in the options. If this client runs inside one of mcomp's own
+    /// daemons, such as the gateway, we use the keys that the daemon has already loaded instead.
     pub(crate) fn load(options: &Options) -> Result<ClientCredentials, Error> {
-        let loaded = read(options, in_effect::keyring, in_effect::tls)?;
+        let keyring = match options.secret_file.as_deref().map(in_effect::keyring) {
+            None => None,
+            Some(Ok(keyring)) => Some(keyring),
+            Some(Err(error)) if error.is_io() => return Err(Error::File(error.to_string())),
+            Some(Err(error)) => return Err(Error::Options(error.to_string())),
+        };
+        let loaded = CredentialSet::new(keyring, options);
         Ok(ClientCredentials(ArcSwap::from_pointee(loaded)))
     }
 
@@ -36,19 +40,17 @@ impl ClientCredentials {
         self.0.load_full()
     }
 
-    /// Rereads the credential files after a server has rejected their previous contents. Returns
-    /// `None` if the files are unchanged, unreadable or invalid.
+    /// Rereads the secret file after a server has rejected its previous contents. Returns `None` if
+    /// the file is unchanged, unreadable or invalid.
     pub(crate) fn read_changed(
         options: &Options,
         rejected: &CredentialSet,
     ) -> Option<CredentialSet> {
-        let new = read(options, Keyring::load, Tls::load).ok()?;
-        let has_same_certificates = rejected
-            .tls
-            .iter()
-            .zip(&new.tls)
-            .all(|(old, new)| old.is_same_as(new));
-        (rejected.keyring != new.keyring || !has_same_certificates).then_some(new)
+        let keyring = Keyring::load(options.secret_file.as_deref()?).ok()?;
+        if rejected.keyring.as_ref() == Some(&keyring) {
+            return None;
+        }
+        Some(CredentialSet::new(Some(keyring), options))
     }
 
     /// Switches to new credentials, after a server has accepted them.
@@ -57,26 +59,11 @@ impl ClientCredentials {
     }
 }
 
-fn read(
-    options: &Options,
-    read_secret: fn(&Path) -> Result<Keyring, SecretError>,
-    read_tls: fn(&Path, &Path, &Path) -> Result<Tls, TlsError>,
-) -> Result<CredentialSet, Error> {
-    let keyring = options.secret_file.as_deref().map(read_secret).transpose();
-    let keyring = keyring.map_err(|error| unusable(&error, error.is_io()))?;
-    let tls = options
-        .tls
-        .as_ref()
-        .map(|files| read_tls(&files.ca, &files.cert, &files.key))
-        .transpose();
-    let tls = tls.map_err(|error| unusable(&error, error.is_io()))?;
-    Ok(CredentialSet { keyring, tls })
-}
-
-fn unusable(error: &impl ToString, is_io: bool) -> Error {
-    if is_io {
-        Error::File(error.to_string())
-    } else {
-        Error::Options(error.to_string())
+impl CredentialSet {
+    fn new(keyring: Option<Keyring>, options: &Options) -> CredentialSet {
+        let tls = keyring
+            .as_ref()
+            .map(|keyring| Tls::new(keyring, options.encrypt));
+        CredentialSet { keyring, tls }
     }
 }

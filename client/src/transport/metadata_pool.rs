@@ -72,7 +72,7 @@ impl MetadataPool {
     pub(crate) fn take(&self, server: u32) -> Option<SessionConnection> {
         let mut idle = self.idle.lock();
         let at = idle.iter().position(|(of, _)| *of == server)?;
-        let (_, connection) = idle.swap_remove(at);
+        let (_, mut connection) = idle.swap_remove(at);
         drop(idle);
         (!connection.is_stale()).then_some(connection)
     }

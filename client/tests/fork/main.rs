@@ -9,6 +9,8 @@
 mod child;
 /// Children that close the descriptors of the library.
 mod daemon;
+/// Children that inherit TLS connections.
+mod encrypted;
 /// Forks in the middle of another thread's calls.
 mod pause;
 #[path = "../real.rs"]

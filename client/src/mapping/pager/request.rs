@@ -11,7 +11,7 @@ use std::path::{PathBuf, absolute};
 use mcomp_wire::{Space, control};
 use serde::{Deserialize, Serialize};
 
-use crate::{Checksum, Error, Options, TlsFiles};
+use crate::{Checksum, Error, Options};
 
 /// The byte that a pager writes to report that it has started. It can't be confused with an error
 /// message, because text contains no zero bytes.
@@ -36,7 +36,7 @@ struct EncodedRequest {
     unix: bool,
     checksum: Option<bool>,
     secret_file: Option<PathBuf>,
-    tls: Option<[PathBuf; 3]>,
+    encrypt: bool,
     server_user: Option<u32>,
     pager: Option<String>,
     cache_bytes: Option<u64>,
@@ -65,7 +65,7 @@ impl PagerRequest {
             unix,
             checksum,
             secret_file,
-            tls,
+            encrypt,
             server_user,
             pager,
             cache_bytes,
@@ -76,19 +76,15 @@ impl PagerRequest {
             Some(true) => Checksum::On,
             Some(false) => Checksum::Off,
         };
-        // If a path can't be made absolute, keep it as it is. Opening the file will report the
+        // If the path can't be made absolute, keep it as it is. Opening the file will report the
         // problem.
-        let resolve = |path: PathBuf| absolute(&path).unwrap_or(path);
-        let secret_file = secret_file.map(resolve);
-        let tls = tls
-            .map(|paths| paths.map(resolve))
-            .map(|[ca, cert, key]| TlsFiles { ca, cert, key });
+        let secret_file = secret_file.map(|path| absolute(&path).unwrap_or(path));
         let defaults = Options::new(cluster, space, servers);
         let options = Options {
             unix,
             checksum,
             secret_file,
-            tls,
+            encrypt,
             server_user,
             pager,
             cache_bytes,
@@ -115,7 +111,7 @@ impl PagerRequest {
             unix,
             checksum,
             secret_file,
-            tls,
+            encrypt,
             server_user,
             pager,
             cache_bytes,
@@ -127,7 +123,6 @@ impl PagerRequest {
             Checksum::On => Some(true),
             Checksum::Off => Some(false),
         };
-        let tls = tls.map(|TlsFiles { ca, cert, key }| [ca, cert, key]);
         control::encode(&EncodedRequest {
             name,
             cluster,
@@ -136,7 +131,7 @@ impl PagerRequest {
             unix,
             checksum,
             secret_file,
-            tls,
+            encrypt,
             server_user,
             pager,
             cache_bytes,

@@ -295,6 +295,10 @@ fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
     if is_zero(memory) {
         return Ok((Codec::Zero, Vec::new()));
     }
+    // For us, level 0 means no compression. zstd would use its default level instead.
+    if level == 0 {
+        return Ok((Codec::Raw, memory.to_vec()));
+    }
     let compressed = zstd::bulk::compress(memory, level)?;
     if compressed.len() < memory.len() {
         Ok((Codec::Zstd, compressed))
@@ -342,6 +346,7 @@ mod tests {
 
     #[test]
     fn the_shortest_codec_is_used_and_decodes_to_the_memory() {
+        assert_eq!(shortest(&[7; 4096], 0).unwrap().0, Codec::Raw);
         assert_eq!(round_trip(&[0; 4096]), Codec::Zero);
         assert_eq!(round_trip(&vec![5; 1 << 20]), Codec::Zstd);
         assert_eq!(round_trip(&noise(8192)), Codec::Raw);

@@ -1,5 +1,4 @@
-//! Opens connections to servers and snapshot processes, using the secret and the certificates
-//! configured in mcomp.cfg.
+//! Opens connections to servers and snapshot processes, using the secret named in mcomp.cfg.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -109,7 +108,6 @@ fn connect_with(
         features: features::CLUSTER_ID,
         ..Hello::new(config.name(), role, server, config.k())
     };
-    let keyring = keyring(config)?;
     let tls = tls(config)?;
     let server_users: Vec<u32> = config
         .server_user()
@@ -117,7 +115,6 @@ fn connect_with(
         .chain(segment_owner(config.name(), server))
         .collect();
     let credentials = Credentials {
-        keyring: keyring.as_ref(),
         tls: tls.as_ref(),
         server_users: &server_users,
     };
@@ -151,13 +148,10 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
 }
 
-/// Returns the TLS certificates that this process currently uses, or `None` if TLS is not
-/// configured.
-fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
-    Ok(config
-        .tls()
-        .map(|files| in_effect::tls(&files.ca, &files.cert, &files.key))
-        .transpose()?)
+/// Returns the TLS configuration for this process's current keys, or `None` if the cluster has no
+/// secret.
+pub(crate) fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
+    Ok(keyring(config)?.map(|keyring| Tls::new(&keyring, config.encrypt())))
 }
 
 fn timeouts(config: &Config) -> Timeouts {

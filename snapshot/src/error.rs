@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_net::auth::SecretError;
-use mcomp_net::tls::TlsError;
 use mcomp_net::{CallError, ConnectError};
 use mcomp_wire::Status;
 
@@ -26,9 +25,6 @@ pub enum SnapshotError {
     /// The secret cannot be loaded.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// The certificates cannot be loaded.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
     /// A snapshot process cannot listen on its address.
     #[error(
         "snapshot process {id} cannot listen on {address}: {source}{}",
@@ -266,8 +262,7 @@ impl SnapshotError {
         match self {
             SnapshotError::Config(_) => "config",
             SnapshotError::Secret(error) if error.is_io() => "io",
-            SnapshotError::Tls(error) if error.is_io() => "io",
-            SnapshotError::Secret(_) | SnapshotError::Tls(_) => "config",
+            SnapshotError::Secret(_) => "config",
             SnapshotError::Listen { .. } => "listen",
             SnapshotError::Thread(_) => "busy",
             SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => "unavailable",
@@ -302,8 +297,7 @@ impl SnapshotError {
         match self {
             SnapshotError::Config(_) => 78,
             SnapshotError::Secret(error) if error.is_io() => 74,
-            SnapshotError::Tls(error) if error.is_io() => 74,
-            SnapshotError::Secret(_) | SnapshotError::Tls(_) => 78,
+            SnapshotError::Secret(_) => 78,
             SnapshotError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => 75,
             SnapshotError::Listen { .. } => 78,
             SnapshotError::Thread(_) => 75,

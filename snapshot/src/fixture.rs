@@ -65,7 +65,6 @@ impl TestPeer {
     pub(crate) fn connect(&mut self) -> Connection {
         let cluster = "demo".to_owned();
         let session = Uuid::nil();
-        let auth = Vec::new();
         let hello = Hello {
             cluster,
             role: Role::Node,
@@ -74,7 +73,7 @@ impl TestPeer {
             n: 1,
             session,
             features: 0,
-            auth,
+            socket_users: None,
         };
         let timeouts = Timeouts {
             connect: DEADLOCK,

@@ -22,9 +22,9 @@ pub(crate) fn serve(
     let Some(address) = &config.servers()[id as usize].snapshot_http else {
         return Ok(None);
     };
-    let scope = ListenScope::new(service.keyring.is_some());
+    let scope = ListenScope::new(service.tls.is_some());
     let listener = kept
-        .open_tcp(address.as_str(), None, scope)
+        .open_tcp(address.as_str(), scope)
         .map_err(|error| match error {
             ListenError::Exposed => SnapshotError::Config(format!(
                 "snapshot_http of server {id} is {address}, which is not a loopback address, and \

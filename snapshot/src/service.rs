@@ -12,11 +12,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::auth::Keyring;
-use mcomp_net::tls::is_tls;
+use mcomp_net::tls::Tls;
 use mcomp_net::{
-    FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
-    RejectionCounters, Stream, UnprovenBytes, Watch, begin_frame,
+    HandshakeLimiter, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
+    RejectionCounters, Stream, Watch, begin_frame, error_frame, finish_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
@@ -53,7 +52,8 @@ pub(crate) struct Service {
     pub(crate) config: Config,
     pub(crate) id: u32,
     /// The keys that peers must authenticate with, or `None` if the cluster has no secret.
-    pub(crate) keyring: Option<Keyring>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) handshakes: HandshakeLimiter,
     pub(crate) stats: SnapshotStats,
     pub(crate) schedule: Schedule,
     pub(crate) rejections: RejectionCounters,
@@ -77,8 +77,8 @@ pub(crate) struct PeerConnection {
     n: u32,
     /// Whether the handshake is complete.
     has_handshake: bool,
-    encoder: FrameEncoder,
-    unproven_bytes: UnprovenBytes,
+    /// Whether the peer has agreed to checksum its requests. Our replies always have a checksum.
+    requires_checksums: bool,
     service: Arc<Service>,
 }
 
@@ -102,9 +102,7 @@ impl From<io::Error> for RequestFailure {
 
 impl PeerConnection {
     pub(crate) fn new(stream: Stream, watch: Watch, service: Arc<Service>) -> PeerConnection {
-        let unproven_bytes = UnprovenBytes::new(service.keyring.is_some());
         let input = ReceiveBuffer::new(limits::MAX_HELLO);
-        let encoder = FrameEncoder::default();
         let role = Role::Client;
         let n = service.config.n();
         PeerConnection {
@@ -114,8 +112,7 @@ impl PeerConnection {
             role,
             n,
             has_handshake: false,
-            encoder,
-            unproven_bytes,
+            requires_checksums: false,
             service,
         }
     }
@@ -130,14 +127,13 @@ impl PeerConnection {
             Some(Phase::Handshake) if self.has_handshake => Some(RejectionCause::RequestTimeout),
             phase => phase.and_then(RejectionCause::of_overdue),
         };
-        if let Some(cause) = overdue.or(is_tls(&error).then_some(RejectionCause::BadTls)) {
+        if let Some(cause) = overdue.or(RejectionCause::of_tls_error(&error)) {
             self.service.rejections.count_cause(cause);
         }
         self.stream.shutdown();
     }
 
     fn serve(&mut self) -> io::Result<Infallible> {
-        self.secure()?;
         self.shake_hands()?;
         self.has_handshake = true;
         self.input.set_max_body(limits::MAX_CONTROL);
@@ -173,16 +169,15 @@ impl PeerConnection {
     fn next_frame(&mut self, times_frame: bool) -> io::Result<ReceivedFrame> {
         let mut is_timed = !times_frame;
         loop {
-            match self.input.take() {
-                Ok(Some(frame)) if frame.header.check_request(false).is_ok() => {
+            match self.take_request() {
+                Ok(Some(frame)) => {
                     if times_frame {
                         self.watch.enter(Phase::Idle);
                     }
                     return Ok(frame);
                 }
                 Ok(None) => {}
-                bad => {
-                    let error = bad.err().unwrap_or(FrameError::NotARequest);
+                Err(error) => {
                     self.reject(Header::default(), &Rejection::of_frame(&error))?;
                     self.stream.linger();
                     return Err(io::Error::new(io::ErrorKind::InvalidData, error));
@@ -192,11 +187,19 @@ impl PeerConnection {
                 is_timed = true;
                 self.watch.enter(Phase::Frame);
             }
-            match self.input.fill(&mut self.stream)? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                received => self.unproven_bytes.received(received),
+            if self.input.fill(&mut self.stream)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+    }
+
+    /// Returns the next request from the receive buffer, if it has arrived completely.
+    fn take_request(&mut self) -> Result<Option<ReceivedFrame>, FrameError> {
+        let Some(frame) = self.input.take()? else {
+            return Ok(None);
+        };
+        frame.header.check_request(self.requires_checksums)?;
+        Ok(Some(frame))
     }
 
     fn handle(&mut self, frame: &ReceivedFrame) -> Result<(), RequestFailure> {
@@ -393,34 +396,29 @@ impl PeerConnection {
             request_id: request.request_id,
             ..Header::default()
         };
-        self.encoder.checksum = true;
-        self.encoder.frame(&mut out, at, header);
+        finish_frame(&mut out, at, header, true);
         self.write(&out)
     }
 
     fn reject(&mut self, request: Header, error: &Rejection) -> io::Result<()> {
         self.service.rejections.count(error);
         let mut out = Vec::new();
-        let max = self.unproven_bytes.max_message_len(0);
-        self.encoder
-            .rejection(&mut out, &request, error.status, &error.message, max);
+        error_frame(
+            &mut out,
+            request.kind,
+            request.request_id,
+            error.status,
+            &error.message,
+        );
         self.write(&out)
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.watch.enter(Phase::Write);
-        let written = self.write_in_phase(bytes);
-        self.watch.enter(Phase::Idle);
-        written
-    }
-
-    /// Writes to the socket under the watchdog timeout that is already running, instead of starting
-    /// the write timeout.
-    fn write_in_phase(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.unproven_bytes.sent(bytes.len());
         for step in bytes.chunks(STEP_BYTES) {
             self.stream.write_all(step)?;
         }
+        self.watch.enter(Phase::Idle);
         Ok(())
     }
 

@@ -9,18 +9,17 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
-use mcomp_net::tls::Tls;
 use mcomp_net::{
-    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit, KeptListeners,
-    ListenError, ListenScope, Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters,
-    Stream, Watchdog, WatchdogLimits,
+    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit,
+    HandshakeLimiter, KeptListeners, ListenError, ListenScope, Listener, PeerOrigin, Phase,
+    RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits,
 };
 use mcomp_shm::segment_owner;
 use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::backup::Backups;
-use crate::connect::{keyring, snapshot_address};
+use crate::connect::{snapshot_address, tls};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status};
 use crate::metrics;
@@ -102,19 +101,15 @@ impl Snapshotter {
         kept: &KeptListeners,
     ) -> Result<Snapshotter, SnapshotError> {
         let address = snapshot_address(config, id)?;
-        let keyring = keyring(config)?;
-        let scope = ListenScope::new(keyring.is_some());
+        let tls = tls(config)?;
+        let scope = ListenScope::new(tls.is_some());
         // Check the advertised address too. Even if we bind a loopback address, other machines may
         // reach us through the advertised one.
         if !scope.allows(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
-        let tls = config
-            .tls()
-            .map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key))
-            .transpose()?;
         let address = listen.map_or(address, |local| local.to_string());
-        let listener = match kept.open_tcp(&address, tls.as_ref(), scope) {
+        let listener = match kept.open_tcp(&address, scope) {
             Ok(listener) => Arc::new(listener),
             Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &address)),
             Err(ListenError::Io(source)) => {
@@ -140,7 +135,8 @@ impl Snapshotter {
             service: Arc::new(Service {
                 config: config.clone(),
                 id,
-                keyring,
+                tls,
+                handshakes: HandshakeLimiter::default(),
                 stats: SnapshotStats::default(),
                 schedule: Schedule::new(config.clone()),
                 rejections: RejectionCounters::default(),
@@ -438,6 +434,9 @@ impl ConnectionHandler for SnapshotterContext {
         // registered just after that.
         if self.is_stopping() {
             return Ok(());
+        }
+        if self.service.tls.is_some() {
+            self.service.handshakes.begin(permit.origin())?;
         }
         let service = Arc::clone(&self.service);
         let serve = move || {

@@ -21,6 +21,7 @@ use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
 use ureq::Agent;
 use ureq::http::{Method, Request, Response};
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::reply::{Cause, Reply, StoreError, reject_error};
 use super::signature::{Credentials, RequestHead, variable};
@@ -51,9 +52,8 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_per_read(Some(IDLE_TIMEOUT))
         .timeout_per_write(Some(IDLE_TIMEOUT))
-        .timeout_global(Some(REQUEST_TIMEOUT));
-    #[cfg(feature = "tls")]
-    let config = config.tls_config(tls_config());
+        .timeout_global(Some(REQUEST_TIMEOUT))
+        .tls_config(tls_config());
     config.build().new_agent()
 });
 
@@ -343,9 +343,7 @@ fn cause_of(error: &ureq::Error) -> Cause {
 
 /// Builds a TLS configuration that trusts the system's root certificates, or those in
 /// `$SSL_CERT_FILE` if it is set.
-#[cfg(feature = "tls")]
-fn tls_config() -> ureq::tls::TlsConfig {
-    use ureq::tls::{Certificate, RootCerts, TlsConfig};
+fn tls_config() -> TlsConfig {
     let roots = rustls_native_certs::load_native_certs().certs;
     let roots: Vec<_> = roots
         .iter()
@@ -353,6 +351,6 @@ fn tls_config() -> ureq::tls::TlsConfig {
         .collect();
     TlsConfig::builder()
         .root_certs(RootCerts::Specific(roots.into()))
-        .unversioned_rustls_crypto_provider(mcomp_net::tls::crypto_provider())
+        .unversioned_rustls_crypto_provider(mcomp_net::tls::crypto_provider().into())
         .build()
 }

@@ -3,10 +3,7 @@
 //! several subcommands share.
 
 pub(crate) mod allocations;
-#[cfg(feature = "tls")]
 pub(crate) mod bundle;
-#[cfg(feature = "tls")]
-pub(crate) mod cert;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
@@ -15,12 +12,9 @@ mod cut_off;
 mod daemon;
 pub(crate) mod gateway;
 pub(crate) mod health;
-#[cfg(feature = "tls")]
 pub(crate) mod init;
 mod interrupted;
-#[cfg(feature = "tls")]
 pub(crate) mod join;
-#[cfg(feature = "tls")]
 mod key_folder;
 pub(crate) mod lease;
 pub(crate) mod lock;

@@ -46,6 +46,7 @@ use findings::{DoctorReport, Finding};
 const CHECKS: [fn(&Environment) -> Vec<Finding>; 18] = [
     cluster::check_config,
     security::check_secret,
+    security::check_encryption,
     memory::check,
     segments::check,
     cluster::check_health,
@@ -54,7 +55,6 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 18] = [
     limits::check,
     threads::check,
     addresses::check,
-    security::check_certificate,
     cluster::check_reach,
     clock::check,
     mapping::check,
@@ -89,10 +89,12 @@ mod tests {
     use std::net::{IpAddr, SocketAddr};
     use std::path::Path;
 
+    use mcomp_client::ServerStatus;
     use mcomp_config::{Config, Overrides};
 
     use super::findings::Level;
     use super::*;
+    use crate::exposed::PLAINTEXT_RISK;
 
     /// Two servers that do not run.
     const CONFIG: &str = "
@@ -186,6 +188,34 @@ mod tests {
             fix.starts_with("mcomp secret create --config /mcomp.cfg;"),
             "{fix}"
         );
+    }
+
+    #[test]
+    fn encryption_is_reported_for_both_sides() {
+        // Checks a configuration with this `[security]` section, against a server 0 that replies.
+        let check = |security: &str, allows_plaintext: bool| {
+            let mut environment = Environment::collect(parse(CONFIG), false, |_| false).unwrap();
+            environment.config = parse(&format!("{CONFIG}\n[security]\n{security}"));
+            environment.status.servers[0].status = Ok(ServerStatus {
+                allows_plaintext,
+                ..ServerStatus::default()
+            });
+            let [finding] = security::check_encryption(&environment).try_into().unwrap();
+            finding
+        };
+        let on = "secret_file = 'a'";
+        let off = "secret_file = 'a'\nencrypt = false";
+        assert_eq!(check("encrypt = false", false).level, Level::Skipped);
+        assert_eq!(check(on, false).level, Level::Ok);
+        for (security, allows_plaintext, is_one_sided) in
+            [(off, true, false), (off, false, true), (on, true, true)]
+        {
+            let Finding { level, what, .. } = check(security, allows_plaintext);
+            assert_eq!(level, Level::Warn, "{what}");
+            assert!(what.contains(PLAINTEXT_RISK), "{what}");
+            assert_eq!(what.contains("stay encrypted"), is_one_sided, "{what}");
+            assert_eq!(what.contains("encryption is off"), !is_one_sided, "{what}");
+        }
     }
 
     #[test]

@@ -21,7 +21,6 @@ use mcomp_client::{OpenPlace, Outcome};
 use mcomp_config::ConfigError;
 use mcomp_gateway::GatewayError;
 use mcomp_net::auth::SecretError;
-use mcomp_net::tls::TlsError;
 use mcomp_server::{CorruptState, MetadataError, StartError};
 use mcomp_shm::ShmError;
 use mcomp_snapshot::SnapshotError;
@@ -242,9 +241,6 @@ fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static
     if let Some(error) = error.downcast_ref::<SecretError>() {
         return Some(of_secret(error));
     }
-    if let Some(error) = error.downcast_ref::<TlsError>() {
-        return Some(of_tls(error));
-    }
     if let Some(error) = error.downcast_ref::<StartError>() {
         return Some(of_start(error));
     }
@@ -292,14 +288,6 @@ fn of_secret(error: &SecretError) -> (Exit, &'static str) {
     }
 }
 
-fn of_tls(error: &TlsError) -> (Exit, &'static str) {
-    if error.is_io() {
-        (Exit::LOCAL_IO, "io")
-    } else {
-        (Exit::CONFIG, "config")
-    }
-}
-
 fn of_start(error: &StartError) -> (Exit, &'static str) {
     match error {
         // `FileSize` means that the segment size in mcomp.cfg exceeds the process's file size
@@ -325,7 +313,7 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         StartError::Metadata(MetadataError::Version { .. }) => (Exit::VERSION, "version"),
         StartError::Metadata(_) => (Exit::LOCAL_IO, "io"),
         StartError::Secret(error) => of_secret(error),
-        StartError::Tls(error) => of_tls(error),
+        StartError::MissingKey { .. } => (Exit::CONFIG, "config"),
         StartError::Exposed { .. } | StartError::ExposedHttp { .. } => (Exit::CONFIG, "config"),
         StartError::Thread(_) => (Exit::TRY_AGAIN, "busy"),
         _ => (Exit::BUG, "bug"),

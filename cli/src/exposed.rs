@@ -12,6 +12,11 @@ use mcomp_net::is_open_to_others;
 
 use crate::exit::{CliError, Exit};
 
+/// What `security.encrypt = false` gives up, as `mcomp init`, `status` and `doctor` explain it.
+pub(crate) const PLAINTEXT_RISK: &str = "peers are still authenticated when they connect, but \
+                                         anyone on the network path can read, change and take \
+                                         over the connection";
+
 /// The mcomp.cfg setting that we tell users to add after `mcomp secret create`.
 pub(crate) const EDIT: &str = "secret_file = \"mcomp.secret\" in [security]";
 

@@ -42,13 +42,9 @@ pub(crate) use data::{
     SwapArgs, WatchArgs, WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
-#[cfg(feature = "tls")]
-pub(crate) use install::CERTIFICATE_DAYS;
-pub(crate) use install::{BundleArgs, CertArgs, InitArgs, JoinArgs, ManArgs};
+pub(crate) use install::{BundleArgs, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
-#[cfg(feature = "tls")]
-pub(crate) use member::ZoneFlag;
-pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
+pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs, ZoneFlag};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use run::{HeapFork, RunArgs};
 pub(crate) use scratch::{Machines, ScratchArgs};
@@ -258,13 +254,11 @@ pub(crate) enum Command {
     Config(ConfigArgs),
     /// Manage the authentication keys
     Secret(SecretArgs),
-    /// Issue or renew the TLS certificates of a cluster
-    Cert(CertArgs),
     /// Write the files for a new cluster on several machines
     Init(InitArgs),
     /// Install a bundle on this machine, and start its servers
     Join(JoinArgs),
-    /// Regenerate the bundles with current settings and new certificates
+    /// Regenerate the bundles with the current settings and secret
     Bundle(BundleArgs),
     /// Find problems on this machine and suggest fixes
     #[command(after_help = DOCTOR_EXAMPLES)]
@@ -426,9 +420,9 @@ Examples:
     Init,
     /// Check the configuration and list all errors
     #[command(after_help = "\
-Also tests the secret and the certificates against the running processes, so use it before a \
-reload. Exits with 78 if the configuration is invalid or would cut a process off from the \
-cluster, and with 74 if it refers to a file that cannot be read.
+Also tests the secret against the running processes, so use it before a reload. Exits with 78 if \
+the configuration is invalid or would cut a process off from the cluster, and with 74 if it refers \
+to a file that cannot be read.
 
 Examples:
   mcomp config check --config new.cfg")]

@@ -167,18 +167,9 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Doctor => doctor::run(globals),
         Command::Config(args) => commands::config::run(globals, &args),
         Command::Secret(args) => commands::secret::run(globals, &args),
-        #[cfg(feature = "tls")]
-        Command::Cert(args) => commands::cert::run(globals, &args),
-        #[cfg(feature = "tls")]
         Command::Init(args) => commands::init::run(globals, &args),
-        #[cfg(feature = "tls")]
         Command::Join(args) => commands::join::run(globals, &args),
-        #[cfg(feature = "tls")]
         Command::Bundle(args) => commands::bundle::run(globals, &args),
-        #[cfg(not(feature = "tls"))]
-        Command::Cert(_) | Command::Init(_) | Command::Join(_) | Command::Bundle(_) => Err(
-            exit::CliError::usage("this build has no TLS: build it with the feature `tls`").into(),
-        ),
         Command::Man(args) => commands::man::run(globals, &args),
         Command::Repl => repl::run(globals, execute),
         Command::Shell => shell::run(globals),

@@ -9,6 +9,7 @@ use std::path::Path;
 use mcomp_config::Config;
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_net::is_loopback;
+use mcomp_wire::Role;
 
 use crate::exposed::endpoints;
 
@@ -26,6 +27,12 @@ pub(crate) fn create(path: &Path) -> anyhow::Result<()> {
 /// Writes `keyring` to `path`. An existing file is an error unless `replace` is set.
 pub(crate) fn write(keyring: &Keyring, path: &Path, replace: bool) -> Result<(), SecretError> {
     keyring.store(path, HEAD, replace)
+}
+
+/// Returns the first of `roles` for which `keyring` has no key.
+pub(crate) fn missing_role(keyring: &Keyring, roles: &[Role]) -> Option<Role> {
+    let lacks_key = |role: &Role| keyring.of(*role).next().is_none();
+    roles.iter().copied().find(lacks_key)
 }
 
 /// Creates the secret file if it is missing and [`pending`] says that this is safe. If several

@@ -18,25 +18,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompCutOff"}', value: 1}
 
-  - name: Expired certificate
-    interval: 1m
-    input_series:
-      - {series: 'mcomp_problem{instance="a",kind="no_leader"}', values: 1x70}
-      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
-      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
-      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
-      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
-      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
-      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
-      - {series: 'mcomp_peers_denied{instance="a"}', values: 2x70}
-      - {series: 'mcomp_peers_denied{instance="b"}', values: 1x70}
-      - {series: 'mcomp_problem{instance="a",kind="certificate"}', values: 1x70}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples:
-          - {labels: '{alertname="McompCertificateExpired"}', value: 1}
-
   - name: Other secret
     interval: 1m
     input_series:
@@ -272,16 +253,6 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 65m
         exp_samples: []
-
-  - name: Certificate before its expiry
-    interval: 1m
-    input_series:
-      - {series: 'mcomp_problem{instance="a",kind="certificate_expires"}', values: 1x70}
-    promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 5m
-        exp_samples:
-          - {labels: '{alertname="McompCertificateExpiresSoon"}', value: 1}
 
   - name: No snapshots
     interval: 1m

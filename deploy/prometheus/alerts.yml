@@ -1,4 +1,4 @@
-# Alerts name causes: each of the first ten fires for one failure of docs/operations.md, and not for the effects of
+# Alerts name causes: each of the first nine fires for one failure of docs/operations.md, and not for the effects of
 # another. They need the jobs and the label `cluster` of prometheus.yml. Test: promtool test rules alerts.test.yml
 # Each `runbook` is a section of the documents. The Debian package has them in /usr/share/doc/mcomp.
 groups:
@@ -22,20 +22,12 @@ groups:
           summary: Server {{ $labels.instance }} runs, but reaches no leader of the metadata.
           runbook: docs/operations.md#cut-off-from-its-peers
 
-      - alert: McompCertificateExpired
-        expr: mcomp_problem{kind="certificate"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: The certificate of server {{ $labels.instance }} has expired, or is not valid yet.
-          runbook: docs/operations.md#expired-certificate
-
       - alert: McompOtherSecret
-        expr: mcomp:isolated and mcomp_peers_denied > 0 unless on (cluster) mcomp_problem{kind="certificate"} == 1
+        expr: mcomp:isolated and mcomp_peers_denied > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Server {{ $labels.instance }} and its peers have different secrets or certificate authorities.
+          summary: Server {{ $labels.instance }} and its peers have different secrets.
           runbook: docs/operations.md#other-secret
 
       - alert: McompMetadataDiskFull
@@ -148,14 +140,6 @@ groups:
         annotations:
           summary: The processes have run {{ $value }} different releases for an hour.
           runbook: docs/operations.md#mixed-versions
-
-      - alert: McompCertificateExpiresSoon
-        expr: mcomp_problem{kind="certificate_expires"} == 1
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: The certificate of server {{ $labels.instance }} expires within 14 days.
-          runbook: docs/operations.md#expired-certificate
 
       - alert: McompSnapshotsMissing
         expr: count by (cluster) (mcomp_problem{kind="snapshots"} == 1)

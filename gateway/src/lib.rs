@@ -204,7 +204,7 @@ fn listen(
     has_secret: bool,
     has_token: bool,
 ) -> Result<Listener, GatewayError> {
-    match kept.open_tcp(&address, None, ListenScope::new(has_secret && has_token)) {
+    match kept.open_tcp(&address, ListenScope::new(has_secret && has_token)) {
         Ok(listener) => Ok(listener),
         Err(ListenError::Exposed) if has_secret => Err(GatewayError::NoToken { address }),
         Err(ListenError::Exposed) => Err(GatewayError::NoSecret { address }),

@@ -99,7 +99,7 @@ impl Installation {
         } else {
             " on its machine"
         };
-        let may_be_new = self.has_operator_config() && cause == Cause::NoListener;
+        let may_be_new = cause == Cause::NoListener && is_operator_config(&self.config);
         let join = if may_be_new {
             "; a new host first needs \"mcomp join\" with its bundle"
         } else {
@@ -238,26 +238,10 @@ impl Installation {
         }
     }
 
-    /// Whether the current process's mcomp.cfg has all the credentials needed to run a server.
+    /// Whether the current process's mcomp.cfg is meant for servers, and has all the keys that they
+    /// need.
     fn has_all_keys(&self) -> bool {
-        let has_all = |keyring: Keyring| {
-            Role::ALL
-                .iter()
-                .all(|role| keyring.of(*role).next().is_some())
-        };
-        !self.has_operator_config()
-            && self
-                .config
-                .secret_file()
-                .is_none_or(|file| Keyring::load(file).is_ok_and(has_all))
-    }
-
-    /// Whether our mcomp.cfg is the one that `mcomp init` writes for the operator. We recognize it
-    /// by its TLS certificate, which is a client's rather than a server's.
-    fn has_operator_config(&self) -> bool {
-        self.config
-            .tls()
-            .is_some_and(|files| files.cert.ends_with("certs/client/cert.pem"))
+        !is_operator_config(&self.config) && self.config.secret_file().is_none_or(is_whole_secret)
     }
 
     /// Returns the configuration flags for a command that must use the mcomp.cfg of `server`. If we
@@ -347,6 +331,26 @@ impl Installation {
             .unwrap_or_default();
         resolved.into_iter().filter(|address| is_local(*address))
     }
+}
+
+/// The file with which `mcomp init` marks its folder as the operator's.
+pub const OPERATOR_MARKER: &str = "mcomp.operator";
+
+/// Whether `config` is the operator's copy, from which bundles are made, rather than one that a
+/// server or client has installed.
+pub fn is_operator_config(config: &Config) -> bool {
+    let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
+    is_plain_file && config.path().with_file_name(OPERATOR_MARKER).exists()
+}
+
+/// Whether we can load this secret file, and it has keys for every role.
+fn is_whole_secret(file: &Path) -> bool {
+    let Ok(keyring) = Keyring::load(file) else {
+        return false;
+    };
+    Role::ALL
+        .iter()
+        .all(|role| keyring.of(*role).next().is_some())
 }
 
 /// Whether the `arguments` of an `mcomp` command start with one of `subcommands`.

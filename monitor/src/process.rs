@@ -35,7 +35,7 @@ impl NoStatus {
     /// The error kind for a request that we couldn't send because our configuration is invalid.
     pub const NOT_SENT: &str = "config";
 
-    /// The error kind for a process that rejected our secret or certificate.
+    /// The error kind for a process that rejected our secret.
     pub const DENIED: &str = "denied";
 
     /// Creates a `NoStatus` without a specific cause ([`Cause::Other`]).

@@ -140,12 +140,10 @@ impl WatchedServer {
         }
     }
 
-    /// Whether the server is serving, with a valid certificate and a metadata leader.
+    /// Whether the server is serving, with a metadata leader.
     pub(crate) fn is_serving(&self) -> bool {
-        let is_trouble =
-            |kind: &ProblemKind| matches!(kind, ProblemKind::Certificate | ProblemKind::NoLeader);
         matches!(&self.process.status, Ok(status) if status.state == ServerState::Serving)
-            && !self.problem_kinds().iter().any(is_trouble)
+            && !self.problem_kinds().contains(&ProblemKind::NoLeader)
     }
 
     /// Like `state`, but without the percentage of a rebuild, so that mere progress doesn't count
@@ -153,7 +151,6 @@ impl WatchedServer {
     pub(crate) fn state_name(&self) -> &str {
         match &self.process.status {
             Ok(status) if status.state != ServerState::Serving => status.state.name(),
-            Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
             Ok(_) if self.problem_kinds().contains(&ProblemKind::NoLeader) => "no leader",
             Ok(status) => status.state.name(),
             Err(NoStatus {

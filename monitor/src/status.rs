@@ -89,6 +89,21 @@ impl ClusterStatus {
         )
     }
 
+    /// Returns the IDs of the servers that allow unencrypted connections, and of those that don't.
+    /// A server that didn't reply is in neither list.
+    pub fn servers_by_encryption(&self) -> (Vec<u32>, Vec<u32>) {
+        let mut plain = Vec::new();
+        let mut encrypting = Vec::new();
+        for server in &self.servers {
+            match &server.status {
+                Ok(status) if status.allows_plaintext => plain.push(server.id),
+                Ok(_) => encrypting.push(server.id),
+                Err(_) => {}
+            }
+        }
+        (plain, encrypting)
+    }
+
     fn new(
         config: &Config,
         topology: Topology,

@@ -1,64 +1,46 @@
 //! Creates *bundles*, for `mcomp bundle`, `mcomp init` and `mcomp member`. A bundle is one private
-//! file with everything that a machine needs to join the cluster: the configuration, the secret
-//! keys and a TLS certificate. `mcomp join` installs it.
+//! file with everything that a machine needs to join the cluster: the configuration and the secret
+//! keys. `mcomp join` installs it.
 //!
-//! Bundles are created in the folder that `mcomp init` set up, which contains mcomp.cfg, the
-//! cluster's secret, and the certificate authority in `certs`.
-//!
-//! - No bundle contains the private key of the certificate authority or of another machine.
-//! - The client bundle contains only the secret's keys for the client role.
+//! Bundles are created next to mcomp.cfg, normally in the folder that `mcomp init` set up. A host's
+//! bundle contains the whole secret. The client bundle contains only the keys for the client role,
+//! and the servers' public keys.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use mcomp_config::{
-    CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry,
+    Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, SECRET_FILE_KEY, ServerEntry,
 };
-use mcomp_monitor::CurrentMembers;
+use mcomp_monitor::{CurrentMembers, is_operator_config};
 use mcomp_net::auth::Keyring;
 use mcomp_net::bundle::Bundle;
 use mcomp_wire::{Role, shell_word};
 use serde_json::json;
 
-use super::cert::{Authority, machines};
-use super::join::CREDENTIAL_FILES;
 use super::key_folder::{Access, KeyFolder};
 use crate::exit::{CliError, Exit};
 use crate::flags::BundleArgs;
 use crate::globals::Globals;
 use crate::output::{self, shell_quoted};
+use crate::secret_file;
 
-/// The name of the bundle and certificate that all client machines share. Other bundles are named
-/// after their host.
-pub(super) const CLIENT: &str = "client";
-/// The certificate authority's folder, next to mcomp.cfg.
-pub(super) const CERTS: &str = "certs";
+/// The name of the bundle that all client machines share. Other bundles are named after their host.
+const CLIENT: &str = "client";
 /// Added to a new server's port to get the port of its snapshot process.
 const SNAPSHOT_PORT_OFFSET: u16 = 100;
 
-/// Writes bundles (the files that `mcomp join` installs) into a folder, using the cluster's secret
-/// and certificate authority.
+/// Writes bundles (the files that `mcomp join` installs) into a folder, using the cluster's secret.
 pub(super) struct BundleMaker {
     folder: KeyFolder,
+    /// The whole secret, with keys for every role.
     keyring: Keyring,
-    authority: Authority,
 }
 
 pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let maker = BundleMaker::find(&config)?.ok_or_else(|| {
-        let why = if config.is_bundle() {
-            "is a bundle"
-        } else {
-            "has no secret, no TLS, or no certs/ca.key beside it"
-        };
-        let text = format!(
-            "{} {why}: run this command in the folder of `mcomp init`",
-            config.path().display()
-        );
-        CliError::new(Exit::CONFIG, "config", text)
-    })?;
+    let maker = BundleMaker::open(&config)?;
     let draft = current_draft(&config, CurrentMembers::find(&config)?.config());
     check(&draft, config.path())?;
     let known = names(&draft);
@@ -76,14 +58,14 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
     };
     let paths = names
         .iter()
-        .map(|name| maker.write(&draft, name, args.validity.days))
+        .map(|name| maker.write(&draft, name))
         .collect::<Result<Vec<_>, _>>()?;
     let paths: Vec<String> = paths
         .iter()
         .map(|path| path.display().to_string())
         .collect();
     if globals.json {
-        output::json(&json!({"outcome": "ok", "bundles": paths, "days": args.validity.days}))?;
+        output::json(&json!({"outcome": "ok", "bundles": paths}))?;
     } else {
         output::line(paths.join("\n"))?;
     }
@@ -91,34 +73,47 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
 }
 
 impl BundleMaker {
-    /// Opens the folder that contains `config`. Returns `None` if we can't create bundles there,
-    /// for example because it lacks the certificate authority or the cluster has no secret.
+    /// Like [`BundleMaker::open`], but returns `None` unless `config` is in the operator's folder.
+    /// This keeps `mcomp member` from writing bundles into a server's installation.
     pub(super) fn find(config: &Config) -> anyhow::Result<Option<BundleMaker>> {
-        let certs = config.path().with_file_name(CERTS);
-        let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
-        let uses_authority = is_plain_file && config.tls().is_some() && Authority::is_in(&certs);
-        if !uses_authority {
+        if !is_operator_config(config) {
             return Ok(None);
         }
-        let Some(secret) = config.secret_file() else {
-            return Ok(None);
+        Ok(Some(BundleMaker::open(config)?))
+    }
+
+    /// Opens the folder that contains `config`. Fails unless that is a plain mcomp.cfg with the
+    /// cluster's whole secret.
+    fn open(config: &Config) -> anyhow::Result<BundleMaker> {
+        let unfit = |why: &str| {
+            let text = format!(
+                "{} {why}: run this command in the folder of \"mcomp init\"",
+                config.path().display()
+            );
+            CliError::new(Exit::CONFIG, "config", text)
         };
+        if config.is_bundle() {
+            return Err(unfit("is a bundle").into());
+        }
+        if !config.seeds().is_empty() {
+            return Err(unfit("is overridden by seeds").into());
+        }
+        let secret = config.secret_file().ok_or_else(|| unfit("has no secret"))?;
+        let keyring = Keyring::load(secret)?;
+        if let Some(role) = secret_file::missing_role(&keyring, Role::ALL) {
+            return Err(unfit(&format!("has a secret that lacks the role {role}")).into());
+        }
         let folder = config
             .path()
             .parent()
             .filter(|folder| !folder.as_os_str().is_empty());
         let folder = KeyFolder::open(folder.unwrap_or(".".as_ref()))?;
-        Ok(Some(BundleMaker::new(folder, Keyring::load(secret)?)?))
+        Ok(BundleMaker::new(folder, keyring))
     }
 
-    /// Opens the certificate authority in `folder`, creating it if necessary.
-    pub(super) fn new(folder: KeyFolder, keyring: Keyring) -> Result<BundleMaker, CliError> {
-        let authority = Authority::open(&folder.path().join(CERTS))?;
-        Ok(BundleMaker {
-            folder,
-            keyring,
-            authority,
-        })
+    /// Creates a maker that writes to `folder`. `keyring` must have keys for every role.
+    pub(super) fn new(folder: KeyFolder, keyring: Keyring) -> BundleMaker {
+        BundleMaker { folder, keyring }
     }
 
     /// Returns the folder that bundles are written to.
@@ -127,46 +122,32 @@ impl BundleMaker {
     }
 
     /// Writes the bundle for `name`, which is either a server host in `draft` or [`CLIENT`], and
-    /// returns its path. The bundle gets a new certificate that is valid for `days` days.
-    pub(super) fn write(&self, draft: &Draft, name: &str, days: u32) -> Result<PathBuf, CliError> {
-        let hosts = machines(&draft.servers).remove(name);
-        let host = hosts.as_ref().map(|_| name.to_owned());
-        if host.is_some() && [CLIENT, "ca.pem", "ca.key"].contains(&name) {
+    /// returns its path.
+    pub(super) fn write(&self, draft: &Draft, name: &str) -> Result<PathBuf, CliError> {
+        let is_host = draft
+            .servers
+            .iter()
+            .any(|server| server.address.host() == name);
+        if is_host && name == CLIENT {
             return Err(CliError::usage(format!(
-                "the host name {name} is reserved in {CERTS}: use another"
+                "the host name {CLIENT} is reserved for the client bundle: use another"
             )));
         }
-        let roles = if host.is_some() {
-            Role::ALL
-        } else {
-            &[Role::Client]
-        };
-        let keyring = self.keys_of(roles)?;
-        let issued = self.authority.issue(
-            name,
-            hosts.unwrap_or_else(|| [name.to_owned()].into()),
-            days,
-        )?;
+        let roles = if is_host { Role::ALL } else { &[Role::Client] };
+        let keyring = self.keyring.only(roles).expect("the secret has every role");
         let mut draft = draft.clone();
-        for (key, file) in CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES) {
-            draft.set_text(key, file);
-        }
-        let config = draft.to_string();
-        let secret = keyring.to_text();
+        draft.set_text(SECRET_FILE_KEY, secret_file::NAME);
         let bundle = Bundle {
-            host,
-            config,
-            secret,
-            ca: issued.ca,
-            cert: issued.cert,
-            key: issued.key,
+            host: is_host.then(|| name.to_owned()),
+            config: draft.to_string(),
+            secret: keyring.to_text(),
         };
         self.folder
             .write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }
 
-    /// Updates the server list in the client bundle, keeping its keys and certificate. Does nothing
-    /// if the folder has no client bundle.
+    /// Updates the server list in the client bundle, keeping its keys. Does nothing if the folder
+    /// has no client bundle.
     pub(super) fn update_client(&self, servers: &[ServerEntry]) -> anyhow::Result<()> {
         let name = file_name(CLIENT);
         let Some(file) = self.folder.read(&name)? else {
@@ -185,18 +166,6 @@ impl BundleMaker {
         self.folder
             .write(&name, &updated.to_string(), Access::PRIVATE)?;
         Ok(())
-    }
-
-    fn keys_of(&self, roles: &[Role]) -> Result<Keyring, CliError> {
-        let has_all = roles
-            .iter()
-            .all(|role| self.keyring.of(*role).next().is_some());
-        if has_all && let Some(keyring) = self.keyring.only(roles) {
-            return Ok(keyring);
-        }
-        let text = "the secret lacks a role, so no bundle can be made from it: use the whole \
-                    secret of the cluster";
-        Err(CliError::new(Exit::CONFIG, "config", text))
     }
 }
 

@@ -51,7 +51,7 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     segment_spec(&config, 0).sizes()?;
     let settings = match secret_file::pending(&config) {
-        Some(_) => Settings::with_keyring(config.clone(), None)?,
+        Some(_) => Settings::without_secret(config.clone()),
         None => Settings::load(config.clone())?,
     };
     let cut_off = settings.check_before_reload()?;

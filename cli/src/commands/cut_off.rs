@@ -1,23 +1,25 @@
-//! Checks whether a new secret or new certificates would cut a process off from the cluster. A
-//! process runs this check before it reloads its configuration, and so does `mcomp config check`.
+//! Checks whether a new secret would cut a process off from the cluster. A process runs this check
+//! before it reloads its configuration, and so does `mcomp config check`.
 //!
 //! We can't tell from the files alone. A new secret that shares no key with the one in use is a
 //! mistake, unless the one in use was the mistake. Retiring an old key is harmless, unless a peer
 //! missed the rotation. So we let the cluster decide, by attempting a handshake with each of its
-//! processes using the new credentials. If no process accepts them, they must at least be
-//! compatible with the credentials in use, which clients may still have.
+//! processes using the new secret. If no process accepts it, it must at least be compatible with
+//! the secret in use, which clients may still have.
 //!
-//! We can't check clients or unreachable processes, because their credentials are unknown.
+//! We can't check clients or unreachable processes, because their secrets are unknown. A change of
+//! `security.encrypt` needs no check: peers that disagree about it just stay encrypted.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
-use mcomp_config::{Config, HostPort, Origin};
+use mcomp_config::{Config, HostPort, Origin, SECRET_FILE_KEY};
 use mcomp_net::auth::Keyring;
-use mcomp_net::tls::{CertificateProblem, Tls, TlsError};
+use mcomp_net::tls::Tls;
 use mcomp_net::{Acceptance, Cancellation, Credentials, in_effect, is_local, probe, resolve};
+use mcomp_server::check_keys;
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::Hello;
 use mcomp_wire::{ProblemKind, Role};
@@ -27,15 +29,14 @@ use crate::exit::{CliError, Exit};
 /// Timeout for each step of a trial handshake with a peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The advice that we append to the error when we reject new credentials.
+/// The advice that we append to the error when we reject a new secret.
 const ADVICE: &str = "restore the previous files, and change them step by step as \
                       docs/operations.md describes; or restart all processes with the new ones";
 
-/// A parsed mcomp.cfg, together with the secret and the TLS certificates that it refers to.
+/// A parsed mcomp.cfg, together with the secret that it refers to.
 pub(super) struct Settings {
     pub(super) config: Config,
     keyring: Option<Keyring>,
-    tls: Option<Tls>,
 }
 
 /// A server or snapshot process that is listed in mcomp.cfg.
@@ -49,48 +50,29 @@ struct Peer<'a> {
 impl Settings {
     pub(super) fn load(config: Config) -> anyhow::Result<Settings> {
         let keyring = config.secret_file().map(Keyring::load).transpose()?;
-        Settings::with_keyring(config, keyring)
+        Ok(Settings { config, keyring })
     }
 
-    /// Like [`Settings::load`], but uses `keyring` instead of reading the secret from its file.
-    pub(super) fn with_keyring(
-        config: Config,
-        keyring: Option<Keyring>,
-    ) -> anyhow::Result<Settings> {
-        let tls = config
-            .tls()
-            .map(|files| Tls::load(&files.ca, &files.cert, &files.key))
-            .transpose()?;
-        Ok(Settings {
+    /// Returns the settings of a new cluster whose secret hasn't been generated yet.
+    pub(super) fn without_secret(config: Config) -> Settings {
+        Settings {
             config,
-            keyring,
-            tls,
-        })
+            keyring: None,
+        }
     }
 
-    /// Makes this secret and these certificates the ones that the whole process uses, even if their
-    /// files change later.
+    /// Makes this secret the one that the whole process uses, even if its file changes later.
     pub(super) fn put_into_effect(&self) {
         let secret = self
             .config
             .secret_file()
             .map(Path::to_owned)
             .zip(self.keyring.clone());
-        in_effect::set(in_effect::Contents {
-            secret,
-            tls: self.certificate_path().zip(self.tls.clone()),
-        });
+        in_effect::set(secret);
     }
 
     pub(super) fn has_secret_of(&self, other: &Settings) -> bool {
         self.keyring == other.keyring
-    }
-
-    pub(super) fn has_certificates_of(&self, other: &Settings) -> bool {
-        match (&self.tls, &other.tls) {
-            (Some(own), Some(other)) => own.is_same_as(other),
-            (own, other) => own.is_none() && other.is_none(),
-        }
     }
 
     /// Fails if reloading from these settings to `next` would cut this process off from the
@@ -101,7 +83,7 @@ impl Settings {
         next: &Settings,
         address: Option<&HostPort>,
     ) -> anyhow::Result<()> {
-        if self.has_secret_of(next) && self.has_certificates_of(next) {
+        if self.has_secret_of(next) {
             return Ok(());
         }
         let roles = if address.is_some() {
@@ -109,17 +91,7 @@ impl Settings {
         } else {
             &[Role::Client]
         };
-        if !self.has_secret_of(next) {
-            next.check_roles(roles)?;
-        }
-        if !self.has_certificates_of(next) {
-            let needs_own_authority = self
-                .tls
-                .as_ref()
-                .is_none_or(|tls| tls.trusts_issuer_of(tls));
-            next.check_certificate(None, needs_own_authority)?;
-            next.check_certificate(address, needs_own_authority)?;
-        }
+        next.check_roles(roles)?;
         let others: Vec<Peer<'_>> = peers(&self.config)
             .filter(|peer| Some(peer.address) != address)
             .collect();
@@ -137,9 +109,9 @@ impl Settings {
                 _ => {}
             }
         }
-        // Losing a peer is acceptable if we gain at least as many. A reload that repairs wrong
-        // credentials can lose a peer that still has the same wrong ones, such as the other process
-        // on this machine.
+        // Losing a peer is acceptable if we gain at least as many. A reload that repairs a wrong
+        // secret can lose a peer that still has the same wrong one, such as the other process on
+        // this machine.
         if lost.len() > gained {
             return Err(rejection(&lost[0]).into());
         }
@@ -151,12 +123,14 @@ impl Settings {
     }
 
     /// The check behind `mcomp config check`: fails if reloading with these settings would cut a
-    /// running process off from the cluster. If a process rejects the credentials but a reload
+    /// running process off from the cluster. If a process rejects the secret but a reload
     /// wouldn't make matters worse, returns a warning instead.
     pub(super) fn check_before_reload(&self) -> anyhow::Result<Option<String>> {
         let config = &self.config;
         let peers: Vec<Peer<'_>> = peers(config).collect();
-        self.check_local_credentials(&peers)?;
+        if peers.iter().any(|peer| peer.reads_secret_of(config)) {
+            self.check_roles(Role::ALL)?;
+        }
         // Skip local peers whose server has no shared memory segment, and so can't be running.
         // Whatever listens on their address could belong to another cluster.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
@@ -180,10 +154,9 @@ impl Settings {
         let Some((_, first)) = denials.first() else {
             return Ok(None);
         };
-        let has_credentials = self.keyring.is_some() || self.tls.is_some();
         let has_metadata = |peer: &Peer<'_>| config.metadata_file(peer.id).exists();
-        if !has_credentials && !peers.iter().any(has_metadata) {
-            // The configuration has no credentials and no server's metadata, so it belongs to a
+        if self.keyring.is_none() && !peers.iter().any(has_metadata) {
+            // The configuration has no secret and no server's metadata, so it belongs to a
             // client that simply lacks access. It is valid, and no server will reload it.
             return Ok(Some(format!("WARNING: {first}")));
         }
@@ -193,76 +166,22 @@ impl Settings {
             return Err(rejection(first).into());
         }
         Ok(Some(format!(
-            "WARNING: {first}; the other processes accept them, so reload that one"
+            "WARNING: {first}; the other processes accept it, so reload that one"
         )))
     }
 
-    /// Checks that the secret and the certificate are sufficient for a client, and for each process
-    /// on this machine that would load them.
-    fn check_local_credentials(&self, peers: &[Peer<'_>]) -> anyhow::Result<()> {
-        self.check_certificate(None, false)?;
-        let config = &self.config;
-        for peer in peers {
-            if !peer.has_segment(config) || !peer.is_local() {
-                continue;
-            }
-            if peer.reads(config, "security.secret_file") {
-                self.check_roles(Role::ALL)?;
-            }
-            if peer.reads(config, "security.tls_cert") {
-                self.check_certificate(Some(peer.address), false)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn check_roles(&self, roles: &[Role]) -> Result<(), CliError> {
-        let Some((keyring, path)) = self.keyring.as_ref().zip(self.config.secret_file()) else {
-            return Ok(());
-        };
-        let Some(role) = roles
-            .iter()
-            .find(|role| keyring.of(**role).next().is_none())
-        else {
-            return Ok(());
-        };
-        let text = format!(
-            "the secret {} has no key for the role {role}: copy the whole secret",
-            path.display()
-        );
-        Err(CliError::new(Exit::CONFIG, "config", text))
-    }
-
-    /// Checks that our certificate is valid for a process listening on `address`, or for a client
-    /// if that is `None`. An issuer that we don't trust ourselves is an error only if
-    /// `needs_own_authority` is set, because peers might trust other certificate authorities than
-    /// we do.
-    fn check_certificate(
-        &self,
-        address: Option<&HostPort>,
-        needs_own_authority: bool,
-    ) -> Result<(), TlsError> {
-        let Some((tls, path)) = self.tls.as_ref().zip(self.certificate_path()) else {
-            return Ok(());
-        };
-        match tls.doubt(address.map(HostPort::as_str), SystemTime::now()) {
-            None => Ok(()),
-            Some(CertificateProblem::Authority(_)) if !needs_own_authority => Ok(()),
-            Some(problem) => Err(TlsError::Bad {
-                what: "certificate",
-                path,
-                why: problem.to_string(),
-            }),
-        }
+    /// Fails if the secret lacks a key for one of `roles`.
+    pub(super) fn check_roles(&self, roles: &[Role]) -> anyhow::Result<()> {
+        Ok(check_keys(&self.config, self.keyring.as_ref(), roles)?)
     }
 
     /// Returns the reason why a peer that still uses these settings would reject a process that
     /// uses `next`, or `None` if the two are compatible.
     fn incompatibility(&self, next: &Settings, roles: &[Role]) -> Option<String> {
         match (&self.keyring, &next.keyring) {
-            (None, None) => {}
-            (None, Some(_)) => return Some("the secret would be switched on".to_owned()),
-            (Some(_), None) => return Some("the secret would be switched off".to_owned()),
+            (None, None) => None,
+            (None, Some(_)) => Some("the secret would be switched on".to_owned()),
+            (Some(_), None) => Some("the secret would be switched off".to_owned()),
             (Some(old), Some(new)) => {
                 for &role in roles {
                     if old.of(role).next().is_some() && !old.shares_key_with(new, role) {
@@ -271,32 +190,16 @@ impl Settings {
                         ));
                     }
                 }
+                None
             }
         }
-        let reason = match (&self.tls, &next.tls) {
-            (None, None) => return None,
-            (None, Some(_)) => "TLS would be switched on",
-            (Some(_), None) => "TLS would be switched off",
-            (Some(old), Some(new)) => {
-                let trust_each_other = old.trusts_issuer_of(new) && new.trusts_issuer_of(old);
-                if trust_each_other || !old.trusts_issuer_of(old) {
-                    return None;
-                }
-                "the new certificates come from a different authority than the previous ones"
-            }
-        };
-        Some(reason.to_owned())
     }
 
     /// Attempts a handshake with `peer` in each of the `roles` that we have a key for, and stops at
     /// the first one that isn't accepted. Without a secret we try only the client role, because the
     /// other roles aren't open to all users.
     fn probe_peer(&self, peer: Peer<'_>, roles: &[Role]) -> Acceptance {
-        let Settings {
-            config,
-            keyring,
-            tls,
-        } = self;
+        let Settings { config, keyring } = self;
         let has_key = |role: &Role| {
             keyring.as_ref().map_or(*role == Role::Client, |keys| {
                 keys.of(*role).next().is_some()
@@ -307,8 +210,10 @@ impl Settings {
             .into_iter()
             .chain(segment_owner(config.name(), peer.id))
             .collect();
+        let tls = keyring
+            .as_ref()
+            .map(|keyring| Tls::new(keyring, config.encrypt()));
         let credentials = Credentials {
-            keyring: keyring.as_ref(),
             tls: tls.as_ref(),
             server_users: &server_users,
         };
@@ -321,10 +226,6 @@ impl Settings {
             }
         }
         found
-    }
-
-    fn certificate_path(&self) -> Option<PathBuf> {
-        self.config.tls().map(|files| files.cert.clone())
     }
 }
 
@@ -342,17 +243,18 @@ impl Peer<'_> {
         found.is_ok_and(|addresses| addresses.into_iter().any(is_local))
     }
 
-    /// Whether this local peer would load the file that the setting `key` names in `config`.
+    /// Whether this peer runs on this machine, and would load the secret file that `config` names.
     ///
     /// It wouldn't if `config` belongs to a client on the same machine. We recognize such a
-    /// configuration because the server's metadata isn't in its folder, or because `key` was set by
-    /// an override such as an environment variable.
-    fn reads(&self, config: &Config, key: &str) -> bool {
+    /// configuration because the server's metadata isn't in its folder, or because the secret was
+    /// named by an override such as an environment variable.
+    fn reads_secret_of(&self, config: &Config) -> bool {
         let is_in_file = config
             .shown()
             .iter()
-            .any(|shown| shown.key == key && shown.origin == Origin::File);
-        is_in_file && config.metadata_file(self.id).exists()
+            .any(|shown| shown.key == SECRET_FILE_KEY && shown.origin == Origin::File);
+        let has_metadata = config.metadata_file(self.id).exists();
+        is_in_file && has_metadata && self.has_segment(config) && self.is_local()
     }
 
     fn denial(&self, reason: &str) -> String {
@@ -362,7 +264,7 @@ impl Peer<'_> {
             "snapshot process"
         };
         format!(
-            "the secret or the certificates do not fit {kind} {} at {} ({reason})",
+            "the secret does not fit {kind} {} at {} ({reason})",
             self.id, self.address
         )
     }

@@ -1,12 +1,11 @@
 //! The main thread of a server, snapshot process or gateway. It reloads the configuration on
 //! SIGHUP, and reports to systemd.
 //!
-//! A reload first validates mcomp.cfg, the secret and the certificates. If any of them is invalid,
-//! or would cut the process off from its peers (see `cut_off`), nothing changes. Otherwise a new
-//! log level takes effect immediately, and other changes that affect the service restart it inside
-//! the same process. If that restart fails, the service starts again with its previous settings.
-//! Some keys can't be reloaded at all, and keep their old values until the whole process is
-//! restarted.
+//! A reload first validates mcomp.cfg and the secret. If either is invalid, or would cut the
+//! process off from its peers (see `cut_off`), nothing changes. Otherwise a new log level takes
+//! effect immediately, and other changes that affect the service restart it inside the same
+//! process. If that restart fails, the service starts again with its previous settings. Some keys
+//! can't be reloaded at all, and keep their old values until the whole process is restarted.
 //!
 //! Restarting is simpler than changing a live service. The data path can treat settings as
 //! constants, and no connection outlives the key that authenticated it.
@@ -15,7 +14,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use mcomp_config::{Config, HostPort, Reloaded};
-use mcomp_wire::printable;
+use mcomp_wire::{Role, printable};
 use sd_notify::NotifyState;
 
 use super::cut_off::Settings;
@@ -53,8 +52,8 @@ pub(crate) trait Service {
     }
 
     /// Notifies the service of a reload, and returns whether it must restart to apply the changes.
-    /// `changed` lists keys of mcomp.cfg, and names of changed files such as `secret` and
-    /// `certificates`. Returning an error rejects the reload.
+    /// `changed` lists keys of mcomp.cfg, and names of changed files such as `secret`. Returning
+    /// an error rejects the reload.
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
         Ok(!changed.is_empty())
     }
@@ -109,6 +108,11 @@ impl Daemon {
     /// Returns the configuration that is currently in effect.
     pub(crate) fn config(&self) -> &Config {
         &self.settings.config
+    }
+
+    /// Fails if the secret is only an export, which isn't enough for a process that listens.
+    pub(crate) fn check_whole_secret(&self) -> anyhow::Result<()> {
+        self.settings.check_roles(Role::ALL)
     }
 
     /// Starts the service by calling `start`. If a reload is pending, we try its settings first,
@@ -191,8 +195,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Rereads mcomp.cfg, the secret and the certificates, and works out what differs from the
-    /// settings in effect.
+    /// Rereads mcomp.cfg and the secret, and works out what differs from the settings in effect.
     fn read(&self, service: &impl Service) -> anyhow::Result<Reload> {
         let Reloaded {
             config,
@@ -202,9 +205,6 @@ impl Daemon {
         let settings = Settings::load(config)?;
         if !settings.has_secret_of(&self.settings) {
             changed.push("secret".to_owned());
-        }
-        if !settings.has_certificates_of(&self.settings) {
-            changed.push("certificates".to_owned());
         }
         changed.extend(service.changed_file()?.map(str::to_owned));
         Ok(Reload {

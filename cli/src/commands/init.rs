@@ -1,6 +1,6 @@
-//! `mcomp init`: sets up a new multi-machine cluster by writing its configuration, secret,
-//! certificate authority and bundles into one folder. The operator then installs each bundle on its
-//! machine with `mcomp join`.
+//! `mcomp init`: sets up a new multi-machine cluster by writing its configuration, secret and
+//! bundles into one folder. The operator then installs each bundle on its machine with
+//! `mcomp join`.
 //!
 //! - No existing file is changed, and a failed run removes the files that it has written.
 //! - Servers are ordered so that a block's replicas land in different zones, if any order achieves
@@ -9,20 +9,22 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{CREDENTIAL_KEYS, Config, Draft, HostPort, ServerEntry, format_size};
-use mcomp_monitor::Topology;
-use mcomp_net::auth::Keyring;
+use mcomp_config::{Config, Draft, HostPort, SECRET_FILE_KEY, ServerEntry, format_size};
+use mcomp_monitor::{OPERATOR_MARKER, Topology};
+use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_server::segment_spec;
 use mcomp_wire::zones::spread;
 use serde_json::json;
 
-use super::bundle::{self, BundleMaker, CERTS, CLIENT};
+use super::bundle::{self, BundleMaker};
 use super::config::{new_name, zone_warning};
 use super::join::CONFIG_FILE;
-use super::key_folder::{Access, KeyFolder, failed};
+use super::key_folder::{Access, KeyFolder};
 use crate::exit::{CliError, Exit};
+use crate::exposed::PLAINTEXT_RISK;
 use crate::flags::InitArgs;
 use crate::globals::Globals;
 use crate::output::{self, count, count_of, shell_quoted};
@@ -39,25 +41,30 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         .into_iter()
         .map(|name| (name.clone(), path.with_file_name(bundle::file_name(&name))))
         .collect();
-    let mut files = vec![path.clone(), path.with_file_name(secret_file::NAME)];
+    let mut files = vec![
+        path.clone(),
+        path.with_file_name(secret_file::NAME),
+        path.with_file_name(OPERATOR_MARKER),
+    ];
     files.extend(bundles.iter().map(|(_, path)| path.clone()));
-    let folder = claim_folder(&path, &files)?;
-    if let Err(error) = write(folder, &draft, &path, args.validity.days) {
+    let maker = claim_folder(&path, &files)?;
+    if let Err(error) = write(&maker, &draft, &path) {
         for file in &files {
             let _ = fs::remove_file(file);
         }
-        let _ = fs::remove_dir_all(path.with_file_name(CERTS));
         return Err(error);
     }
     print(globals, &config, &bundles)?;
+    if args.encryption.no_encrypt {
+        globals.note(format_args!("WARNING: encryption is off: {PLAINTEXT_RISK}"));
+    }
     if let Some(warning) = zone_warning(&Topology::listed(&config)) {
         globals.note(warning);
     }
     Ok(Exit::DONE)
 }
 
-/// Builds the mcomp.cfg for the folder that `mcomp init` creates. It refers to the client
-/// certificate, so that the operator can run commands against the cluster from that folder.
+/// Builds the mcomp.cfg for the folder that `mcomp init` creates.
 fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     let mut draft = Draft::default();
     draft.servers = servers(args)?;
@@ -69,16 +76,10 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     draft.set_text("cluster.k", format_size(args.k).replace(' ', ""));
     draft.set_number("cluster.replicas", args.replicas);
     draft.set_text("snapshot.every", "60s");
-    draft.enable("snapshot.restore_on_loss");
-    let of_clients = |file| format!("{CERTS}/{CLIENT}/{file}");
-    let files = [
-        secret_file::NAME.to_owned(),
-        of_clients("ca.pem"),
-        of_clients("cert.pem"),
-        of_clients("key.pem"),
-    ];
-    for (key, file) in CREDENTIAL_KEYS.into_iter().zip(files) {
-        draft.set_text(key, file);
+    draft.set_bool("snapshot.restore_on_loss", true);
+    draft.set_text(SECRET_FILE_KEY, secret_file::NAME);
+    if args.encryption.no_encrypt {
+        draft.set_bool("security.encrypt", false);
     }
     Ok(draft)
 }
@@ -178,37 +179,41 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-/// Opens the new cluster's folder, failing if any of the `files` already exists. Creating the
-/// `certs` subfolder acts as a lock: if several `mcomp init` commands race, only one `mkdir`
-/// succeeds.
-fn claim_folder(config: &Path, files: &[PathBuf]) -> Result<KeyFolder, CliError> {
-    let certs = config.with_file_name(CERTS);
-    if let Some(existing) = files
-        .iter()
-        .chain([&certs])
-        .find(|file| file.symlink_metadata().is_ok())
-    {
+/// Creates the secret in the new cluster's folder, failing if any of the `files` already exists.
+/// The secret acts as a lock: if several `mcomp init` commands race, only one can create it.
+fn claim_folder(config: &Path, files: &[PathBuf]) -> anyhow::Result<BundleMaker> {
+    let exists = |file: &Path| {
         let text = format!(
             "{} exists, and nothing was changed: choose another folder with --dir",
-            existing.display()
+            file.display()
         );
-        return Err(CliError::new(Exit::NEGATIVE, "exists", text));
+        CliError::new(Exit::NEGATIVE, "exists", text)
+    };
+    if let Some(existing) = files.iter().find(|file| file.symlink_metadata().is_ok()) {
+        return Err(exists(existing).into());
     }
     let folder = KeyFolder::open(config.parent().unwrap_or(".".as_ref()))?;
-    rustix::fs::mkdir(&certs, rustix::fs::Mode::RWXU)
-        .map_err(|errno| failed("create", &certs)(errno.into()))?;
-    Ok(folder)
+    let keyring = Keyring::random()?;
+    let secret = config.with_file_name(secret_file::NAME);
+    match secret_file::write(&keyring, &secret, false) {
+        Ok(()) => Ok(BundleMaker::new(folder, keyring)),
+        Err(SecretError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
+            Err(exists(&secret).into())
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
-/// Writes the secret, the certificates, the bundles and mcomp.cfg. We write mcomp.cfg last, so that
-/// its presence means that the folder is complete.
-fn write(folder: KeyFolder, draft: &Draft, config: &Path, days: u32) -> anyhow::Result<()> {
-    let keyring = Keyring::random()?;
-    secret_file::write(&keyring, &config.with_file_name(secret_file::NAME), false)?;
-    let maker = BundleMaker::new(folder, keyring)?;
+/// Writes the bundles, the marker and mcomp.cfg. We write mcomp.cfg last, so that its presence
+/// means that the folder is complete.
+fn write(maker: &BundleMaker, draft: &Draft, config: &Path) -> anyhow::Result<()> {
     for name in bundle::names(draft) {
-        maker.write(draft, &name, days)?;
+        maker.write(draft, &name)?;
     }
+    let note = "Because of this file, `mcomp member` keeps this folder's bundles up to date.\n";
+    maker
+        .folder()
+        .write(OPERATOR_MARKER, note, Access::PUBLIC)?;
     let name = config.file_name().unwrap_or_default().to_string_lossy();
     maker
         .folder()
@@ -242,7 +247,7 @@ fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> a
     Ok(output::line(format_args!(
         "cluster {} has {servers} x {k}, with {copies} of each block. Install mcomp on each host, \
          and run:\n  {}\nA machine with clients needs only {client}:\n  mcomp health --config \
-         {client}\nKeep {} private and safe: it has the secret and the authority.",
+         {client}\nKeep {} private and safe: it has the secret.",
         config.name(),
         commands.join("\n  "),
         config.folder().display(),

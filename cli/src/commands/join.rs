@@ -6,7 +6,7 @@
 //! - We never overwrite another cluster's files, or keys that are newer than the bundle's.
 //! - The command is idempotent: running it again with the same bundle changes nothing, except that
 //!   it completes an interrupted run. A newer bundle for the same cluster replaces the files, and
-//!   reloads or restarts the systemd units.
+//!   reloads or restarts the systemd units. Without systemd, we ask the user to send SIGHUP.
 //! - The command doesn't listen on any port or send anything to other machines.
 //!
 //! We don't wait for the cluster to become ready, because that happens only after all hosts have
@@ -20,6 +20,7 @@ mod units;
 use std::path::PathBuf;
 
 use mcomp_monitor::as_user;
+use mcomp_monitor::sockets::{Holder, holder_of_tcp};
 use mcomp_wire::{ClusterProcess, Supervision};
 use serde_json::json;
 
@@ -36,9 +37,6 @@ use units::Units;
 
 /// The file name of the installed configuration.
 pub(super) const CONFIG_FILE: &str = "mcomp.cfg";
-/// The names of the credential files that are installed next to mcomp.cfg, in the order of
-/// [`mcomp_config::CREDENTIAL_KEYS`].
-pub(super) const CREDENTIAL_FILES: [&str; 4] = [secret_file::NAME, "ca.pem", "cert.pem", "key.pem"];
 /// When a newer bundle replaces mcomp.cfg, the previous version is kept under this name.
 const OLD_CONFIG_FILE: &str = "mcomp.cfg.old";
 
@@ -72,6 +70,9 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
         units.start(!changed.is_empty())?;
     }
     print(globals, &contents, &destination, &changed, units.as_ref())?;
+    if units.is_none() && installed.is_some() && !contents.ids.is_empty() {
+        globals.note(reload_advice(&contents));
+    }
     Ok(Exit::DONE)
 }
 
@@ -83,13 +84,12 @@ fn install_files(
     contents: &Contents,
     destination: &Destination,
 ) -> Result<Vec<PathBuf>, CliError> {
-    let [secret, ca, cert, key] = CREDENTIAL_FILES;
-    let bundle = &contents.bundle;
     let files = [
-        (secret, &bundle.secret, destination.key_access()),
-        (key, &bundle.key, destination.key_access()),
-        (ca, &bundle.ca, Access::PUBLIC),
-        (cert, &bundle.cert, Access::PUBLIC),
+        (
+            secret_file::NAME,
+            &contents.bundle.secret,
+            destination.key_access(),
+        ),
         (CONFIG_FILE, &contents.config_text, Access::PUBLIC),
     ];
     // Read all existing files before writing any. If one of them is a symlink, we then fail without
@@ -169,6 +169,26 @@ fn print(
         globals.note(advice);
     }
     Ok(())
+}
+
+/// Tells the user to reload this host's processes, which we can't do without systemd. We can name
+/// only those that we have the permission to inspect.
+fn reload_advice(contents: &Contents) -> String {
+    let mut pids = Vec::new();
+    for address in contents.addresses() {
+        let resolved = address.resolve().unwrap_or_default();
+        let holder = resolved.into_iter().find_map(holder_of_tcp);
+        if let Some(holder) = holder.filter(Holder::is_mcomp) {
+            pids.push(holder.pid.to_string());
+        }
+    }
+    let mut text = "servers and snapshot processes that already run keep their old keys and \
+                    settings until you send them SIGHUP"
+        .to_owned();
+    if !pids.is_empty() {
+        text += &format!(": kill -HUP {}", pids.join(" "));
+    }
+    text
 }
 
 /// Returns the commands that start this host's processes by hand. We print them if we didn't start

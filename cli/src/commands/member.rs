@@ -5,7 +5,6 @@
 mod add;
 mod after_change;
 mod ls;
-#[cfg(feature = "tls")]
 mod new_host;
 mod recover;
 mod remove;
@@ -30,18 +29,11 @@ use crate::output;
 /// How often we poll the servers while a membership change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[cfg_attr(
-    not(feature = "tls"),
-    expect(unused_variables, reason = "only a bundle takes the zone")
-)]
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace(args) => {
-            #[cfg(feature = "tls")]
             let has_bundle = new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
-            #[cfg(not(feature = "tls"))]
-            let has_bundle = false;
             let exit = replace::replace(globals, args, has_bundle)?;
             Ok(finish(globals, exit, args.no_wait))
         }
@@ -50,7 +42,6 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
             zone,
             no_wait,
         } => {
-            #[cfg(feature = "tls")]
             new_host::prepare_addition(globals, address, zone, *no_wait)?;
             let exit = add::add(globals, address, *no_wait)?;
             Ok(finish(globals, exit, *no_wait))

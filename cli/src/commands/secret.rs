@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use mcomp_net::auth::{Key, Keyring};
+use mcomp_net::auth::{Key, Keyring, PublicKey};
+use mcomp_net::bundle::Bundle;
 use mcomp_wire::Role;
 use serde_json::json;
 
@@ -67,7 +68,8 @@ impl SecretPath {
     /// the cluster was set up with bundles.
     fn distribution(&self) -> &'static str {
         if self.path.with_file_name("client.bundle").exists() {
-            "run `mcomp bundle`, and `mcomp join` on every machine"
+            "run `mcomp bundle`, and `mcomp join` on every machine (without systemd, also send \
+             SIGHUP to servers and snapshot processes)"
         } else {
             "copy the file to every machine, and send SIGHUP to servers and snapshot processes"
         }
@@ -109,7 +111,28 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
 }
 
 fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
-    secret_file::write(&target.load()?.rotated()?, &target.path, true)?;
+    let keyring = target.load()?;
+    // No server would know the new keys of an export. A bundle is refused later, when we try to
+    // overwrite it, with advice that fits it better.
+    let is_bundle = std::fs::read(&target.path).is_ok_and(|file| Bundle::parse(&file).is_ok());
+    if !is_bundle && let Some(missing) = secret_file::missing_role(&keyring, Role::ALL) {
+        let text = format!(
+            "{} has no key for the role {missing}, so it is only an export: rotate the cluster's \
+             whole secret, and export it again",
+            target.path.display()
+        );
+        return Err(CliError::usage(text).into());
+    }
+    // A role has room for two keys, so a second rotation would silently retire the oldest one.
+    if keyring.has_old_keys() {
+        let text = format!(
+            "{} is still being rotated: run `mcomp secret retire` once every machine has this \
+             file, and then rotate again",
+            target.path.display()
+        );
+        return Err(CliError::usage(text).into());
+    }
+    secret_file::write(&keyring.rotated()?, &target.path, true)?;
     print_path(globals, &target.path)?;
     globals.note(format_args!(
         "the old keys remain valid: {}; then run `mcomp secret retire`",
@@ -120,11 +143,10 @@ fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
 
 fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     let keyring = target.load()?;
-    let retired = keyring.retired();
-    if retired == keyring {
+    if !keyring.has_old_keys() {
         globals.note("there are no old keys to remove");
     } else {
-        secret_file::write(&retired, &target.path, true)?;
+        secret_file::write(&keyring.retired(), &target.path, true)?;
         globals.note(format_args!(
             "the old keys are removed: {}",
             target.distribution()
@@ -146,10 +168,7 @@ fn export(globals: &Globals, from: &SecretPath, args: &SecretExport) -> anyhow::
     } = args;
     let keyring = from.load()?;
     let roles: Vec<Role> = roles.iter().map(|&role| role.into()).collect();
-    if let Some(missing) = roles
-        .iter()
-        .find(|&&role| keyring.of(role).next().is_none())
-    {
+    if let Some(missing) = secret_file::missing_role(&keyring, &roles) {
         let text = format!("{} has no key for the role {missing}", from.path.display());
         return Err(CliError::new(Exit::NEGATIVE, "not_found", text).into());
     }
@@ -185,25 +204,34 @@ fn print_path(globals: &Globals, path: &Path) -> anyhow::Result<Exit> {
 
 fn show(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     let keyring = target.load()?;
-    let fingerprints = |role: Role| keyring.of(role).map(Key::fingerprint).collect::<Vec<_>>();
+    let mut fingerprints: Vec<(&str, Vec<String>)> = Vec::new();
+    for &role in Role::ALL {
+        fingerprints.push((
+            role.word(),
+            keyring.of(role).map(Key::fingerprint).collect(),
+        ));
+    }
+    // A public key needs no hashing, so we show the digits with which its line in an export starts.
+    // The whole secret shows the same ones, which lets the operator match an export to it.
+    let abbreviate = |key: &PublicKey| key.to_string()[..16].to_owned();
+    fingerprints.push((
+        "server",
+        keyring.server_keys().iter().map(abbreviate).collect(),
+    ));
     if globals.json {
-        let keys: serde_json::Map<_, _> = Role::ALL
-            .iter()
-            .map(|&role| (role.word().to_owned(), json!(fingerprints(role))))
+        let keys: serde_json::Map<_, _> = fingerprints
+            .into_iter()
+            .map(|(name, keys)| (name.to_owned(), json!(keys)))
             .collect();
         output::json(
             &json!({"outcome": "ok", "path": target.path.display().to_string(), "keys": keys}),
         )?;
         return Ok(Exit::DONE);
     }
-    let rows = Role::ALL.iter().map(|&role| {
-        let mut keys = fingerprints(role).into_iter();
+    let rows = fingerprints.into_iter().map(|(name, keys)| {
+        let mut keys = keys.into_iter();
         let or_none = |key: Option<String>| key.unwrap_or_else(|| "-".into());
-        vec![
-            role.word().to_owned(),
-            or_none(keys.next()),
-            or_none(keys.next()),
-        ]
+        vec![name.to_owned(), or_none(keys.next()), or_none(keys.next())]
     });
     output::line(output::table(&["ROLE", "KEY", "OLD KEY"], rows))?;
     Ok(Exit::DONE)

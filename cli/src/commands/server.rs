@@ -38,13 +38,12 @@ const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
 const WAIT_FOR_MEMORY: Duration = Duration::from_secs(30);
 /// Problems that the server can't resolve on its own, because they need another server or the
 /// operator.
-const NEEDS_HELP: [ProblemKind; 6] = [
+const NEEDS_HELP: [ProblemKind; 5] = [
     ProblemKind::Restoring,
     ProblemKind::MemoryLost,
     ProblemKind::LogFailed,
     ProblemKind::NoLeader,
     ProblemKind::PeerGone,
-    ProblemKind::Certificate,
 ];
 
 /// How often we check for a stop signal while waiting for slow requests to finish at shutdown.

@@ -15,6 +15,7 @@ use crate::up::OrphanedLine;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
+    daemon.check_whole_secret()?;
     let id = own_id(daemon.config(), args.id)?;
     daemon.address = daemon.config().server(id)?.snapshot.clone();
     let config = daemon.config();

@@ -11,6 +11,7 @@ use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
 
 use crate::exit::Exit;
+use crate::exposed::PLAINTEXT_RISK;
 use crate::globals::Globals;
 use crate::hint;
 use crate::output;
@@ -35,8 +36,8 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 }
 
 /// Chooses the exit code: success if every server replied and the cluster is neither down nor
-/// missing memory. If the only failures are rejections of our secret or certificate, the servers
-/// are running, so we report "not permitted" rather than "unavailable".
+/// missing memory. If the only failures are rejections of our secret, the servers are running, so
+/// we report "not permitted" rather than "unavailable".
 fn exit(status: &ClusterStatus) -> Exit {
     let missing: Vec<&NoStatus> = status
         .servers
@@ -122,12 +123,27 @@ fn text(status: &ClusterStatus) -> String {
     let lines: Vec<String> = members
         .change_lines()
         .chain(status.health.lines())
+        .chain(plaintext_notice(status))
         .collect();
     if !lines.is_empty() {
         text += "\n\n";
         text += &lines.join("\n");
     }
     text
+}
+
+/// Returns a notice if any running server allows unencrypted connections. That is the operator's
+/// choice, so it doesn't count against the cluster's health.
+fn plaintext_notice(status: &ClusterStatus) -> Option<String> {
+    let (plain, _) = status.servers_by_encryption();
+    if plain.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "encryption is off on {}, for peers that also have security.encrypt = false: \
+         {PLAINTEXT_RISK}",
+        output::id_list(&plain, "server", "servers")
+    ))
 }
 
 fn server_row(server: &ProcessStatus<ServerStatus>) -> Vec<String> {
@@ -272,6 +288,20 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part:?} in {text}");
         }
+    }
+
+    #[test]
+    fn plaintext_is_a_notice_and_not_a_failure() {
+        let mut status = status();
+        status.servers.truncate(1);
+        assert!(!text(&status).contains("encryption"));
+
+        status.servers[0].status.as_mut().unwrap().allows_plaintext = true;
+        status.health = ClusterHealth::of(&status.topology, &status.servers, &[], false);
+        let text = text(&status);
+        assert!(text.contains("\nencryption is off on server 0,"), "{text}");
+        assert!(text.ends_with(PLAINTEXT_RISK), "{text}");
+        assert_eq!(exit(&status).code(), 0);
     }
 
     #[test]

@@ -344,10 +344,7 @@ impl<'a> LocalProcess<'a> {
                 )
             }
             _ if error.kind == NoStatus::NOT_SENT => {
-                let what = format!(
-                    "it is in use; without the secret and the certificates, {role} cannot be \
-                     recognised"
-                );
+                let what = format!("it is in use; without the secret, {role} cannot be recognised");
                 Finding::skipped(ADDRESS, address, what)
             }
             // The process may be perfectly healthy, and just use a different secret than our

@@ -24,9 +24,8 @@ const OTHER_MACHINES: &str = "other machines";
 /// The error kind with which a process rejects us when its mcomp.cfg differs from ours.
 const WRONG_CLUSTER: &str = "wrong_cluster";
 
-/// The error kinds that mean that a process is reachable, but rejects our configuration, version or
-/// secret.
-const REJECTIONS: [&str; 4] = [WRONG_CLUSTER, "protocol", "version", "denied"];
+/// The error kinds that mean that a process is reachable, but rejects our configuration or version.
+const REJECTIONS: [&str; 3] = [WRONG_CLUSTER, "protocol", "version"];
 
 /// Reports which servers belong to this machine, and checks that the addresses in mcomp.cfg match
 /// the running cluster and make sense on every machine.
@@ -181,20 +180,15 @@ fn mixed_loopback(config: &Config) -> Option<Finding> {
     ))
 }
 
-/// Reports the problems that `mcomp health` would show. We skip certificate problems and
-/// unreachable processes, which have their own, more detailed checks.
+/// Reports the problems that `mcomp health` would show. We skip unreachable processes, which have
+/// their own, more detailed checks.
 pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
-    use ProblemKind::{
-        Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, SegmentStranded,
-        SegmentUnlinked,
-    };
+    use ProblemKind::{LogFailed, MemoryLost, Restoring, SegmentStranded, SegmentUnlinked};
     let is_one_of = |problem: &ClusterProblem, kinds: &[ProblemKind]| {
         kinds.iter().any(|kind| kind.word() == problem.kind)
     };
     let problems = environment.status.health.problems.iter();
-    let problems = problems.filter(|problem| {
-        !problem.is_unresponsive() && !is_one_of(problem, &[Certificate, CertificateExpires])
-    });
+    let problems = problems.filter(|problem| !problem.is_unresponsive());
     let finding = |problem: &ClusterProblem| {
         let subject = format!("server {}", problem.server);
         let what = format!("{}: {}", problem.kind, problem.text);
@@ -248,11 +242,15 @@ pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
     let Some(reason) = reasons.first() else {
         return Vec::new();
     };
-    let fix = status
-        .health
-        .problems
-        .first()
-        .map_or("", |problem| &problem.remedy);
+    let is_denied = |error: &NoStatus| error.kind == NoStatus::DENIED;
+    let mut servers = status.servers.iter();
+    let fix = if servers.any(|server| server.status.as_ref().is_err_and(is_denied)) {
+        // The problem's own remedy would be to run `mcomp doctor`.
+        denial_fix(&environment.flags)
+    } else {
+        let first = status.health.problems.first();
+        first.map_or_else(String::new, |problem| problem.remedy.clone())
+    };
     vec![Finding::fail(
         HEALTH,
         "the cluster",
@@ -298,7 +296,7 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
         .iter()
         .any(|(.., error)| error.is_some_and(|error| error.kind == NoStatus::NOT_SENT))
     {
-        let what = "requests need the secret and the certificates of mcomp.cfg";
+        let what = "requests need the secret of mcomp.cfg";
         return vec![Finding::skipped(REACH, OTHER_MACHINES, what)];
     }
     let failed = remote
@@ -326,8 +324,18 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     }
 }
 
+/// Returns the fix for a process that doesn't accept our secret, or requires one.
+fn denial_fix(flags: &str) -> String {
+    format!(
+        "compare `mcomp secret show {flags}` with its output on a server's machine; a client needs \
+         the current client.bundle, or a secret from `mcomp secret export --role client`"
+    )
+}
+
 fn reach_finding(flags: &str, doctor: &str, process: &str, error: &NoStatus) -> Finding {
-    if REJECTIONS.contains(&error.kind) {
+    if error.kind == NoStatus::DENIED {
+        Finding::fail(REACH, process, &error.error, denial_fix(flags))
+    } else if REJECTIONS.contains(&error.kind) {
         let fix = format!("compare `mcomp config show {flags}` with its output on that machine");
         Finding::fail(REACH, process, &error.error, fix)
     } else {
@@ -466,6 +474,8 @@ mod tests {
             [Level::Warn; 3]
         );
         assert_eq!([level("wrong_cluster"), level("denied")], [Level::Fail; 2]);
+        let denied = reach_finding("", "", "server 1", &NoStatus::new("denied", ""));
+        assert!(denied.fix.unwrap().contains("mcomp secret show"));
     }
 
     #[test]

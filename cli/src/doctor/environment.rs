@@ -85,7 +85,12 @@ impl Environment {
         let secret = config.secret_file().map(Keyring::load).transpose();
         let mut current = config.clone();
         let status = match &secret {
-            Ok(_) => request_status(&config, &mut current)?,
+            Ok(_) => {
+                let cluster = Cluster::connect(&config)?;
+                let status = ClusterStatus::request(&config, &cluster);
+                current = cluster.config_with_servers(&config);
+                status
+            }
             // Don't send any requests if the secret can't be loaded, because every process would
             // reject them.
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
@@ -197,25 +202,5 @@ impl Environment {
     /// Whether mcomp.cfg schedules periodic snapshots.
     pub(super) fn is_scheduled(&self) -> bool {
         self.config.snapshot().every.is_some()
-    }
-}
-
-/// Requests the status of all processes, and updates `current` with the cluster's current server
-/// list. If our TLS certificate can't be loaded, we send nothing and leave it to the certificate
-/// check to report that.
-fn request_status(
-    config: &Config,
-    current: &mut Config,
-) -> Result<ClusterStatus, mcomp_client::Error> {
-    match Cluster::connect(config) {
-        Ok(cluster) => {
-            let status = ClusterStatus::request(config, &cluster);
-            *current = cluster.config_with_servers(config);
-            Ok(status)
-        }
-        Err(error) if config.tls().is_some() => {
-            Ok(ClusterStatus::not_sent(config, &error.to_string()))
-        }
-        Err(error) => Err(error),
     }
 }

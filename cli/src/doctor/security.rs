@@ -1,29 +1,25 @@
-//! Checks that the secret and the TLS certificate exist where they are needed, and are private and
-//! valid. We never print a key.
+//! Checks that the secret exists where it is needed, that it is private and valid, and whether
+//! connections are encrypted. We never print a key.
 //!
 //! Whether other machines have the same keys shows in their replies to our status requests, which
 //! `cluster.rs` checks.
 
 use std::io;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
+use mcomp_config::SECRET_FILE_KEY;
 use mcomp_net::auth::{Keyring, SecretError};
-use mcomp_net::tls::{CertificateProblem, Tls};
 use mcomp_wire::Role;
 
 use super::environment::Environment;
 use super::findings::Finding;
 use super::folders::doctor_as;
-use crate::exposed::{EDIT, exposed};
+use crate::exposed::{EDIT, PLAINTEXT_RISK, exposed};
 use crate::output::{id_list, shell_quoted};
 use crate::secret_file;
 
 const SECRET: &str = "secret";
-const CERTIFICATES: &str = "certificates";
-
-/// We warn about a certificate that expires within this time.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+const ENCRYPTION: &str = "encryption";
 
 pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
     let finding = match (environment.config.secret_file(), &environment.secret) {
@@ -47,11 +43,10 @@ pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
 /// Checks a configuration without a secret, which is only allowed if all its addresses are loopback
 /// addresses.
 fn no_secret(environment: &Environment) -> Finding {
-    const KEY: &str = "security.secret_file";
     let open = exposed(&environment.config);
     if open.is_empty() {
         let what = "it is not set, and other machines cannot reach any address of mcomp.cfg";
-        return Finding::ok(SECRET, KEY, what);
+        return Finding::ok(SECRET, SECRET_FILE_KEY, what);
     }
     let what = format!(
         "it is not set, but other machines can reach {}: servers and snapshot processes do not \
@@ -61,7 +56,7 @@ fn no_secret(environment: &Environment) -> Finding {
     let config = shell_quoted(environment.config.path());
     Finding::fail(
         SECRET,
-        KEY,
+        SECRET_FILE_KEY,
         what,
         format!(
             "mcomp secret create {}; then {EDIT} of {config}",
@@ -134,7 +129,14 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
             .locals
             .iter()
             .any(|local| local.holder.is_some());
-    let copy = format!("copy the secret of the cluster to {file}");
+    let copy = if environment.locals.is_empty() {
+        format!(
+            "run `mcomp secret export --role client -o FILE` where the whole secret is, and copy \
+             FILE to {file}; or use the cluster's client.bundle"
+        )
+    } else {
+        format!("copy the secret of the cluster to {file}")
+    };
     match error {
         SecretError::Exposed { .. } => {
             format!(
@@ -144,6 +146,10 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
         }
         SecretError::ExposedBundle { .. } => format!("chmod 600 {file}"),
         SecretError::Foreign { .. } => not_owned(),
+        SecretError::OutdatedExport { .. } => format!(
+            "run `mcomp secret export` with the same roles where the whole secret is, and copy \
+             the result to {file}"
+        ),
         SecretError::Io { source, .. } => match source.kind() {
             io::ErrorKind::NotFound if is_in_use => copy,
             io::ErrorKind::NotFound => {
@@ -160,127 +166,44 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
     }
 }
 
-/// Checks this machine's certificate, if TLS is configured.
-pub(super) fn check_certificate(environment: &Environment) -> Vec<Finding> {
-    let Some(files) = environment.config.tls() else {
-        return Vec::new();
-    };
-    let tls = match Tls::load(&files.ca, &files.cert, &files.key) {
-        Ok(tls) => tls,
-        Err(error) => {
-            let [ca, cert, key] =
-                [&files.ca, &files.cert, &files.key].map(|path| shell_quoted(path));
-            return vec![Finding::fail(
-                CERTIFICATES,
-                files.cert.display(),
-                error,
-                format!("ls -l {ca} {cert} {key}"),
-            )];
-        }
-    };
-    let servers = environment.locals.iter().map(|local| &local.entry.address);
-    let snapshotters = environment
-        .locals
-        .iter()
-        .filter_map(|local| local.entry.snapshot.as_ref());
-    let mut addresses: Vec<&str> = servers
-        .chain(snapshotters)
-        .map(|address| address.as_str())
-        .collect();
-    // A certificate doesn't depend on the port, so we check each host only once.
-    addresses.sort_unstable_by_key(|address| host(address));
-    addresses.dedup_by_key(|address| host(address));
-    certificate(&files.cert, &addresses, SystemTime::now(), |address, at| {
-        tls.doubt(address, at)
-    })
-}
-
-fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
-
-/// Checks that the certificate is valid both as a client certificate and for the local processes
-/// that listen on `addresses`. `problem` performs one such check, at a given time.
-fn certificate(
-    cert: &Path,
-    addresses: &[&str],
-    now: SystemTime,
-    problem: impl Fn(Option<&str>, SystemTime) -> Option<CertificateProblem>,
-) -> Vec<Finding> {
-    let uses = std::iter::once(None).chain(addresses.iter().copied().map(Some));
-    let mut problems: Vec<CertificateProblem> =
-        uses.filter_map(|address| problem(address, now)).collect();
-    // A problem that isn't specific to one address, such as expiry, shows up in every check. Report
-    // it only once.
-    problems.dedup();
-    if problems.is_empty() && problem(None, now + EXPIRY_NOTICE).is_some() {
-        let fix = format!("issue a new {}", shell_quoted(cert));
-        return vec![Finding::warn(
-            CERTIFICATES,
-            cert.display(),
-            "it expires in less than two weeks",
-            fix,
-        )];
+/// Warns if our configuration or a running server has turned encryption off. A connection is
+/// unencrypted only if both of its ends agree, so we also say where they don't.
+pub(super) fn check_encryption(environment: &Environment) -> Vec<Finding> {
+    const KEY: &str = "security.encrypt";
+    let config = &environment.config;
+    if config.secret_file().is_none() {
+        let what = "it has no effect without a secret";
+        return vec![Finding::skipped(ENCRYPTION, KEY, what)];
     }
-    if problems.is_empty() {
-        return vec![Finding::ok(
-            CERTIFICATES,
-            cert.display(),
-            "it is valid for peers with the same authorities",
-        )];
+    let (plain, encrypting) = environment.status.servers_by_encryption();
+    if config.encrypt() && plain.is_empty() {
+        let what = "TCP connections are encrypted with TLS 1.3";
+        return vec![Finding::ok(ENCRYPTION, KEY, what)];
     }
+    if config.encrypt() {
+        let servers = id_list(&plain, "server", "servers");
+        let what = format!(
+            "it is true here, so our own connections stay encrypted, but false on {servers}. \
+             Servers that have false exchange replicas of our data unencrypted. Where both sides \
+             have false, {PLAINTEXT_RISK}"
+        );
+        let fix =
+            format!("unless you trust the network, set {KEY} = true on {servers}, and reload");
+        return vec![Finding::warn(ENCRYPTION, KEY, what, fix)];
+    }
+    let what = if encrypting.is_empty() {
+        format!("it is false, so encryption is off: {PLAINTEXT_RISK}")
+    } else {
+        format!(
+            "it is false here, but our connections to {} stay encrypted, because it is true \
+             there. Where both sides have false, {PLAINTEXT_RISK}",
+            id_list(&encrypting, "server", "servers")
+        )
+    };
     let fix = format!(
-        "openssl x509 -noout -text -in {}; then issue a valid one",
-        shell_quoted(cert)
+        "unless you trust the network, set {KEY} = true; `mcomp config show {}` says where it is \
+         set",
+        environment.flags
     );
-    let finding = |problem: CertificateProblem| match problem {
-        // This is only a warning, because peers may trust other certificate authorities than this
-        // machine does.
-        CertificateProblem::Authority(what) => {
-            Finding::warn(CERTIFICATES, cert.display(), format!("it {what}"), &fix)
-        }
-        problem => Finding::fail(CERTIFICATES, cert.display(), format!("it {problem}"), &fix),
-    };
-    problems.into_iter().map(finding).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::findings::Level;
-    use super::*;
-
-    #[test]
-    fn expiry_soon_warns_and_expiry_fails() {
-        let now = SystemTime::now();
-        let levels = |addresses: &[&str],
-                      problem: &dyn Fn(Option<&str>, SystemTime) -> Option<CertificateProblem>|
-         -> Vec<Level> {
-            certificate(Path::new("cert.pem"), addresses, now, problem)
-                .iter()
-                .map(|finding| finding.level)
-                .collect()
-        };
-        let expired =
-            |_: Option<&str>, _: SystemTime| Some(CertificateProblem::Time("expired".into()));
-        assert_eq!(
-            levels(&["127.0.0.1:1"], &expired),
-            [Level::Fail],
-            "reported once"
-        );
-        let soon = |_: Option<&str>, at: SystemTime| {
-            (at > now).then(|| CertificateProblem::Time("expired".into()))
-        };
-        assert_eq!(levels(&[], &soon), [Level::Warn]);
-        let foreign = |_: Option<&str>, _: SystemTime| {
-            Some(CertificateProblem::Authority("is foreign".into()))
-        };
-        assert_eq!(levels(&[], &foreign), [Level::Warn]);
-        let elsewhere = |address: Option<&str>, _: SystemTime| {
-            address.map(|_| CertificateProblem::Unfit("is for another".into()))
-        };
-        assert_eq!(
-            (levels(&["a:1"], &elsewhere), levels(&[], &elsewhere)),
-            (vec![Level::Fail], vec![Level::Ok])
-        );
-    }
+    vec![Finding::warn(ENCRYPTION, KEY, what, fix)]
 }

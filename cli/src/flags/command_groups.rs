@@ -28,7 +28,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Snapshots", &["snapshot", "restore"]),
     (
         "Several machines",
-        &["init", "join", "member", "bundle", "secret", "cert"],
+        &["init", "join", "member", "bundle", "secret"],
     ),
     (
         "Operation",

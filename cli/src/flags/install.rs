@@ -1,5 +1,5 @@
 //! Arguments for the commands that generate and install a cluster's files: configuration,
-//! certificates and man pages.
+//! bundles and man pages.
 
 use std::path::PathBuf;
 
@@ -8,24 +8,22 @@ use mcomp_config::{HostPort, parse_zone};
 
 use super::value;
 
-/// Default lifetime of a certificate, in days.
-pub(crate) const CERTIFICATE_DAYS: u32 = 365;
 /// Default port of the first server on each host.
 const FIRST_PORT: u16 = 7401;
 
 /// Arguments of `mcomp init`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Writes mcomp.cfg, the secret, a certificate authority in certs, a private HOST.bundle for each \
-host, and client.bundle. Then prints the command to run for each host. If any of these files \
-already exists, it changes nothing and exits with 1.
+Writes mcomp.cfg, the secret, a private HOST.bundle for each host, and client.bundle. Then prints \
+the command to run for each host. If any of these files already exists, it changes nothing and \
+exits with 1.
 
 On each host, servers listen on ports from 7401 up, and their snapshot processes on ports from \
 7501 up. The servers are ordered so that the replicas of each block are in different zones. To \
 change other settings, edit mcomp.cfg and run `mcomp bundle`.
 
 Keep the folder private and safe. Commands run inside it have access to the cluster, and `mcomp \
-member add` needs its certificate authority.
+member add` writes the bundles of new hosts there.
 
 Examples:
   mcomp init --hosts 10.0.0.1,10.0.0.2,10.0.0.3
@@ -55,7 +53,16 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) validity: ValidityFlag,
+    pub(crate) encryption: EncryptionFlag,
+}
+
+/// The `--no-encrypt` flag of the commands that create a cluster on several machines.
+#[derive(Args, Debug)]
+pub(crate) struct EncryptionFlag {
+    /// Authenticate connections but do not encrypt them, which is faster; anyone on the network
+    /// path can then read, change and take over a connection
+    #[arg(long)]
+    pub(crate) no_encrypt: bool,
 }
 
 /// Arguments of `mcomp join`.
@@ -89,55 +96,18 @@ pub(crate) struct JoinArgs {
 /// Arguments of `mcomp bundle`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Run this command in the folder created by `mcomp init`, after changing mcomp.cfg or the secret, \
-and before the certificates expire. It prints the paths of the bundles. Install them with `mcomp \
-join`, one machine at a time.
+Run this command in the folder created by `mcomp init`, after changing mcomp.cfg or the secret. It \
+writes the bundles next to mcomp.cfg, and prints their paths. Install them with `mcomp join`, one \
+machine at a time.
 
 Examples:
   mcomp bundle
-  mcomp bundle client --days 30
+  mcomp bundle client
   mcomp secret rotate && mcomp bundle")]
 pub(crate) struct BundleArgs {
     /// Hosts to write bundles for, or `client` [default: all]
     #[arg(value_name = "HOST", value_parser = host)]
     pub(crate) names: Vec<String>,
-    #[command(flatten)]
-    pub(crate) validity: ValidityFlag,
-}
-
-/// The `--days` flag, shared by all commands that issue certificates.
-#[derive(Args, Debug)]
-pub(crate) struct ValidityFlag {
-    /// Number of days until the certificates expire
-    #[arg(long, value_name = "N", default_value_t = CERTIFICATE_DAYS)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=3650))]
-    pub(crate) days: u32,
-}
-
-/// Arguments of `mcomp cert`.
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy \
-each folder to its machine, and set tls_ca, tls_cert and tls_key in [security] of mcomp.cfg to \
-the files. For a machine that runs only clients, any name will do.
-
-The first run also creates the cluster's certificate authority: DIR/ca.pem and DIR/ca.key. Keep \
-ca.key off the servers. Later runs reuse this authority and the existing keys, so a renewal \
-changes only cert.pem. Send SIGHUP to make a process load it.
-
-Examples:
-  mcomp cert
-  mcomp cert laptop --days 30
-  mcomp cert 10.0.0.4 --dir /root/mcomp-certs")]
-pub(crate) struct CertArgs {
-    /// Host names or IP addresses [default: the hosts in the configuration]
-    #[arg(value_name = "HOST", value_parser = host)]
-    pub(crate) hosts: Vec<String>,
-    /// Folder for the certificate authority and the certificates
-    #[arg(long, value_name = "DIR", default_value = "certs")]
-    pub(crate) dir: PathBuf,
-    #[command(flatten)]
-    pub(crate) validity: ValidityFlag,
 }
 
 // A `String` error is enough here, because it is only ever shown as a usage message.

@@ -121,8 +121,8 @@ pub(crate) struct DemoArgs {
 #[command(after_help = "\
 Prints one line on stdout when it is ready. SIGTERM stops the server, but keeps its memory \
 segment for the next start. If the other replicas still need the server, SIGTERM first waits for \
-up to 5 s, whereas SIGINT stops it immediately. SIGHUP reloads mcomp.cfg, the secret and the \
-certificates, and reopens the operation log.
+up to 5 s, whereas SIGINT stops it immediately. SIGHUP reloads mcomp.cfg and the secret, and \
+reopens the operation log.
 
 If a server with the same ID is already running, the new process reports it and exits with 75.
 

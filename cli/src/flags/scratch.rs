@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::install::EncryptionFlag;
 use super::value;
 
 /// Arguments of `mcomp scratch`.
@@ -43,6 +44,8 @@ pub(crate) struct ScratchArgs {
     /// Keep snapshots in this folder, which outlives the cluster [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) encryption: EncryptionFlag,
     /// Command to run, with its arguments
     #[arg(value_name = "COMMAND", last = true)]
     #[arg(required_unless_present_any = ["owner", "node_daemon"])]

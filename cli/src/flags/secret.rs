@@ -34,7 +34,8 @@ pub(crate) enum SecretCommand {
     /// Add new keys while still accepting the old ones
     #[command(after_help = "\
 Afterwards, copy the file to every machine, and send SIGHUP to servers and snapshot processes. \
-Clients with the old file keep working until `mcomp secret retire`.
+Clients with the old file keep working until `mcomp secret retire`, which must also come before \
+the next rotation.
 
 Examples:
   mcomp secret rotate
@@ -50,11 +51,14 @@ Examples:
     Retire(SecretFile),
     /// Copy the keys of some roles to another file
     #[command(after_help = "\
+Unless it has the role node, the copy also gets the servers' public key. That lets its users \
+recognize the servers, but not pose as one. Export again after each rotation.
+
 Examples:
   mcomp secret export --role client -o client.secret
   mcomp secret export --role client --role admin -o operator.secret")]
     Export(SecretExport),
-    /// Show the key fingerprints for each role
+    /// Show the key fingerprints for each role, and for the servers' public key
     #[command(
         after_help = "Examples:\n  mcomp secret show\n  mcomp secret show client.secret --json"
     )]

@@ -70,14 +70,6 @@ impl Replacement {
         })
     }
 
-    /// Like [`Replacement::finish`], but syncs the data first, so that a power failure leaves
-    /// either the old or the new contents.
-    #[cfg(feature = "tls")]
-    pub(crate) fn finish_synced(self) -> io::Result<()> {
-        self.file.sync_all()?;
-        self.finish()
-    }
-
     /// Renames the temporary file to the target.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.file.flush()?;

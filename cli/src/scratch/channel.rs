@@ -1,20 +1,22 @@
-//! The authenticated TCP connection between a scratch cluster's controller and one of its node
-//! daemons. When it closes, the node daemon removes the cluster from its machine.
+//! The TLS connection between a scratch cluster's controller and one of its node daemons. When it
+//! closes, the node daemon removes the cluster from its machine.
 //!
-//! Each side first sends a line with a random nonce. Every later line holds a MAC, a space and a
-//! JSON message. The MAC covers the message, both nonces, the direction and a sequence number, so a
-//! valid first message proves that the sender knows the cluster's secret.
+//! The controller authenticates with the cluster's admin key, and the node daemon with the server
+//! key. Each message is a line of JSON. The connection stays encrypted even if the cluster's data
+//! isn't, because its messages tell the node daemon what to run.
 //!
 //! We detect dead peers with TCP keepalive instead of heartbeats. The kernel answers the probes, so
 //! a crashed machine breaks the connection, but a merely suspended process does not.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mcomp_net::auth::{Key, Keyring};
+use mcomp_net::auth::Keyring;
+use mcomp_net::tls::Tls;
+use mcomp_net::{Cancellation, Stream};
 use mcomp_wire::Role;
-use rustix::net::sockopt;
+use rustix::net::sockopt::{self, Timeout};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum line length before the peer has authenticated. `LINE_BYTES_MAX` applies afterwards.
-const UNAUTHENTICATED_BYTES_MAX: usize = 128;
-const LINE_BYTES_MAX: usize = 1 << 20;
+const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// A message from the controller to a node daemon.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,167 +52,83 @@ pub(super) enum DaemonMessage {
     Failed { reason: String },
 }
 
-/// Which end of the connection we are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
-    Controller,
-    NodeDaemon,
-}
-
-/// The state for one direction of a connection.
-#[derive(Debug)]
-struct Direction {
-    stream: TcpStream,
-    key: Key,
-    /// The sender's side and both nonces. Every MAC covers these, so that a message cannot be
-    /// replayed on another connection or reflected back to its sender.
-    context: String,
-    /// Number of messages so far, used as the sequence number in each MAC.
-    count: u64,
-}
-
 /// The sending half of a connection.
 #[derive(Debug)]
-pub(super) struct Outgoing(Direction);
+pub(super) struct Outgoing(Stream);
 
 /// The receiving half of a connection.
 #[derive(Debug)]
-pub(super) struct Incoming(Direction);
+pub(super) struct Incoming(BufReader<Stream>);
 
-/// Performs the handshake, in which both sides prove that they know the cluster's secret, and
-/// returns the two halves of the connection.
-pub(super) fn open(
-    stream: TcpStream,
-    keyring: &Keyring,
-    side: Side,
-) -> io::Result<(Outgoing, Incoming)> {
-    let key = keyring
-        .of(Role::Admin)
-        .next()
-        .ok_or(io::ErrorKind::PermissionDenied)?;
-    configure(&stream)?;
-    let deadline = Some(Instant::now() + TIMEOUT);
-    let own = Key::random()?.to_hex();
-    (&stream).write_all(format!("{own}\n").as_bytes())?;
-    let other = read_line(&stream, UNAUTHENTICATED_BYTES_MAX, deadline)?;
-    let peer = if side == Side::Controller {
-        Side::NodeDaemon
-    } else {
-        Side::Controller
-    };
-    let direction = |stream, context| Direction {
-        stream,
-        key: key.clone(),
-        context,
-        count: 0,
-    };
-    let mut outgoing = Outgoing(direction(
-        stream.try_clone()?,
-        format!("{side:?} {own} {other}"),
-    ));
-    let mut incoming = Incoming(direction(stream, format!("{peer:?} {other} {own}")));
-    outgoing.send(&())?;
-    incoming.read::<()>(UNAUTHENTICATED_BYTES_MAX, deadline)?;
-    Ok((outgoing, incoming))
+/// Performs the controller's handshake, and returns the two halves of the connection.
+pub(super) fn connect(socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgoing, Incoming)> {
+    let mut stream = configure(socket)?;
+    let tls = Tls::new(keyring, true);
+    stream
+        .connect_tls(&tls, Role::Admin, TIMEOUT, &Cancellation::default())
+        .map_err(io::Error::other)?;
+    split(stream)
 }
 
-fn configure(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    Ok(sockopt::set_tcp_user_timeout(
-        stream,
-        DEAD_PEER_TIMEOUT.as_millis() as u32,
-    )?)
-}
-
-impl Direction {
-    fn next_mac(&mut self, message: &str) -> String {
-        self.count += 1;
-        let signed = format!("{} {} {message}", self.context, self.count);
-        self.key
-            .derive("mcomp scratch", signed.as_bytes())
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+/// Performs the node daemon's handshake, and returns the two halves of the connection.
+pub(super) fn accept(socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgoing, Incoming)> {
+    let mut stream = configure(socket)?;
+    stream.accept_tls(&Tls::new(keyring, true))?;
+    if stream.peer_role() != Some(Role::Admin) {
+        return Err(io::ErrorKind::PermissionDenied.into());
     }
+    split(stream)
+}
+
+fn configure(socket: TcpStream) -> io::Result<Stream> {
+    socket.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_keepidle(&socket, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(&socket, PROBE_INTERVAL)?;
+    let stream = Stream::from(socket);
+    stream.set_tcp_user_timeout(DEAD_PEER_TIMEOUT)?;
+    stream.set_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Splits a connection that has finished its handshake. From now on, only writes time out.
+fn split(stream: Stream) -> io::Result<(Outgoing, Incoming)> {
+    sockopt::set_socket_timeout(&stream, Timeout::Send, Some(TIMEOUT))?;
+    sockopt::set_socket_timeout(&stream, Timeout::Recv, None)?;
+    Ok((Outgoing(stream.sender()), Incoming(BufReader::new(stream))))
 }
 
 impl Outgoing {
     pub(super) fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let message = serde_json::to_string(message)?;
-        let line = format!("{} {message}\n", self.0.next_mac(&message));
-        self.0.stream.write_all(line.as_bytes())
+        let line = serde_json::to_string(message)? + "\n";
+        self.0.write_all(line.as_bytes())?;
+        self.0.flush()
     }
 
-    pub(super) fn stream(&self) -> &TcpStream {
-        &self.0.stream
+    pub(super) fn stream(&self) -> &Stream {
+        &self.0
     }
 }
 
 impl Incoming {
     /// Waits for the next message. Returns an error if the connection closes.
     pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        self.read(LINE_BYTES_MAX, None)
-    }
-
-    fn read<T: DeserializeOwned>(
-        &mut self,
-        bytes_max: usize,
-        deadline: Option<Instant>,
-    ) -> io::Result<T> {
-        let line = read_line(&self.0.stream, bytes_max, deadline)?;
-        let (mac, message) = line.split_once(' ').unwrap_or_default();
-        // The comparison need not be constant-time. A wrong MAC closes the connection, and the next
-        // connection uses new nonces, so an attacker learns nothing reusable.
-        if mac != self.0.next_mac(message) {
-            return Err(io::Error::new(
-                io::ErrorKind::PermissionDenied,
-                "the peer does not know the secret",
-            ));
-        }
-        Ok(serde_json::from_str(message)?)
-    }
-}
-
-/// Reads one line, without its newline. Reading byte by byte is slow, but a connection only carries
-/// a few messages.
-fn read_line(
-    mut stream: &TcpStream,
-    bytes_max: usize,
-    deadline: Option<Instant>,
-) -> io::Result<String> {
-    let mut line = Vec::new();
-    while line.len() < bytes_max {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        if left.is_some_and(|left| left.is_zero()) {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        stream.set_read_timeout(left)?;
-        let mut byte = [0];
-        match stream.read(&mut byte) {
-            Ok(0) => {
-                return Err(io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "the connection was closed",
-                ));
-            }
-            Ok(_) if byte == *b"\n" => return String::from_utf8(line).map_err(io::Error::other),
-            Ok(_) => line.extend(byte),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
-                ) => {}
-            Err(error) => return Err(error),
+        let mut line = String::new();
+        let len = (&mut self.0).take(LINE_BYTES_MAX).read_line(&mut line)?;
+        if line.ends_with('\n') {
+            Ok(serde_json::from_str(&line)?)
+        } else if len as u64 == LINE_BYTES_MAX {
+            Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a line is too long",
+            ))
+        } else {
+            Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the connection was closed",
+            ))
         }
     }
-    Err(io::Error::new(
-        io::ErrorKind::InvalidData,
-        "a line is too long",
-    ))
 }
 
 #[cfg(test)]
@@ -222,25 +138,35 @@ mod tests {
 
     use super::*;
 
-    /// Opens a connection to a node daemon, and returns whether each end has accepted the other
-    /// one.
-    fn accepted(node_daemon: &Keyring, peer: &Keyring, side: Side) -> [bool; 2] {
+    /// Lets `peer` connect to a node daemon, and returns whether each of them accepted the other.
+    fn accepted(node_daemon: &Keyring, peer: impl FnOnce(TcpStream) -> bool + Send) -> [bool; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         thread::scope(|scope| {
-            let near = scope.spawn(|| open(stream, peer, side));
-            let far = open(listener.accept().unwrap().0, node_daemon, Side::NodeDaemon);
-            [near.join().unwrap().is_ok(), far.is_ok()]
+            let near = scope.spawn(|| peer(socket));
+            let far = accept(listener.accept().unwrap().0, node_daemon);
+            [near.join().unwrap(), far.is_ok()]
         })
     }
 
     #[test]
-    fn only_a_controller_with_the_secret_is_accepted() {
+    fn only_a_controller_with_the_admin_key_is_accepted() {
         let secret = Keyring::random().unwrap();
         let other = Keyring::random().unwrap();
-        assert_eq!(accepted(&secret, &secret, Side::Controller), [true; 2]);
-        assert_eq!(accepted(&secret, &other, Side::Controller), [false; 2]);
-        // A stranger could join two node daemons, and pass on their proofs.
-        assert_eq!(accepted(&secret, &secret, Side::NodeDaemon), [false; 2]);
+        assert_eq!(
+            accepted(&secret, |socket| connect(socket, &secret).is_ok()),
+            [true; 2]
+        );
+        assert_eq!(
+            accepted(&secret, |socket| connect(socket, &other).is_ok()),
+            [false; 2]
+        );
+        let as_client = |socket| {
+            let tls = Tls::new(&secret, true);
+            Stream::from(socket)
+                .connect_tls(&tls, Role::Client, TIMEOUT, &Cancellation::default())
+                .is_ok()
+        };
+        assert_eq!(accepted(&secret, as_client), [true, false]);
     }
 }

@@ -7,7 +7,7 @@
 //! responsive machine has cleaned up.
 
 use std::io;
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Child;
 use std::sync::mpsc::{Receiver, Sender};
@@ -18,7 +18,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::is_local;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, Side};
+use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
 use super::launch_spec::{self, Launcher};
 use super::launcher::{Machine, NoAnnouncement, Output};
 use super::plan::{Endpoints, ScratchPlan};
@@ -283,7 +283,7 @@ impl Controller {
             .flat_map(|node_daemon| &node_daemon.connection)
             .map(Outgoing::stream);
         let ends = streams
-            .map(|stream| Ok((stream.local_addr()?, stream.peer_addr()?)))
+            .filter_map(|stream| stream.addresses().transpose())
             .collect::<io::Result<Vec<_>>>()?;
         let outward = ends
             .iter()
@@ -429,8 +429,7 @@ impl Controller {
                 return;
             }
             for connection in open {
-                // This can only fail if the connection is already closed.
-                let _ = connection.stream().shutdown(Shutdown::Write);
+                connection.stream().finish_writing();
             }
             let Some(event) = self.receive(deadline) else {
                 return;
@@ -500,7 +499,7 @@ fn connect(
     let mut errors = Vec::new();
     for address in addresses {
         let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        match stream.and_then(|stream| channel::open(stream, keyring, Side::Controller)) {
+        match stream.and_then(|stream| channel::connect(stream, keyring)) {
             Ok((outgoing, incoming)) => {
                 let _ = events.send(ControllerEvent::Connected(at, outgoing));
                 return Ok(incoming);

@@ -21,7 +21,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use signal_hook::consts::SIGHUP;
 
 use super::addresses::{self, ReservedPort};
-use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, Side};
+use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
 use super::launch_spec::{self, Launcher};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
@@ -94,7 +94,7 @@ fn await_controller(
     for listener in &listeners {
         listener.set_nonblocking(true)?;
     }
-    let (sender, proven) = channel();
+    let (sender, authenticated) = channel();
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // When the controller launched us, directly or via ssh or srun, our stdin closes if it dies.
@@ -110,16 +110,18 @@ fn await_controller(
             if *count <= CONNECTIONS_MAX {
                 let sender = sender.clone();
                 let keyring = keyring.clone();
-                let prove = move || {
-                    if let Ok(connection) = channel::open(stream, &keyring, Side::NodeDaemon) {
+                let handshake = move || {
+                    if let Ok(connection) = channel::accept(stream, &keyring) {
                         let _ = sender.send(connection);
                     }
                 };
                 // If we can't spawn a thread, the connection is simply dropped.
-                let _ = thread::Builder::new().name("proof".into()).spawn(prove);
+                let _ = thread::Builder::new()
+                    .name("handshake".into())
+                    .spawn(handshake);
             }
         }
-        if let Ok(connection) = proven.recv_timeout(POLL_INTERVAL) {
+        if let Ok(connection) = authenticated.recv_timeout(POLL_INTERVAL) {
             return Ok(connection);
         }
     }

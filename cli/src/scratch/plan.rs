@@ -28,6 +28,7 @@ pub(super) struct ScratchPlan {
     hosts: usize,
     size_bytes: u64,
     replicas: u32,
+    encrypt: bool,
     /// The path of the snapshot folder, already quoted as a TOML string.
     snapshots: String,
     sections: String,
@@ -52,6 +53,7 @@ impl ScratchPlan {
             hosts,
             size_bytes: args.size,
             replicas: args.replicas,
+            encrypt: !args.encryption.no_encrypt,
             snapshots,
             sections,
         };
@@ -84,6 +86,7 @@ impl ScratchPlan {
             servers,
             size_bytes,
             replicas,
+            encrypt,
             snapshots,
             sections,
             ..
@@ -106,7 +109,7 @@ impl ScratchPlan {
         );
         let _ = write!(
             text,
-            "\n[security]\nsecret_file = \"{}\"\n{sections}",
+            "\n[security]\nsecret_file = \"{}\"\nencrypt = {encrypt}\n{sections}",
             secret.display()
         );
         text

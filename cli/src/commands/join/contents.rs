@@ -4,33 +4,31 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::SystemTime;
 
 use anyhow::Context;
-use mcomp_config::{CREDENTIAL_KEYS, Config, HostPort, Overrides};
+use mcomp_config::{Config, HostPort, Overrides, SECRET_FILE_KEY};
 use mcomp_net::auth::Keyring;
 use mcomp_net::bundle::{Bundle, MAX_BYTES};
 use mcomp_net::private::check_not_planted;
-use mcomp_net::tls::{CertificateProblem, Tls};
 use mcomp_server::segment_spec;
 use mcomp_wire::{ClusterProcess, Role};
 
+use super::CONFIG_FILE;
 use super::destination::Destination;
-use super::{CONFIG_FILE, CREDENTIAL_FILES};
 use crate::commands::key_folder::failed;
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
+use crate::secret_file;
 
 /// A bundle that has been parsed and validated.
 ///
-/// - Its secret contains keys for all roles that the machine needs, and its certificate is
-///   currently valid for the machine's addresses.
+/// - Its secret contains keys for all roles that the machine needs.
 /// - `ids` is empty if and only if it is the client bundle.
 pub(super) struct Contents {
     pub(super) bundle: Bundle,
     pub(super) keyring: Keyring,
-    /// The mcomp.cfg to install, both parsed and as text. Its credential paths have been rewritten
-    /// to refer to the files in the destination folder.
+    /// The mcomp.cfg to install, both parsed and as text. It refers to the secret file in
+    /// the destination folder.
     pub(super) config: Config,
     pub(super) config_text: String,
     /// The IDs of the servers that run on the bundle's host.
@@ -93,9 +91,7 @@ impl Contents {
         let keyring = Keyring::parse(&bundle.secret)
             .map_err(|error| bad(format!("its secret is wrong: {error}")))?;
         let mut draft = Config::parse(&bundle.config, name, &Overrides::default())?.draft();
-        for (key, file) in CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES) {
-            draft.set_text(key, file);
-        }
+        draft.set_text(SECRET_FILE_KEY, secret_file::NAME);
         destination.adapt(&mut draft);
         let config_text = draft.to_string();
         let config = Config::parse(
@@ -114,7 +110,6 @@ impl Contents {
             ids,
         };
         contents.check_roles()?;
-        contents.check_certificate(name)?;
         Ok(contents)
     }
 
@@ -126,34 +121,10 @@ impl Contents {
             Some(_) => Role::ALL,
             None => &[Role::Client],
         };
-        for &role in roles {
-            if self.keyring.of(role).next().is_none() {
-                return Err(bad(format!("its secret has no key for the role {role}")));
-            }
+        match secret_file::missing_role(&self.keyring, roles) {
+            Some(role) => Err(bad(format!("its secret has no key for the role {role}"))),
+            None => Ok(()),
         }
-        Ok(())
-    }
-
-    fn check_certificate(&self, name: &Path) -> anyhow::Result<()> {
-        let tls = Tls::of_bundle(&self.bundle, name)?;
-        // The certificate must be valid for each listening address, and also as a client
-        // certificate (`None`), because the processes connect to each other.
-        let mut uses = self
-            .addresses()
-            .map(|address| Some(address.as_str()))
-            .chain([None]);
-        let Some(problem) = uses.find_map(|address| tls.doubt(address, SystemTime::now())) else {
-            return Ok(());
-        };
-        let clock = if matches!(problem, CertificateProblem::Time(_)) {
-            "check the clock, or "
-        } else {
-            ""
-        };
-        Err(bad(format!(
-            "its certificate {problem}: {clock}make a new one with `mcomp bundle`"
-        ))
-        .into())
     }
 }
 

@@ -2,10 +2,11 @@
 //! files already installed, and the ports in use.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::Context;
-use mcomp_config::{Config, HostPort, Overrides};
-use mcomp_net::auth::Keyring;
+use mcomp_config::{Config, ConfigError, HostPort, Overrides};
+use mcomp_net::auth::{BadSecret, Keyring, SecretProblem};
 use mcomp_net::{SocketEntry, is_local, tcp_sockets};
 use mcomp_wire::Role;
 
@@ -46,10 +47,9 @@ pub(super) fn check_files(
         );
         CliError::new(Exit::CONFIG, "wrong_cluster", text)
     };
-    let parse = |text: &str| Config::parse(text, contents.config.path(), &Overrides::default());
     let installed = folder
         .read(CONFIG_FILE)?
-        .map(|file| parse(&file.text))
+        .map(|file| parse_installed_config(&file.text, contents.config.path()))
         .transpose();
     let installed = installed.map_err(|_| occupied("has an invalid mcomp.cfg"))?;
     if let Some(installed) = &installed
@@ -58,12 +58,10 @@ pub(super) fn check_files(
         return Err(occupied(&reason));
     }
     if let Some(file) = folder.read(secret_file::NAME)? {
-        let keyring = Keyring::parse(&file.text).map_err(|_| occupied("has an invalid secret"))?;
-        let has_same_authority = folder
-            .read("ca.pem")?
-            .is_some_and(|ca| ca.text == contents.bundle.ca);
-        if has_same_authority && !keyring.shares_key_with(&contents.keyring, Role::Client) {
-            return Err(missed_rotation(folder));
+        let keyring =
+            parse_installed_secret(&file.text).map_err(|_| occupied("has an invalid secret"))?;
+        if !keyring.shares_key_with(&contents.keyring, Role::Client) {
+            return Err(unrelated_keys(folder));
         }
         if let Some(reason) = key_mismatch(&keyring, &contents.keyring) {
             return Err(occupied(reason));
@@ -72,15 +70,37 @@ pub(super) fn check_files(
     Ok(installed)
 }
 
-/// The error for a bundle that belongs to the installed cluster but shares no client key with it.
-/// One of the two has missed key rotations, and the keys don't tell us which is newer.
-fn missed_rotation(folder: &KeyFolder) -> CliError {
+/// Parses the installed mcomp.cfg. We skip the `tls_*` keys that an earlier version of `mcomp join`
+/// wrote, because installing a new bundle is how the operator gets rid of them.
+fn parse_installed_config(text: &str, path: &Path) -> Result<Config, ConfigError> {
+    let lines: Vec<&str> = text
+        .lines()
+        .filter(|line| !line.starts_with("tls_"))
+        .collect();
+    Config::parse(&lines.join("\n"), path, &Overrides::default())
+}
+
+/// Parses the installed secret. A client's secret from an earlier version lacks the servers' public
+/// key. We only compare the keys of roles, so a placeholder lets us check such a file too.
+fn parse_installed_secret(text: &str) -> Result<Keyring, BadSecret> {
+    match Keyring::parse(text) {
+        Err(error) if error.what == SecretProblem::NoServerKey => {
+            Keyring::parse(&format!("{text}\nserver {}", "0".repeat(64)))
+        }
+        parsed => parsed,
+    }
+}
+
+/// The error for a bundle that shares no client key with the installed secret. The keys don't tell
+/// us whether it belongs to another cluster with the same name, or one side has missed rotations.
+fn unrelated_keys(folder: &KeyFolder) -> CliError {
     let text = format!(
-        "{} has the keys of another rotation, and nothing was changed: if this is the newest \
-         bundle of this machine, move only that file away, and repeat this command",
+        "{} has the keys of another cluster or of another rotation, and nothing was changed: if \
+         this is the newest bundle of the installed cluster, move only that file away, and repeat \
+         this command. For another cluster, choose another folder with --dir",
         folder.path().join(secret_file::NAME).display()
     );
-    CliError::new(Exit::CONFIG, "config", text)
+    CliError::new(Exit::CONFIG, "wrong_cluster", text)
 }
 
 /// Returns the reason why servers that run with the `installed` configuration can't switch to
@@ -112,16 +132,14 @@ fn key_mismatch(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
         None
     } else if is_kept(&Role::Client) {
         Some("has the keys of a server, which the bundle lacks")
-    } else if installed.shares_key_with(new, Role::Client) {
-        Some("has newer keys than the bundle")
     } else {
-        Some("has the keys of another cluster")
+        Some("has newer keys than the bundle")
     }
 }
 
 /// Fails if an unrelated process is already listening on one of the bundle's addresses. Also fails
 /// if a server is running here that the bundle doesn't list, because installing it would remove
-/// that server's configuration entry or certificate.
+/// that server's configuration entry.
 pub(super) fn check_addresses(
     contents: &Contents,
     installed: Option<&Config>,

@@ -42,7 +42,6 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
     if let Some(warning) = zone_warning(&future_topology(&config, &report)) {
         globals.note(warning);
     }
-    #[cfg(feature = "tls")]
     if report.servers.iter().all(is_described) {
         cluster.renew_servers()?;
         super::new_host::update_list(globals, &config, &cluster.config_with_servers(&config))?;

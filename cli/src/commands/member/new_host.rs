@@ -2,8 +2,8 @@
 //! `mcomp join` installs. Also keeps the server list up to date in the folder that `mcomp init`
 //! created.
 //!
-//! Both only happen when the command runs in that folder, which contains the certificate authority.
-//! Anywhere else, the operator has to prepare the new host's files by hand.
+//! Both only happen when the command runs in that folder. Anywhere else, the operator has to
+//! prepare the new host's files by hand.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::commands::bundle::{self, BundleMaker};
 use crate::commands::config::zone_warning;
 use crate::commands::key_folder::Access;
 use crate::exit::{CliError, Exit};
-use crate::flags::{CERTIFICATE_DAYS, ZoneFlag};
+use crate::flags::ZoneFlag;
 use crate::globals::Globals;
 
 /// How long `mcomp member add` waits for the operator to start the new server, unless `--timeout`
@@ -139,8 +139,8 @@ pub(super) fn update_list(
 fn maker(config: &Config, new: NewServer<'_>) -> anyhow::Result<Option<BundleMaker>> {
     let maker = BundleMaker::find(config)?;
     if maker.is_none() && new.zone.is_some() {
-        let text = "--zone needs the folder of `mcomp init`: write the zone into the mcomp.cfg of \
-                    the new server";
+        let text = "--zone needs the folder of \"mcomp init\", with its client.bundle: write the \
+                    zone into the mcomp.cfg of the new server";
         return Err(CliError::usage(text).into());
     }
     Ok(maker)
@@ -171,7 +171,7 @@ fn write_bundle(
     }
     let future = bundle::check(&draft, listed.path())?;
     let host = new.address.host();
-    let command = bundle::join_command(&host, &maker.write(&draft, &host, CERTIFICATE_DAYS)?);
+    let command = bundle::join_command(&host, &maker.write(&draft, &host)?);
     // Warn about unbalanced zones now, while the operator can still choose another host.
     if let Some(warning) = zone_warning(&Topology::listed(&future)) {
         globals.note(warning);

@@ -16,6 +16,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::Config;
+use mcomp_net::tls::Tls;
 use mcomp_net::{Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
@@ -150,14 +151,10 @@ impl Process {
             ..Hello::new(config.name(), Role::Admin, server, config.k())
         };
         let keyring = config.secret_file().map(in_effect::keyring).transpose()?;
-        let tls = config
-            .tls()
-            .map(|files| in_effect::tls(&files.ca, &files.cert, &files.key))
-            .transpose()?;
+        let tls = keyring.map(|keyring| Tls::new(&keyring, config.encrypt()));
         let owner = mcomp_shm::segment_owner(config.name(), server);
         let server_users: Vec<u32> = config.server_user().into_iter().chain(owner).collect();
         let credentials = Credentials {
-            keyring: keyring.as_ref(),
             tls: tls.as_ref(),
             server_users: &server_users,
         };

@@ -2,12 +2,17 @@
 several machines.
 """
 
+import contextlib
 import os
 import pickle
 import pty
+import re
+import select
 import signal
+import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import mcomp
@@ -94,6 +99,7 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
     ("arguments", "error", "text"),
     [
         ({"servers": 2, "replicas": 3}, ValueError, "replicas"),
+        ({"encrypt": None}, TypeError, "True or False"),
         ({"on": "host"}, ValueError, "list of ssh hosts"),
         ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
         (
@@ -110,6 +116,63 @@ def test_a_failed_start_says_why(arguments, error, text, cluster):
         mcomp.scratch(**arguments)
     assert os.environ["MCOMP_CONFIG"] == cluster.config
     assert processes_with(f"--owner={os.getpid()}\0") == controllers
+
+
+def relay_until_exit(process, listener, address):
+    """Forwards the listener's connections to `address`, and returns the bytes that they carried."""
+    host, _, port = address.rpartition(":")
+    carried = bytearray()
+    other_end = {}
+    deadline = time.monotonic() + TIMEOUT
+    with contextlib.ExitStack() as sockets:
+        while process.poll() is None:
+            assert time.monotonic() < deadline, "the process did not exit"
+            readable, _, _ = select.select([listener, *other_end], [], [], 0.01)
+            for source in readable:
+                if source is listener:
+                    near = sockets.enter_context(listener.accept()[0])
+                    far = sockets.enter_context(socket.create_connection((host, int(port))))
+                    other_end |= {near: far, far: near}
+                    continue
+                data = b""
+                with contextlib.suppress(ConnectionError):
+                    data = source.recv(65536)
+                    other_end[source].sendall(data)
+                carried += data
+                if not data:
+                    del other_end[source]
+    return bytes(carried)
+
+
+@pytest.mark.parametrize(("options", "is_plain"), [({}, False), ({"encrypt": False}, True)])
+def test_the_network_sees_a_workers_data_only_without_encryption(options, is_plain, tmp_path):
+    payload = b"known plaintext " * 1024
+    with (
+        mcomp.scratch(1, "1MiB", **options) as cluster,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+    ):
+        assert cluster.status()[0]["allows_plaintext"] == is_plain
+
+        # A copy of the configuration that sends everything over TCP, through our listener.
+        text = Path(cluster.config).read_text()
+        address = re.search('address = "(.*)"', text)[1]
+        text = text.replace(f'"{address}"', f'"127.0.0.1:{listener.getsockname()[1]}"')
+        relayed = tmp_path / "mcomp.cfg"
+        relayed.write_text(f"{text}\n[client]\nunix = false\nsegment = false\n")
+        with mcomp.connect(relayed) as client:
+            task = pickle.dumps((client, payload))
+
+        code = """
+import pickle
+client, payload = pickle.loads(bytes.fromhex(sys.argv[1]))
+client.write(0, payload)
+"""
+        with program(code, task.hex()) as worker:
+            carried = relay_until_exit(worker, listener, address)
+        assert worker.returncode == 0
+        assert cluster.read(0, len(payload)) == payload
+    assert len(carried) > len(payload)
+    assert (b"known plaintext" in carried) == is_plain
 
 
 def test_the_command_passes_the_terminal_signals_and_the_exit_code():

@@ -113,6 +113,7 @@ def scratch(
     replicas: int = 1,
     on: Any = None,
     snapshots: str | os.PathLike[str] | None = None,
+    encrypt: bool = True,
 ) -> Cluster:
     """Start a temporary cluster, and make it the default.
 
@@ -135,6 +136,10 @@ def scratch(
     snapshots : str or path-like, optional
         A folder for snapshots, which is kept afterwards. By default, snapshots go to a temporary
         folder that is deleted with the cluster.
+    encrypt : bool, default True
+        Whether to encrypt the traffic between machines. Pass False only on a network that you
+        trust, for faster transfers. Peers are then still authenticated when they connect, but
+        anyone on the network path can read, change and take over the connection.
 
     Returns
     -------
@@ -157,7 +162,7 @@ def scratch(
     """
     from mcomp._jobs._scratch import Scratch
 
-    return Scratch(servers, size, replicas, on, snapshots)
+    return Scratch(servers, size, replicas, on, snapshots, encrypt)
 
 
 def __getattr__(name: str) -> Any:

@@ -37,12 +37,16 @@ class Scratch(Cluster):
         replicas: int,
         on: Any,
         snapshots: str | os.PathLike[str] | None,
+        encrypt: bool,
     ) -> None:
         if servers is not None and not hasattr(servers, "__index__"):
             raise TypeError(
                 f"servers has type {type(servers).__name__}: "
                 "pass a number, and list the machines with on="
             )
+        # A stray None must not turn encryption off.
+        if not isinstance(encrypt, bool):
+            raise TypeError(f"encrypt has type {type(encrypt).__name__}: pass True or False")
         launcher = _choose_launcher(on)
         flags = [
             f"--size={size}",
@@ -54,6 +58,8 @@ class Scratch(Cluster):
             flags.append(f"--servers={operator.index(servers)}")
         if snapshots is not None:
             flags.append(f"--snapshots={os.fsdecode(snapshots)}")
+        if not encrypt:
+            flags.append("--no-encrypt")
         self._owner = os.getpid()
         with contextlib.ExitStack() as stack:
             controller = stack.enter_context(contextlib.closing(_Controller(flags)))

@@ -209,6 +209,7 @@ fn json_has_stable_names() {
         "config",
         "servers",
         "secret",
+        "encryption",
         "shm",
         "memory",
         "segment",

@@ -174,26 +174,6 @@ fn cut_off_from_its_peers() {
     fires(&cluster, &[]);
 }
 
-#[cfg(feature = "tls")]
-#[test]
-fn expired_certificate() {
-    let cluster = with_http(Setup::new(1, "64KiB").with(crate::tls::SECURITY));
-    crate::tls::issue_expired(&cluster);
-    let (cluster, gateway) = start_all(cluster);
-    shows(
-        &gateway,
-        "DEGRADED",
-        "bad certificate",
-        "the certificate of this server expired",
-    );
-    fires(&cluster, &["McompCertificateExpired"]);
-    let (_, _, metrics) = crate::metrics::request(&http(&cluster, 0), "GET", "/metrics");
-    assert!(
-        metrics.contains("\nmcomp_certificate_expiry_time_seconds 1577836800\n"),
-        "{metrics}"
-    );
-}
-
 #[test]
 fn other_secret() {
     let (mut cluster, gateway) = healthy(replicated().secret(&Keyring::random().expect("keys")));

@@ -22,9 +22,7 @@ use mcomp_wire::control::{
     RestorePoison,
 };
 use mcomp_wire::control::{SnapshotCollect, SnapshotCreate, features};
-use mcomp_wire::{
-    AtomicOp, HEADER_LEN, Header, Kind, Ranges, Request, Role, Status, flags, limits,
-};
+use mcomp_wire::{AtomicOp, HEADER_LEN, Header, Kind, Ranges, Request, Role, Status, limits};
 use uuid::Uuid;
 
 use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seconds, seed, wait_until};
@@ -209,7 +207,7 @@ fn invalid_frames_end_the_connection_with_an_error() {
 fn the_handshake_must_come_first() {
     check_unaffected(servers(), |cluster| {
         let long_hello = Hello {
-            auth: vec![0; limits::MAX_HELLO],
+            cluster: "x".repeat(limits::MAX_HELLO),
             ..hello(cluster, 0, Role::Client)
         };
         let mut cases = vec![

@@ -228,17 +228,12 @@ fn init_keeps_zones_apart_and_keys_where_they_belong() {
         ]
     );
 
-    let has_all =
-        |bundle: &str, file: &str| site.read(file).lines().all(|line| bundle.contains(line));
     let secret = site.read("mcomp.secret");
     for name in ["a", "b", "fd00::3", "d", "client"] {
         let file = format!("{name}.bundle");
         let bundle = site.read(&file);
         assert_eq!(mode_and_inode(&site.path(&file)).0, 0o600);
-        assert!(
-            !has_all(&bundle, "certs/ca.key") && has_all(&bundle, &format!("certs/{name}/key.pem"))
-        );
-        assert_eq!(bundle.matches("BEGIN PRIVATE KEY").count(), 1);
+        assert_eq!(bundle.contains("#:secret server "), name == "client");
         for key in secret.lines().filter(|line| !line.starts_with('#')) {
             assert_eq!(
                 bundle.contains(key),
@@ -250,6 +245,9 @@ fn init_keeps_zones_apart_and_keys_where_they_belong() {
     let before = site.files("");
     assert!(site.exits(1, &init).contains("mcomp.cfg exists"));
     assert_eq!(site.files(""), before);
+
+    let plain = ["init", "--hosts", "a", "--no-encrypt", "--dir", "plain"];
+    assert!(site.exits(0, &plain).contains("WARNING: encryption is off"));
 
     let uneven = "init --hosts a,b,c,d,e --zones x,x,x,y,z --servers 9 --replicas 3 --dir uneven";
     assert!(
@@ -270,7 +268,6 @@ fn init_with_wrong_flags_writes_no_file() {
         "a --name A",
         "a,::1",
         "a,client",
-        "ca.pem",
         "../a",
     ] {
         site.exits(
@@ -294,10 +291,7 @@ fn a_client_needs_only_its_bundle() {
         "{remedy}"
     );
     let joined = site.join(&site.bundle("operator"), "host");
-    assert_eq!(
-        ["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0),
-        [0o600; 2]
-    );
+    assert_eq!(mode_and_inode(&site.path("host/mcomp.secret")).0, 0o600);
     site.start(&joined);
     site.await_health("operator/mcomp.cfg");
     let files = site.files("host");
@@ -306,6 +300,12 @@ fn a_client_needs_only_its_bundle() {
         serde_json::json!([])
     );
     assert_eq!(site.files("host"), files);
+    let printed = site.exits(0, &["join", &site.bundle("operator"), "--dir", "host"]);
+    let [first, second] = [0, 1].map(|id| site.processes[id].0.id());
+    assert!(
+        printed.contains(&format!("SIGHUP: kill -HUP {first} {second}")),
+        "{printed}"
+    );
 
     fs::rename(site.path("operator/client.bundle"), site.path("renamed")).expect("a rename");
     fs::remove_dir_all(site.path("operator")).expect("a removal");
@@ -377,15 +377,12 @@ fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
 #[test]
 fn join_believes_nothing_of_a_bundle() {
     let site = Site::with_servers("1");
-    site.init("other", &[]);
     let whole = site.read(&site.bundle("operator"));
     fs::write(site.path("cut"), &whole[..whole.len() - 100]).expect("a file");
     site.rejects("cut", 65, "incomplete");
     site.rejects("/dev/zero", 65, "not a bundle");
     site.forge(|bundle| bundle.host = Some("../x".to_owned()));
     site.rejects("forged", 65, "lists no server");
-    site.forge(|bundle| bundle.ca = site.read("other/certs/ca.pem"));
-    site.rejects("forged", 65, "its certificate");
     site.forge(|bundle| {
         bundle
             .secret
@@ -399,7 +396,9 @@ fn join_believes_nothing_of_a_bundle() {
         "not an address of this machine",
     );
 
-    site.forge(|bundle| bundle.config = bundle.config.replace("\"key.pem\"", "\"../planted\""));
+    site.forge(|bundle| {
+        bundle.config = bundle.config.replace("\"mcomp.secret\"", "\"../planted\"")
+    });
     site.join("forged", "host");
     assert!(!site.path("planted").exists() && !site.read("host/mcomp.cfg").contains("planted"));
 }
@@ -417,9 +416,9 @@ fn join_leaves_other_clusters_and_linked_files_alone() {
     wait_until("the port is free", || {
         !mcomp_net::tcp_sockets().expect("a table").any(is_listed)
     });
-    symlink(site.path("victim"), site.path("host/key.pem")).expect("a link");
+    symlink(site.path("victim"), site.path("host/mcomp.secret")).expect("a link");
     site.rejects(&bundle, 74, "it is a link");
-    fs::remove_file(site.path("host/key.pem")).expect("a removal");
+    fs::remove_file(site.path("host/mcomp.secret")).expect("a removal");
     symlink("host", site.path("linked")).expect("a link");
     site.exits(77, &["join", &bundle, "--dir", "linked"]);
 
@@ -438,6 +437,28 @@ fn join_leaves_other_clusters_and_linked_files_alone() {
     );
     site.rejects(&site.bundle("other"), 78, "belongs to cluster");
     site.rejects("operator/client.bundle", 78, "keys of a server");
+}
+
+/// Earlier versions installed `tls_*` keys, and a client's secret without the servers' public key.
+#[test]
+fn join_upgrades_an_installation_with_certificates() {
+    let site = Site::with_servers("1");
+    site.join("operator/client.bundle", "host");
+    let config = site.read("host/mcomp.cfg");
+    let secret = site.read("host/mcomp.secret");
+    let old_config = config.replace("[security]\n", "[security]\ntls_ca = \"ca.pem\"\n");
+    fs::write(site.path("host/mcomp.cfg"), old_config).expect("mcomp.cfg");
+    let old_secret = secret.replace("\nserver", "\n# server");
+    fs::write(site.path("host/mcomp.secret"), old_secret).expect("a secret");
+
+    let joined = site.join("operator/client.bundle", "host");
+    assert_eq!(
+        joined["changed"].as_array().map(Vec::len),
+        Some(2),
+        "{joined}"
+    );
+    assert_eq!(site.read("host/mcomp.cfg"), config);
+    assert_eq!(site.read("host/mcomp.secret"), secret);
 }
 
 #[test]

@@ -215,9 +215,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/net",
-        "bundle cancel clock private | auth call_error socket | frame | tls | credentials \
-         in_effect stream | peer spinning | socket_users | connection origin socket_name | accept \
-         dialer probe | http",
+        "bundle cancel clock copy_speed private | auth call_error socket | frame | tls | \
+         credentials in_effect stream | peer spinning | plaintext | connection origin \
+         socket_name | accept dialer probe | http",
     ),
     (
         "server",
@@ -298,13 +298,15 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/net",
         "accept",
-        "listener watchdog | connection_limit rejections waiting_room | acceptor admission",
+        "listener watchdog | connection_limit rejections waiting_room | acceptor admission | \
+         handshake_limit",
     ),
     (
         "crates/net",
         "socket",
-        "dial local no_signal socket_table unix_table",
+        "dial local no_signal socket_table state unix_table",
     ),
+    ("crates/net", "tls", "session test_switches | keys"),
     (
         "server",
         "monitoring",

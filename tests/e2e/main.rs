@@ -39,7 +39,6 @@ mod snapshot_changes;
 mod zones;
 
 /// A cluster from `init` and `join`, whose bundles are untrusted input.
-#[cfg(feature = "tls")]
 mod join;
 
 /// Calls through a name stay in its allocation.
@@ -115,22 +114,11 @@ mod invalid_input;
 /// Greedy and forged peers do not affect other clients.
 mod hostile;
 
-/// Peers without a valid key are rejected and counted.
-mod auth;
+/// Only peers with a key are admitted, and the network can neither read nor change their traffic.
+mod security;
 
 /// Forwarded ports, and addresses that other machines cannot reach.
 mod addresses;
-
-/// Encrypted connections and certificates.
-#[cfg(feature = "tls")]
-mod tls;
-
-/// A build without TLS rejects certificates in mcomp.cfg.
-#[cfg(not(feature = "tls"))]
-mod without_tls;
-
-/// With a secret, a Unix socket has no MACs, unless a relay stands between client and server.
-mod local_proof;
 
 /// Replaced files keep their owners, and the files of other users are not trusted.
 mod owners;
@@ -183,7 +171,7 @@ mod metrics;
 /// Problems that servers report, and rolling reboots that wait for `/readyz`.
 mod health;
 
-/// Signals, backups, reboots and certificates, as docs/operations.md describes them.
+/// Signals, backups, reboots and key rotation, as docs/operations.md describes them.
 mod operations;
 
 /// The HTTP gateway.
@@ -195,7 +183,7 @@ mod page;
 /// `mcomp top`, with and without a terminal.
 mod top;
 
-/// Ten real failures: each is shown by the gateway, and fires its alert and no other.
+/// Real failures: each is shown by the gateway, and fires its alert and no other.
 mod failures;
 
 /// `mcomp bench`.

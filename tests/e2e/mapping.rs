@@ -35,6 +35,7 @@ mod tags;
 use std::collections::BTreeSet;
 
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
+use mcomp_net::auth::Keyring;
 use mcomp_wire::mapping::PagerReport;
 use serde_json::{Value, json};
 
@@ -114,11 +115,10 @@ fn all_machines_see_one_memory() {
         }
     };
     Machines::both_ways(setup(), check);
-    #[cfg(feature = "tls")]
-    check(Machines::named(crate::tls::with_tls(
-        setup().with("unix = false").with(crate::tls::SECURITY),
-        None,
-    )));
+    let encrypted = setup()
+        .with("unix = false")
+        .secret(&Keyring::random().expect("keys"));
+    check(Machines::named(encrypted.start_servers()));
 }
 
 /// Each accumulation covers whole blocks, and still needs their newest bytes.

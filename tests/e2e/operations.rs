@@ -9,6 +9,9 @@ mod cut_off;
 /// The units of the package, and the steps for several machines on three hosts with systemd.
 mod hosts;
 
+/// Configurations, bundles and exported secrets of earlier versions.
+mod outdated_files;
+
 /// Rolling reboots, and memory that comes back by itself.
 mod reboots;
 
@@ -120,25 +123,4 @@ fn man_pages_have_the_flags_and_examples() {
     ] {
         assert!(page.contains(part), "{part} is missing: {page}");
     }
-}
-
-#[test]
-#[cfg(feature = "tls")]
-fn cert_rejects_bad_hosts_and_a_foreign_authority() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let cert = |host| {
-        mcomp(&["cert", host])
-            .current_dir(&dir)
-            .output()
-            .expect("mcomp runs")
-            .status
-            .code()
-    };
-    assert_eq!(["../up", "..", "", "host:7401"].map(cert), [Some(64); 4]);
-    assert_eq!(["host", "::1"].map(cert), [Some(0); 2]);
-    let key = dir.path().join("certs/ca.key");
-    fs::rename(dir.path().join("certs/host/key.pem"), &key).expect("a key");
-    assert_eq!(cert("host"), Some(78));
-    fs::remove_file(key).expect("a key");
-    assert_eq!(cert("host"), Some(78));
 }

@@ -72,10 +72,6 @@ fn replaced_files_keep_owner_and_mode_behind_a_link() {
         "image",
         &["snapshot", "export", snapshot.trim(), "-o", "image"],
     );
-    if cfg!(feature = "tls") {
-        cluster.ok(&["cert", "laptop"]);
-        check("certs/laptop/cert.pem", &["cert", "laptop"]);
-    }
     cluster.exits(
         64,
         &[
@@ -155,21 +151,18 @@ fn files_that_a_stranger_has_planted_are_not_used() {
     }
     let cluster = Setup::new(1, "64KiB").start_servers();
     let shared = cluster.dir.path().join("tmp");
-    fs::create_dir_all(shared.join("certs")).expect("a folder");
+    fs::create_dir(&shared).expect("a folder");
     chmod(&shared, 0o1777);
     fs::write(shared.join("out"), "").expect("a file");
     Keyring::random()
         .expect("keys")
         .store(&shared.join("mcomp.secret"), "", false)
         .expect("a file");
-    for name in ["certs", "out", "mcomp.secret"] {
+    for name in ["out", "mcomp.secret"] {
         chown(shared.join(name), Some(STRANGER), None).expect("an owner");
     }
     cluster.exits(74, &["read", "0", "8", "-o", "tmp/out"]);
     cluster.exits(74, &["secret", "rotate", "tmp/mcomp.secret"]);
-    if cfg!(feature = "tls") {
-        cluster.exits(74, &["cert", "--dir", "tmp/certs"]);
-    }
     let init = mcomp(&["config", "init"])
         .current_dir(&shared)
         .output()

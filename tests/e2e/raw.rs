@@ -7,14 +7,13 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
-use mcomp_net::auth::{ClientProof, Keyring};
-use mcomp_net::{
-    Endpoint, FrameEncoder, ReceiveBuffer, SocketState, Stream, begin_frame, unix_name,
-};
-use mcomp_wire::control::{self, Hello, Welcome};
+use mcomp_net::auth::Keyring;
+use mcomp_net::tls::Tls;
+use mcomp_net::{CallError, Cancellation, Endpoint, ReceiveBuffer, SocketState, Stream, unix_name};
+use mcomp_wire::control::{self, Hello, Welcome, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{HEADER_LEN, Header, Kind, Request, Role, Status, flags, limits};
+use mcomp_wire::{Header, Kind, Request, Role, Status, flags, limits};
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
 use uuid::Uuid;
@@ -41,7 +40,7 @@ pub(crate) fn hello(cluster: &Cluster, id: u32, role: Role) -> Hello {
         n: cluster.n,
         session: Uuid::nil(),
         features: 0,
-        auth: Vec::new(),
+        socket_users: None,
     }
 }
 
@@ -84,10 +83,8 @@ pub(crate) struct Peer {
     input: ReceiveBuffer,
     /// The restore epoch from the handshake, or zero before it.
     epoch: u64,
-    /// The agreed features of a handshake without authentication.
+    /// The features that were agreed in the handshake.
     pub(crate) features: u32,
-    /// Adds MACs after authentication.
-    encoder: FrameEncoder,
 }
 
 impl Peer {
@@ -108,16 +105,11 @@ impl Peer {
     /// Makes the receive buffer of the kernel small.
     pub(crate) fn shrink_receive_buffer(&self) {
         const BYTES: usize = 16 << 10;
-        match &self.stream {
-            Stream::Tcp(socket) => set_socket_recv_buffer_size(socket, BYTES),
-            Stream::Unix(socket) => set_socket_recv_buffer_size(socket, BYTES),
-            Stream::Tls(_) => unreachable!("no peer by hand is under TLS"),
-        }
-        .expect("a socket has a buffer");
+        set_socket_recv_buffer_size(&self.stream, BYTES).expect("a socket has a buffer");
     }
 
     /// Whether the server has closed the connection.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&mut self) -> bool {
         self.stream.socket_state() == SocketState::Closed
     }
 
@@ -130,7 +122,6 @@ impl Peer {
             input: ReceiveBuffer::new(limits::MAX_BODY),
             epoch: 0,
             features: 0,
-            encoder: FrameEncoder::default(),
         }
     }
 
@@ -154,64 +145,44 @@ impl Peer {
             Some(reply) if reply.status() == Status::Ok => {
                 let welcome: Welcome = control::decode(&reply.body).expect("a welcome");
                 (self.epoch, self.features) = (welcome.restore_epoch, welcome.features);
+                if welcome.features & features::PLAINTEXT != 0 {
+                    self.stream.stop_encrypting().expect("nothing is in flight");
+                }
                 Ok(())
             }
             other => Err(other),
         }
     }
 
-    /// Connects and does the handshake, with authentication if there is a keyring. Must succeed.
+    /// Connects and does the handshake, inside TLS if there is a keyring. Must succeed. The
+    /// connection stays encrypted, unless `hello` asks for plaintext and the server agrees.
     pub(crate) fn open_with_keyring(
         endpoint: &Endpoint,
         hello: &Hello,
         keyring: Option<&Keyring>,
     ) -> Peer {
-        match keyring {
-            None => Peer::open(endpoint, hello),
-            Some(keyring) => Peer::connect(endpoint).authenticated(hello, keyring),
+        let mut peer = Peer::connect(endpoint);
+        if let Some(keyring) = keyring {
+            peer.start_tls(keyring, hello.role)
+                .unwrap_or_else(|error| panic!("{endpoint} refused: {error}"));
         }
+        peer.handshake(hello)
+            .unwrap_or_else(|reply| panic!("{endpoint} refused: {reply:?}"));
+        peer
     }
 
-    /// Authenticates. Replies have a MAC afterwards, and [`Peer::sign`] adds it to frames for the
-    /// server.
-    fn authenticated(mut self, hello: &Hello, keyring: &Keyring) -> Peer {
-        let mut hello = hello.clone();
-        let mut proof = ClientProof::new(keyring, &mut hello).expect("random numbers");
-        let body = control::encode(&hello);
-        let bytes = frame(Kind::Hello as u8, 1, 0, &body);
-        proof.sent(&header_of(&bytes), &body);
-        self.send(&bytes);
-        let reply = self.next().expect("a challenge");
-        let challenge =
-            control::decode(&reply.body).unwrap_or_else(|_| panic!("no challenge: {reply:?}"));
-        let (prove, signer, verifier) = proof
-            .prove(&reply.header, &reply.body, &challenge)
-            .expect("a key that is known");
-        self.send(&frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
-        self.input.set_verifier(verifier);
-        self.encoder.signer = Some(signer);
-        let welcomed = self.next().expect("a reply");
-        let welcome: Welcome =
-            control::decode(&welcomed.body).unwrap_or_else(|_| panic!("not welcome: {welcomed:?}"));
-        self.epoch = welcome.restore_epoch;
-        self
+    /// Does the TLS handshake on a new connection, with the key for `role`. If the server rejects
+    /// that key, this still succeeds, and the connection ends afterwards.
+    pub(crate) fn start_tls(&mut self, keyring: &Keyring, role: Role) -> Result<(), CallError> {
+        let tls = Tls::new(keyring, true);
+        self.stream
+            .connect_tls(&tls, role, TIMEOUT, &Cancellation::default())?;
+        Ok(self.stream.set_timeout(Some(TIMEOUT))?)
     }
 
-    /// A frame as this connection sends it: with a MAC after authentication.
-    pub(crate) fn sign(&mut self, frame: &[u8]) -> Vec<u8> {
-        if self.encoder.signer.is_none() {
-            return frame.to_vec();
-        }
-        let mut out = Vec::new();
-        let at = begin_frame(&mut out);
-        out.extend_from_slice(&frame[HEADER_LEN..]);
-        self.encoder.frame(&mut out, at, header_of(frame));
-        out
-    }
-
-    /// Whether frames on this connection have a MAC.
-    pub(crate) fn has_mac(&self) -> bool {
-        self.encoder.signer.is_some()
+    /// Whether frames on this connection go through TLS.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.stream.is_encrypted()
     }
 
     /// The restore epoch from the handshake.
@@ -227,6 +198,11 @@ impl Peer {
                 "the far side takes no bytes and does not close: {error}"
             );
         }
+    }
+
+    /// Sends bytes on the bare socket, as an attacker on the network would insert them.
+    pub(crate) fn inject(&mut self, bytes: &[u8]) {
+        Peer::over(self.stream.handle()).send(bytes);
     }
 
     /// Sends a request.
@@ -334,7 +310,7 @@ impl Peer {
     }
 
     /// Whether there are received bytes that were not returned yet.
-    pub(crate) fn has_bytes(&self) -> bool {
+    pub(crate) fn has_bytes(&mut self) -> bool {
         self.input.is_mid_frame() || self.stream.socket_state() != SocketState::Empty
     }
 
@@ -350,13 +326,13 @@ impl Peer {
     }
 }
 
-fn header_of(frame: &[u8]) -> Header {
-    Header::parse(frame.first_chunk().expect("a whole header")).expect("a header")
-}
-
+/// Whether an error means that the connection has ended. TLS reports an alert as `InvalidData`.
 fn is_closed(kind: ErrorKind) -> bool {
     matches!(
         kind,
-        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
+        ErrorKind::ConnectionReset
+            | ErrorKind::BrokenPipe
+            | ErrorKind::NotConnected
+            | ErrorKind::InvalidData
     )
 }

@@ -249,7 +249,6 @@ fn the_client_in_the_protocol_document_works() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
 fn every_command_of_the_operations_page_works() {
     match Command::new("jq").arg("--version").output() {
         Ok(_) => run_document("docs/operations.md"),

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use mcomp_config::{Config, Search};
 use mcomp_monitor::Installation;
-use mcomp_wire::{Remedy, Supervision};
+use mcomp_wire::Remedy;
 use serde_json::Value;
 
 use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, is_root_or_skip, mcomp, wait_until};
@@ -34,7 +34,6 @@ situations! {
     Remedy::Restore => lost_replicas,
     Remedy::RecoverMetadata => lost_metadata,
     Remedy::FreeMemory => a_full_cluster,
-    Remedy::RenewCertificate(..) => || harms_nothing(|cluster| Remedy::RenewCertificate(Supervision::None, cluster.server_pid(0))),
     Remedy::SpreadZones(_) => || harms_nothing(|_| Remedy::SpreadZones(String::new())),
     Remedy::Doctor => || harms_nothing(|_| Remedy::Doctor),
     Remedy::CheckCredentials => || harms_nothing(|_| Remedy::CheckCredentials),

@@ -154,7 +154,13 @@ fn a_secret_is_rotated_while_clients_work() {
         .secret(&Keyring::random().unwrap())
         .start();
     let old = cluster.dir.path().join("old.secret");
-    std::fs::copy(cluster.secret_path(), &old).unwrap();
+    let new = cluster.dir.path().join("new.secret");
+    // An export recognizes the servers only by the public keys that it lists.
+    let export = |cluster: &Cluster, path: &Path| {
+        let path = path.to_str().unwrap();
+        cluster.ok(&["secret", "export", "--role", "client", "-o", path]);
+    };
+    export(&cluster, &old);
     let add = |cluster: &Cluster, keys: Option<&Path>, addr: &str| {
         let mut command = cluster.command(&["add", addr, "1"]);
         if let Some(keys) = keys {
@@ -164,14 +170,15 @@ fn a_secret_is_rotated_while_clients_work() {
     };
     let check_clients = |cluster: &Cluster| {
         for addr in ["0", "65536"] {
-            assert_eq!(
-                (add(cluster, None, addr), add(cluster, Some(&old), addr)),
-                (Some(0), Some(0)),
-                "{addr}"
-            );
+            for keys in [None, Some(&*old), Some(&*new)] {
+                assert_eq!(add(cluster, keys, addr), Some(0), "{addr} {keys:?}");
+            }
         }
     };
     run(&cluster, &["secret", "rotate"], 0);
+    // A second rotation would drop the keys that the servers are still using.
+    run(&cluster, &["secret", "rotate"], 64);
+    export(&cluster, &new);
     check_clients(&cluster);
     for id in 0..2 {
         cluster.stop_server(id);
@@ -187,10 +194,8 @@ fn a_secret_is_rotated_while_clients_work() {
         cluster.stop_server(id);
         cluster.start_server(id);
     }
-    assert_eq!(
-        (add(&cluster, None, "0"), add(&cluster, Some(&old), "0")),
-        (Some(0), Some(77))
-    );
+    let codes = [None, Some(&*old), Some(&*new)].map(|keys| add(&cluster, keys, "0"));
+    assert_eq!(codes, [Some(0), Some(77), Some(0)]);
     run(&cluster, &["secret", "retire"], 0);
 }
 
@@ -254,12 +259,13 @@ fn without_a_secret_another_user_is_told_the_owner() {
     );
 }
 
-/// Large reads from the segment have a MAC over all blocks, although the blocks are sent
-/// separately.
+/// Servers encrypt large reads of each other's replicas, although they send the blocks separately.
+/// A breakable network keeps them off their Unix sockets.
 #[test]
-fn servers_authenticate_large_replica_reads() {
+fn large_replica_reads_work_over_tls() {
     let mut cluster = Setup::new(3, "256KiB")
         .replicated(3)
+        .breakable()
         .secret(&Keyring::random().unwrap())
         .start_servers();
     cluster.wait_until_serving();
@@ -277,10 +283,8 @@ fn servers_authenticate_large_replica_reads() {
     }
     for status in client.statuses() {
         let mut rejected = status.expect("a status").counters.rejected;
-        // A server that is killed during a handshake has sent no proof, or cannot confirm its
-        // identity.
-        rejected
-            .retain(|cause, count| !["no_proof", "denied"].contains(&cause.as_str()) && *count > 0);
+        // A server that is killed during a handshake cannot confirm its identity.
+        rejected.remove("denied");
         assert!(rejected.is_empty(), "{rejected:?}");
     }
 }

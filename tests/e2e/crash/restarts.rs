@@ -131,7 +131,7 @@ fn restarts_under_load_lose_nothing() {
     });
 }
 
-/// The last replies of a stopping server have a MAC.
+/// The last replies of a stopping server are encrypted too.
 #[test]
 fn restarts_with_a_secret_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB")

@@ -97,7 +97,8 @@ fn no_fix_stops_a_process_with_another_secret() {
             .expect("findings")
             .iter()
             .map(|finding| finding["fix"].to_string());
-        assert!(!fixes.any(|fix| fix.contains("kill")), "{report:#}");
+        let is_useless = |fix: String| fix.contains("kill") || fix.contains("`mcomp doctor");
+        assert!(!fixes.any(is_useless), "{report:#}");
     };
     Keyring::random()
         .expect("random numbers")

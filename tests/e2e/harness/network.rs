@@ -4,8 +4,10 @@
 //! Frames are forwarded, delayed or lost as a whole. A rule applies to all messages from one server
 //! to another, on any connection, including replies. So the network can fail in one direction only.
 //!
-//! Leaves out TLS, because encrypted frames cannot be separated. Clients connect to the servers
-//! directly, unless a test gives them the ports of a server.
+//! An encrypted connection is forwarded as TLS records, so the rules about kinds of messages don't
+//! apply to it. To use them with a secret, set `security.encrypt = false`.
+//!
+//! Clients connect to the servers directly, unless a test gives them the ports of a server.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -13,7 +15,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_net::auth::MAC_LEN;
 use mcomp_wire::{HEADER_LEN, Header, Kind, flags};
 
 /// What happens to messages from one server to another.
@@ -266,7 +267,7 @@ impl NetworkShared {
             if is_lost || !self.arrives(from, to) {
                 continue;
             }
-            // Frames with MACs and handshakes cannot be repeated.
+            // TLS records and handshakes cannot be repeated.
             let repetition = before
                 .take()
                 .filter(|_| self.lock().rules[from][to] == Rule::Repeat);
@@ -359,15 +360,15 @@ fn is_data_request(frames: &[u8]) -> bool {
         .is_some_and(Kind::is_data)
 }
 
-/// Whether the first frame has this kind and no MAC.
+/// Whether the first frame has this kind.
 fn has_kind(frames: &[u8], kind: Kind) -> bool {
     let header = frames
         .first_chunk::<HEADER_LEN>()
         .and_then(|bytes| Header::parse(bytes).ok());
-    header.is_some_and(|header| header.kind == kind as u8 && header.flags & flags::MAC == 0)
+    header.is_some_and(|header| header.kind == kind as u8)
 }
 
-/// The bytes of a connection, split between frames.
+/// The bytes of a connection, split between frames or TLS records.
 struct Frames<'a> {
     socket: &'a TcpStream,
     bytes: Vec<u8>,
@@ -381,7 +382,7 @@ impl Frames<'_> {
         }
     }
 
-    /// Returns one or more complete frames, or `None` at the end.
+    /// Returns one or more complete frames or TLS records, or `None` at the end.
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut buffer = [0; 64 << 10];
         loop {
@@ -399,22 +400,25 @@ impl Frames<'_> {
         }
     }
 
-    /// Length of the complete frames at the start of the buffer.
+    /// Length of the complete frames and TLS records at the start of the buffer.
     fn whole_bytes(&self) -> usize {
         let mut at = 0;
-        while let Some(header) = self.bytes[at..].first_chunk::<HEADER_LEN>() {
-            let header = Header::parse(header).expect("servers send frames");
-            let mac = if header.flags & flags::MAC == 0 {
-                0
-            } else {
-                MAC_LEN
-            };
-            let end = at + HEADER_LEN + header.length as usize + mac;
-            if end > self.bytes.len() {
+        while let Some(length) = first_length(&self.bytes[at..]) {
+            if at + length > self.bytes.len() {
                 break;
             }
-            at = end;
+            at += length;
         }
         at
     }
+}
+
+/// The length of the frame or TLS record that `bytes` begins with, once its header is complete.
+fn first_length(bytes: &[u8]) -> Option<usize> {
+    // A record begins with its content type, two bytes of version and its length (RFC 8446, 5.1).
+    if let [20..=23, _, _, high, low, ..] = *bytes {
+        return Some(5 + usize::from(u16::from_be_bytes([high, low])));
+    }
+    let header = Header::parse(bytes.first_chunk()?).expect("servers send frames");
+    Some(HEADER_LEN + header.length as usize)
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Instant;
 
-use mcomp_net::auth::{ClientProof, Keyring};
+use mcomp_net::auth::Keyring;
 
 use super::bodies::ranges;
 use super::control_requests::{control_requests, some_id};
@@ -162,9 +162,7 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
         return false;
     };
     let whole = header.length as usize == body.len() && body.len() <= limits::MAX_BODY;
-    // With a secret, the MAC is added later.
-    let plain = header.flags & flags::MAC == 0 && header.check_request(false).is_ok();
-    let sound = whole && plain && header.check_body(body).is_ok();
+    let sound = whole && header.check_request(false).is_ok() && header.check_body(body).is_ok();
     let has_reply_kind = |kind| match kind {
         Kind::Bye => false,
         // Messages between servers have no reply. An invalid one ends the connection.
@@ -180,6 +178,8 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
 struct Volley {
     expect_replies: Vec<Vec<u8>>,
     last: Option<Vec<u8>>,
+    /// Whether `last` was sent as the contents of a forged TLS record.
+    is_forged: bool,
 }
 
 impl Volley {
@@ -206,8 +206,8 @@ impl Volley {
             _ => (Kind::Hello, control::encode(hello)),
         };
         Volley {
-            expect_replies: Vec::new(),
             last: Some(damaged_frame(random, kind, &body)),
+            ..Volley::default()
         }
     }
 
@@ -215,24 +215,20 @@ impl Volley {
         self.expect_replies.len() as u64 + u64::from(self.last.is_some())
     }
 
-    /// All frames as `peer` sends them. The last one may be a valid frame with a damaged MAC.
-    fn bytes(&self, random: &mut fastrand::Rng, peer: &mut Peer) -> Vec<u8> {
-        let mut bytes: Vec<u8> = self
-            .expect_replies
-            .iter()
-            .flat_map(|frame| peer.sign(frame))
-            .collect();
-        let Some(last) = &self.last else { return bytes };
-        match self.expect_replies.first().filter(|_| random.bool()) {
-            Some(frame) if peer.has_mac() => {
-                let mut signed = peer.sign(frame);
-                let at = random.usize(..signed.len());
-                signed[at] ^= 1 << random.u32(..8);
-                bytes.append(&mut signed);
-            }
-            _ => bytes.extend_from_slice(last),
+    /// Sends all frames. On an encrypted connection, the last one may be a forged TLS record.
+    fn send(&mut self, random: &mut fastrand::Rng, peer: &mut Peer) {
+        let mut bytes = self.expect_replies.concat();
+        let last = self.last.as_deref().unwrap_or_default();
+        self.is_forged = peer.is_encrypted() && !last.is_empty() && random.bool();
+        if self.is_forged {
+            const APPLICATION_DATA: &[u8] = &[23, 3, 3];
+            let length = (last.len() as u16).to_be_bytes();
+            peer.send(&bytes);
+            peer.inject(&[APPLICATION_DATA, &length, last].concat());
+        } else {
+            bytes.extend_from_slice(last);
+            peer.send(&bytes);
         }
-        bytes
     }
 }
 
@@ -268,9 +264,17 @@ impl Target<'_> {
         let mut tally = Tally::default();
         while tally.frames < count {
             let endpoint = &self.endpoints[random.usize(..self.endpoints.len())];
-            let (mut peer, volley) = match when {
+            let (mut peer, mut volley) = match when {
                 When::BeforeHandshake => {
-                    (Peer::connect(endpoint), Volley::first(random, &self.hello))
+                    let mut peer = Peer::connect(endpoint);
+                    // With a secret, half of the first frames come from a peer that has a key.
+                    if let Some(keyring) = self.keyring
+                        && random.bool()
+                    {
+                        peer.start_tls(keyring, self.hello.role)
+                            .expect("a TLS handshake");
+                    }
+                    (peer, Volley::first(random, &self.hello))
                 }
                 When::AfterHandshake => {
                     let peer = Peer::open_with_keyring(endpoint, &self.hello, self.keyring);
@@ -280,8 +284,7 @@ impl Target<'_> {
                     )
                 }
             };
-            let bytes = volley.bytes(random, &mut peer);
-            peer.send(&bytes);
+            volley.send(random, &mut peer);
             tally.add(&volley, &peer.finish());
         }
         tally
@@ -318,7 +321,12 @@ impl Tally {
             self.frames
         );
         let due = volley.expect_replies.len();
-        let is_complete = replies.len() == due || (volley.last.is_some() && replies.len() > due);
+        let is_complete = if volley.is_forged {
+            // The record gets no reply, and the alert about it can overtake earlier replies.
+            replies.len() <= due
+        } else {
+            replies.len() == due || (volley.last.is_some() && replies.len() > due)
+        };
         assert!(
             is_complete,
             "{} answers, {due} due to {volley:02x?}",
@@ -411,16 +419,10 @@ fn attack_cluster(cluster: Cluster, keyring: Option<&Keyring>) {
             role: Role::Node,
             ..client.clone()
         };
-        let targets = [client, returning, node].map(|mut hello| {
-            // With a secret, the handshake must contain a nonce.
-            keyring.inspect(|keyring| {
-                drop(ClientProof::new(keyring, &mut hello).expect("random numbers"))
-            });
-            Target {
-                endpoints: &endpoints,
-                hello,
-                keyring,
-            }
+        let targets = [client, returning, node].map(|hello| Target {
+            endpoints: &endpoints,
+            hello,
+            keyring,
         });
         let alone = Latency::of(cluster, || false, 10_000);
         let before = cluster.resident_bytes_of_server(0);

@@ -26,7 +26,10 @@ fn send_slowly(peers: &mut [Peer], bytes: &[u8]) {
     let mut sent = 0;
     wait_until("all slow peers are closed", || {
         let mut open = 0;
-        for peer in peers.iter_mut().filter(|peer| !peer.is_closed()) {
+        for peer in peers.iter_mut() {
+            if peer.is_closed() {
+                continue;
+            }
             if let Some(byte) = bytes.get(sent) {
                 peer.send(&[*byte]);
             }

@@ -35,42 +35,40 @@ fn a_slow_handshake_ends_the_connection() {
     });
 }
 
-/// With a secret, both sides send two frames, and one timeout covers the whole handshake. A
-/// challenge does not prolong it.
+/// With a secret, the timeout covers both the TLS handshake and the HELLO that follows it.
 #[test]
 fn a_slow_authentication_ends_the_connection() {
     let lines = "[limits]\nhandshake_timeout = \"1s\"";
-    let cluster = Setup::new(1, "1MiB")
-        .with(lines)
-        .secret(&Keyring::random().unwrap())
-        .start();
-    let hello = control::Hello {
-        auth: vec![5; 32],
-        ..hello(&cluster, 0, Role::Node)
-    };
-    let handshake = crate::raw::frame(Kind::Hello as u8, 1, 0, &control::encode(&hello));
-    let prove = crate::raw::frame(Kind::Prove as u8, 2, 0, &[0; 40]);
+    let keyring = Keyring::random().unwrap();
+    let cluster = Setup::new(1, "1MiB").with(lines).secret(&keyring).start();
+    let hello = control::encode(&hello(&cluster, 0, Role::Node));
+    let hello = crate::raw::frame(Kind::Hello as u8, 1, 0, &hello);
+    // A TLS handshake record of 512 bytes, without its last byte.
+    let record = [&[22, 3, 1, 2, 0][..], &[0; 511]].concat();
     for endpoint in [tcp(&cluster, 0), Endpoint::Tcp(cluster.snapshot_address(0))] {
         let [mut silent, mut slow] = [(); 2].map(|()| {
             let mut peer = Peer::connect(&endpoint);
-            peer.send(&handshake);
-            let reply = peer.next().expect("a challenge");
-            assert_eq!(reply.header.kind, Kind::Challenge as u8, "{reply:?}");
+            peer.start_tls(&keyring, Role::Node)
+                .expect("a TLS handshake");
             peer
         });
-        let closed = is_closed_while_sending(&mut slow, &prove[..prove.len() - 1]);
+        let closed = is_closed_while_sending(&mut slow, &hello[..hello.len() - 1]);
         assert!(
             closed || slow.next().is_none(),
-            "{endpoint} waits for a proof that trickles"
+            "{endpoint} waits for a HELLO that trickles"
         );
         assert!(
             silent.next().is_none(),
-            "{endpoint} waits for a proof that does not come"
+            "{endpoint} waits for a HELLO that does not come"
+        );
+        assert!(
+            is_closed_while_sending(&mut Peer::connect(&endpoint), &record),
+            "{endpoint} waits for a TLS handshake that trickles"
         );
     }
     let client = cluster.client();
-    wait_until("both are counted", || {
-        rejections(&client.status(0).expect("a status"), "handshake_timeout") == 2
+    wait_until("all are counted", || {
+        rejections(&client.status(0).expect("a status"), "handshake_timeout") == 3
     });
 }
 

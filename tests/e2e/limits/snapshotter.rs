@@ -96,7 +96,7 @@ fn a_snapshot_process_counts_failed_authentication() {
     let endpoint = Endpoint::Tcp(cluster.snapshot_address(0));
     let open = hello(&cluster, 0, Role::Client);
     let rejected = Peer::try_open(&endpoint, &open)
-        .expect_err("no proof")
+        .expect_err("no key")
         .expect("a reason");
     assert_eq!(rejected.status(), Status::Denied);
     let right = cluster.secret_path();
@@ -109,7 +109,7 @@ fn a_snapshot_process_counts_failed_authentication() {
     let denied = snapshotter_status(&cluster.config(), 0).expect_err("another secret");
     assert_eq!(denied.kind(), "denied", "{denied}");
     std::fs::rename(&aside, &right).expect("the secret is back");
-    wait_for_counts(&cluster, &[("no_proof", 2)]);
+    wait_for_counts(&cluster, &[("no_key", 1), ("wrong_key", 1)]);
 }
 
 #[test]

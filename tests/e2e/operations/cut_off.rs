@@ -7,7 +7,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_wire::{ProblemKind, Role};
 
 use super::signals::{assert_has, edit, reload};
-use super::text;
+use super::{text, wait_for_log};
 use crate::gateway::Gateway;
 use crate::harness::{Cluster, Setup, wait_until};
 
@@ -74,6 +74,18 @@ fn a_wrong_secret_is_rejected_and_reported() {
 }
 
 #[test]
+fn no_process_starts_with_the_secret_of_a_client() {
+    let exported = keys().only(&[Role::Client]).expect("a key");
+    let cluster = Setup::new(1, "64KiB").secret(&exported).prepare();
+    for command in ["server", "snapshotter", "up"] {
+        let error = text(cluster.exits(78, &[command]).stderr);
+        assert_has(&error, "no key for the role node: copy the whole secret");
+        let segments = mcomp_shm::list(cluster.config().name()).expect("/dev/shm");
+        assert!(segments.is_empty(), "{command} has created a segment");
+    }
+}
+
+#[test]
 fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
     let cluster = Setup::new(2, "64KiB")
         .without_disk()
@@ -85,7 +97,7 @@ fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
     assert_has(&reload(&cluster, "server", 0), "applied: secret");
     cluster.wait_until_ready();
     cluster.ok(&["secret", "retire"]);
-    assert_rejected(&cluster, "do not fit server 1");
+    assert_rejected(&cluster, "does not fit server 1");
     install(&cluster, &both);
     assert_has(&reload(&cluster, "server", 1), "applied: secret");
     cluster.ok(&["secret", "retire"]);
@@ -105,6 +117,14 @@ fn a_reload_repairs_a_server_with_another_secret() {
     install(&cluster, &keys());
     cluster.start_server_with_prefix(&[], 1);
     install(&cluster, &good);
+    wait_for_log(&cluster, "server", 1, "has another secret than this server");
+    let client = cluster.remote_client();
+    wait_until("a problem names the cause", || {
+        let problems = client.status(0).expect("a status").problems;
+        problems
+            .iter()
+            .any(|problem| problem.text.contains("server 1 has another secret"))
+    });
     wait_until("the check allows the remedy", || {
         cluster.run(&["config", "check"]).status.success()
     });
@@ -167,77 +187,4 @@ fn a_failed_start_returns_to_the_keys_from_before() {
     edit(&cluster, "'ops'", "'nowhere/ops'");
     assert_has(&reload(&cluster, "server", 0), "reload rejected");
     wait_until("the server runs again", || client.status(0).is_ok());
-}
-
-#[cfg(feature = "tls")]
-mod certificates {
-    use super::*;
-    use crate::tls::{SECURITY, issue_expired};
-
-    /// A cluster that is not started, and folders with the files of two authorities for its host.
-    fn prepare() -> (Cluster, [String; 2]) {
-        let cluster = Setup::new(1, "64KiB").with(SECURITY).prepare();
-        let folders = ["old", "new"].map(|dir| text(cluster.ok(&["cert", "--dir", dir])));
-        copy(&cluster, &folders[0], ALL);
-        (cluster, folders)
-    }
-
-    const ALL: &[&str] = &["ca.pem", "cert.pem", "key.pem"];
-    const OWN: &[&str] = &["cert.pem", "key.pem"];
-
-    fn copy(cluster: &Cluster, folder: &str, names: &[&str]) {
-        let dir = cluster.dir.path();
-        for name in names {
-            fs::copy(dir.join(folder).join(name), dir.join(name)).expect("a file");
-        }
-    }
-
-    #[test]
-    fn wrong_ones_are_rejected() {
-        let (mut cluster, [old, new]) = prepare();
-        let laptop = text(cluster.ok(&["cert", "laptop", "--dir", "old"]));
-        cluster.start_all_servers();
-        for (folder, names, words) in [
-            (&new, OWN, "does not come from an authority"),
-            (&new, &["ca.pem"], "does not come from an authority"),
-            (&new, ALL, "a different authority than the previous ones"),
-            (&new, &["key.pem"], "key.pem cannot be used"),
-            (&laptop, OWN, "is for laptop"),
-        ] {
-            copy(&cluster, folder, names);
-            assert_rejected(&cluster, words);
-            copy(&cluster, &old, ALL);
-        }
-        issue_expired(&cluster);
-        assert_rejected(&cluster, "expired");
-        copy(&cluster, &old, ALL);
-        edit(&cluster, "tls_", "#tls_");
-        assert_rejected(&cluster, "TLS would be switched off");
-        edit(&cluster, "#tls_", "tls_");
-        cluster.ok(&["--remote", "write", "0", "hello"]);
-    }
-
-    #[test]
-    fn an_authority_is_replaced_in_three_steps() {
-        let (mut cluster, [old, new]) = prepare();
-        cluster.start_all_servers();
-        let apply = || {
-            cluster.ok(&["config", "check"]);
-            assert_has(&reload(&cluster, "server", 0), "applied: certificates");
-        };
-        let authority = |folder: &String| {
-            fs::read(cluster.dir.path().join(folder).join("ca.pem")).expect("a file")
-        };
-        fs::write(
-            cluster.dir.path().join("ca.pem"),
-            [authority(&old), authority(&new)].concat(),
-        )
-        .expect("a file");
-        apply();
-        copy(&cluster, &new, OWN);
-        apply();
-        copy(&cluster, &new, ALL);
-        apply();
-        cluster.ok(&["--remote", "write", "0", "hello"]);
-    }
 }

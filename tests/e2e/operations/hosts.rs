@@ -67,9 +67,6 @@ fn the_steps_for_several_machines_work_under_systemd() {
     if !(is_root_or_skip("only root can boot hosts") && has_systemd() && has_examples()) {
         return;
     }
-    if !cfg!(feature = "tls") {
-        return skip("the steps need a build with TLS");
-    }
     let folder = tempfile::tempdir().expect("a scratch folder");
     let mut command = Command::new(in_repository("tests/e2e/operations/hosts.sh"));
     command

@@ -135,13 +135,14 @@ follow_document() {
 
 check_join() {
     local pids='systemctl show -p MainPID mcomp-server mcomp-snapshotter' before
-    ssh 10.0.0.1 'stat -c "%U:%G %a" /etc/mcomp/{mcomp.secret,key.pem} | grep -cx "root:mcomp 440" | grep 2'
+    ssh 10.0.0.1 'stat -c "%U:%G %a" /etc/mcomp/mcomp.secret | grep -x "root:mcomp 440"'
     before=$(ssh 10.0.0.1 "$pids")
     ssh 10.0.0.1 'mcomp join | grep unchanged' <10.0.0.1.bundle
     if ssh 10.0.0.1 mcomp join <10.0.0.2.bundle; then false; fi
-    # A renewed certificate needs only a reload.
+    # A new limit needs only a reload.
+    printf '[limits]\nmax_connections = 500\n' >>mcomp.cfg
     mcomp bundle 10.0.0.1
-    ssh 10.0.0.1 'mcomp join; until journalctl -u mcomp-server | grep applied; do sleep 0.2; done' <10.0.0.1.bundle
+    ssh 10.0.0.1 'mcomp join; until journalctl -u mcomp-server | grep "applied: limits.max_connections"; do sleep 0.2; done' <10.0.0.1.bundle
     test "$before" = "$(ssh 10.0.0.1 "$pids")"
     until mcomp health; do sleep 0.2; done
     # A new entry needs a restart.
@@ -184,7 +185,7 @@ found_other_cluster() {
     for host in "${HOSTS[@]}"; do
         if ssh "$host" mcomp join <"$host.bundle"; then false; fi
         ssh "$host" 'systemctl stop mcomp-gateway mcomp-snapshotter mcomp-server; runuser -u mcomp -- mcomp -q purge'
-        ssh "$host" 'rm /etc/mcomp/{mcomp.*,*.pem}; umask 077; mcomp join; systemctl start mcomp-pager@root' <"$host.bundle"
+        ssh "$host" 'rm /etc/mcomp/mcomp.*; umask 077; mcomp join; systemctl start mcomp-pager@root' <"$host.bundle"
     done
     ssh 10.0.0.1 'systemctl is-enabled mcomp-server mcomp-server@2 | xargs | grep -x "disabled enabled"'
     until mcomp health; do sleep 0.2; done

@@ -186,27 +186,17 @@ fn keys_change_while_clients_write() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
-fn a_renewed_certificate_ends_the_warning() {
-    let files =
-        "[security]\ntls_ca = 'HOST/ca.pem'\ntls_cert = 'HOST/cert.pem'\ntls_key = 'HOST/key.pem'";
-    let mut cluster = Setup::new(1, "64KiB").with(files).prepare();
-    edit(
-        &cluster,
-        "HOST",
-        &text(cluster.ok(&["cert", "--days", "2"])),
-    );
-    cluster.start_server(0);
-    assert_has(
-        &text(cluster.exits(1, &["health", "--remote"]).stdout),
-        "certificate_expires",
-    );
+fn encryption_is_switched_while_clients_write() {
+    let setup = Setup::new(1, "64KiB").secret(&Keyring::random().expect("a secret"));
+    let mut cluster = setup.with("encrypt = false").start_servers();
     while_clients_write(&mut cluster, |cluster| {
-        cluster.ok(&["cert"]);
-        assert_has(&reload(cluster, "server", 0), "applied: certificates;");
-    });
-    wait_until("the warning is gone", || {
-        cluster.run(&["health", "--remote"]).status.success()
+        for encrypt in [true, false] {
+            let [old, new] = [!encrypt, encrypt].map(|value| format!("encrypt = {value}"));
+            edit(cluster, &old, &new);
+            assert_has(&reload(cluster, "server", 0), "applied: security.encrypt;");
+            let status = cluster.client().status(0).expect("a status");
+            assert_eq!(status.allows_plaintext, !encrypt);
+        }
     });
 }
 

@@ -8,10 +8,11 @@ use std::time::Duration;
 use std::io::{Read, Write};
 
 use mcomp_net::auth::Keyring;
+use mcomp_net::tls::Tls;
 use mcomp_net::{
     CallError, ConnectError, Connection, Credentials, Endpoint, Listener, Timeouts, error_frame,
 };
-use mcomp_wire::control::{Challenge, ServerStatus, encode};
+use mcomp_wire::control::{ServerStatus, encode};
 use mcomp_wire::{Header, Kind, Status, flags, limits};
 
 use crate::Seed;
@@ -48,27 +49,27 @@ pub fn connection(data: &[u8]) {
         connect: TIMEOUT,
         request: TIMEOUT,
     };
-    let keyring = (corrected & 2 != 0).then(a_secret);
+    let tls = (corrected & 2 != 0).then(|| &*TLS);
     match Connection::open(
         &speaker.endpoint,
         &a_hello(),
         timeouts,
         Credentials {
-            keyring: keyring.as_ref(),
-            tls: None,
+            tls,
             ..Credentials::default()
         },
     ) {
-        Ok(_) if keyring.is_some() => panic!("a server without a key was believed"),
+        Ok(_) if tls.is_some() => panic!("a server without a key was believed"),
         Ok(connection) => converse(connection),
         Err(ConnectError::Rejected { message, .. }) => check_message(&message),
         Err(_) => {}
     }
 }
 
-fn a_secret() -> Keyring {
-    Keyring::parse(&format!("client {}", "1".repeat(64))).expect("a secret")
-}
+static TLS: LazyLock<Tls> = LazyLock::new(|| {
+    let secret = format!("client {}\nserver {}", "1".repeat(64), "2".repeat(64));
+    Tls::new(&Keyring::parse(&secret).expect("a secret"), true)
+});
 
 fn converse(mut connection: Connection) {
     if let Err(error) = ask(&mut connection) {
@@ -170,11 +171,15 @@ pub fn connection_seeds() -> Vec<Seed> {
         out
     };
     let asked = [&welcome[..], &status, &progress, &created].concat();
-    let asks = encode(&Challenge {
-        nonce: [3; 32],
-        keys: vec![[4; 8], [5; 8]],
-    });
-    let asks = frame(reply(Kind::Challenge, 1, 0), &asks, false);
+    // A record with a TLS 1.3 ServerHello: its random, no session ID, AES-128-GCM, and the
+    // extensions `supported_versions` and `key_share`.
+    let server_hello = [
+        &b"\x16\x03\x03\x00\x5a\x02\x00\x00\x56\x03\x03"[..],
+        &[3; 32],
+        b"\x00\x13\x01\x00\x00\x2e\x00\x2b\x00\x02\x03\x04\x00\x33\x00\x24\x00\x1d\x00\x20",
+        &[4; 32],
+    ]
+    .concat();
     let long = frame(
         Header {
             status: 6,
@@ -211,8 +216,9 @@ pub fn connection_seeds() -> Vec<Seed> {
         ),
         ("refused_at_length", seed(1, &long)),
         ("welcome_only", seed(1, &welcome)),
-        ("no_proof_is_asked_for", seed(3, &asked)),
-        ("unknown_keys", seed(3, &asks)),
+        ("plaintext_instead_of_tls", seed(3, &asked)),
+        ("tls_server_hello", seed(2, &server_hello)),
+        ("tls_alert", seed(2, b"\x15\x03\x03\x00\x02\x02\x2a")),
         (
             "secret_refused",
             seed(3, &rejection(Kind::Hello, 1, "this server has no secret")),

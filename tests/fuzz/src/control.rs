@@ -5,11 +5,11 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared,
-    CutRelease, CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove,
-    RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect,
-    SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison,
-    SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
+    Activity, ByteCounters, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease,
+    CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, RestoreAbort,
+    RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect, SnapshotCollected,
+    SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
+    SnapshotRead, SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
@@ -25,14 +25,17 @@ pub fn hello(data: &[u8]) {
     let Some(hello) = check::<Hello>(data) else {
         return;
     };
-    assert!(hello.cluster.len() + hello.auth.len() <= data.len());
+    assert!(hello.cluster.len() <= data.len());
 }
 
 /// The seeds of [`hello`].
 pub fn hello_seeds() -> Vec<Seed> {
     let longest = Hello {
         cluster: "x".repeat(limits::MAX_CLUSTER_NAME),
-        auth: vec![0xa5; 128],
+        socket_users: Some(SocketUsers {
+            client: u32::MAX,
+            listener: u32::MAX,
+        }),
         ..a_hello()
     };
     let admin = Hello {
@@ -88,8 +91,6 @@ macro_rules! messages {
 
 messages! {
     "nothing" () = (),
-    "challenge" Challenge = Challenge { nonce: [7; 32], keys: vec![[1; 8], [2; 8]] },
-    "prove" Prove = Prove { key: [1; 8], proof: [9; 32] },
     "server_status" ServerStatus = a_status(),
     "cut_prepare" CutPrepare = CutPrepare { cut: ID },
     "cut_prepared" CutPrepared = CutPrepared { epoch: 4, segment: ID, restore_epoch: 300, has_all_blocks: true },
@@ -149,7 +150,7 @@ pub(crate) fn a_hello() -> Hello {
         n: 3,
         session: ID,
         features: features::CHECKSUM,
-        auth: Vec::new(),
+        socket_users: None,
     }
 }
 

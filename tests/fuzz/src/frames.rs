@@ -146,9 +146,6 @@ fn walk(stream: &[u8], max_body: usize) -> Frames {
             Ok(header) => header,
             Err(error) => return (frames, Some(error)),
         };
-        if header.flags & flags::MAC != 0 {
-            return (frames, Some(FrameError::Mac("was not agreed on")));
-        }
         let Some((body, after)) = after.split_at_checked(header.length as usize) else {
             break;
         };

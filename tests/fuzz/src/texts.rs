@@ -343,9 +343,11 @@ pub fn secret_seeds() -> Vec<Seed> {
         key("a")
     );
     let rotated = format!("client {} # new\nclient {}\n", key("3"), key("1"));
+    let exported = format!("{rotated}server {}\nserver {}\n", key("4"), key("5"));
     vec![
         ("all", all.into_bytes()),
-        ("rotated", rotated.into_bytes()),
+        ("exported", exported.into_bytes()),
+        ("without_server_key", rotated.into_bytes()),
         ("short", b"client 12\n".to_vec()),
     ]
 }

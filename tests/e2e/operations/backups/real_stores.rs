@@ -1,6 +1,7 @@
 //! Backups in real object stores: SeaweedFS with TLS, and MinIO with Object Lock and encryption.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -39,19 +40,16 @@ impl ObjectStore {
             "--pdeathsig KILL weed -logtostderr server -dir=. -ip={ip} -ip.bind={ip} \
              -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=64 \
              -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 \
-             -s3.config=users.json -s3.localSocket=s3.sock -s3.port.iceberg=0"
+             -s3.config=users.json -s3.localSocket=s3.sock -s3.port.iceberg=0 \
+             -s3.cert.file=cert.pem -s3.key.file=key.pem"
         );
         flags.extend(
             ports()
                 .iter()
                 .map(|(part, port)| format!(" -{part}.port={port}")),
         );
-        let mut url = format!("http://{ip}:{}", ports()[0].1);
-        if cfg!(feature = "tls") {
-            machine.ok(&["cert"]);
-            flags += &format!(" -s3.cert.file=certs/{ip}/cert.pem -s3.key.file=certs/{ip}/key.pem");
-            url = url.replace("http", "https");
-        }
+        let url = format!("https://{ip}:{}", ports()[0].1);
+        create_certificate(dir, &ip);
         // A failed test prints this log.
         let log = fs::File::create(dir.join("server-0.log")).expect("a log");
         let mut weed = Command::new("setpriv");
@@ -100,6 +98,20 @@ impl ObjectStore {
             format!("http://{address}"),
         )
     }
+}
+
+/// Writes a self-signed certificate for `ip` to `cert.pem`, and its key to `key.pem`.
+fn create_certificate(dir: &Path, ip: &str) {
+    let args = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out \
+         cert.pem -subj /CN=store -addext subjectAltName=IP:{ip} -addext basicConstraints=CA:FALSE"
+    );
+    let output = Command::new("openssl")
+        .args(args.split(' '))
+        .current_dir(dir)
+        .output()
+        .expect("openssl is installed");
+    assert!(output.status.success(), "{output:?}");
 }
 
 /// Repeats a PUT until a store that has just started accepts it. `more` are arguments of curl.
@@ -152,7 +164,7 @@ fn an_object_store_is_a_backup() {
         .env("AWS_SECRET_ACCESS_KEY", "password")
         .env(
             "SSL_CERT_FILE",
-            &machine.dir.path().join("certs/ca.pem").to_string_lossy(),
+            &machine.dir.path().join("cert.pem").to_string_lossy(),
         )
         .env("NO_PROXY", "*")
         .start();
@@ -177,9 +189,7 @@ fn an_object_store_is_a_backup() {
         "403 SignatureDoesNotMatch",
     );
     fails_with("MCOMP_SNAPSHOT_BACKUP", "s3://missing", "create the bucket");
-    if cfg!(feature = "tls") {
-        fails_with("SSL_CERT_FILE", "/dev/null", "certificate");
-    }
+    fails_with("SSL_CERT_FILE", "/dev/null", "certificate");
     drop(store);
     fails_with("MCOMP_LOG", "trace", "no reply from");
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::peer::{NO_SECRET_NAME, Op, Peer, Transport, Work};
+use crate::peer::{NO_SECRET_NAME, Op, PLAINTEXT_NAME, Peer, REDIS_TLS_NAME, Transport, Work};
 use crate::placement::Placement;
 use crate::raw;
 
@@ -12,8 +12,10 @@ use crate::raw;
 pub(crate) enum Group {
     /// Round trips of one connection.
     Trip,
-    /// Small round trips that include waking a core.
+    /// Round trips that include waking a core.
     Placed,
+    /// New connections, including their handshake.
+    Connect,
     /// Atomics beside a write of eight bytes.
     Atomic,
     /// Many operations in flight on one connection.
@@ -52,9 +54,10 @@ pub(crate) enum Group {
 
 impl Group {
     /// All groups, in the order of the tables.
-    pub(crate) const ALL: [Group; 19] = [
+    pub(crate) const ALL: [Group; 20] = [
         Group::Trip,
         Group::Placed,
+        Group::Connect,
         Group::Atomic,
         Group::Deep,
         Group::Many,
@@ -79,6 +82,7 @@ impl Group {
         match self {
             Group::Trip => "trip",
             Group::Placed => "placed",
+            Group::Connect => "connect",
             Group::Atomic => "atomic",
             Group::Deep => "deep",
             Group::Many => "many",
@@ -106,6 +110,7 @@ impl Group {
             Group::Placed => {
                 "Round trip, one connection, one request at a time, cross and free (p50)"
             }
+            Group::Connect => "A new connection, its first reply and its close, one core (p50)",
             Group::Atomic => "Atomics beside a write of 8 bytes, one connection, one core (p50)",
             Group::Deep => "One connection, 64 requests of 8 bytes in flight",
             Group::Many => {
@@ -161,6 +166,7 @@ impl Case {
         let size = size_word(size_bytes).replace(' ', "");
         match self.group {
             Group::Trip => format!("trip/{}-{size}", op.word()),
+            Group::Connect => "connect/tcp".to_owned(),
             Group::Atomic => format!("atomic/{}", op.word()),
             Group::Deep | Group::Placed => {
                 format!(
@@ -180,6 +186,7 @@ impl Case {
         let op = self.work.op.word();
         match self.group {
             Group::Trip => format!("{op} {size}"),
+            Group::Connect => "new connection".to_owned(),
             Group::Atomic => {
                 if self.work.op == Op::Set {
                     format!("set {size}")
@@ -194,7 +201,10 @@ impl Case {
 
     /// Whether the result is the time of a round trip, not a rate.
     pub(crate) fn is_trip(&self) -> bool {
-        matches!(self.group, Group::Trip | Group::Placed | Group::Atomic)
+        matches!(
+            self.group,
+            Group::Trip | Group::Placed | Group::Connect | Group::Atomic
+        )
     }
 
     /// Whether the case is meaningful for a system.
@@ -205,10 +215,13 @@ impl Case {
         if peer.name() == raw::SMALL_BUFFERS_NAME && self.work.size_bytes < 64 << 10 {
             return false;
         }
-        if peer.name() == raw::LOOPS_NAME && self.group != Group::Many {
+        if peer.name() == raw::LOOPS_NAME && !matches!(self.group, Group::Many | Group::Connect) {
             return false;
         }
-        if peer.name() == NO_SECRET_NAME && !both_ways {
+        // These systems exist to show the cost of TLS.
+        if [NO_SECRET_NAME, PLAINTEXT_NAME, REDIS_TLS_NAME].contains(&peer.name())
+            && !matches!(self.group, Group::Trip | Group::Connect)
+        {
             return false;
         }
         peer.does(self.work.op)
@@ -238,6 +251,7 @@ pub(crate) fn socket_cases() -> Vec<Case> {
             add(Group::Trip, Placement::SameCore, op, size_bytes, 1, 1);
         }
     }
+    add(Group::Connect, Placement::SameCore, Op::Connect, 8, 1, 1);
     for op in [Op::Set, Op::Add, Op::Exchange] {
         add(Group::Atomic, Placement::SameCore, op, 8, 1, 1);
     }
@@ -253,6 +267,8 @@ pub(crate) fn socket_cases() -> Vec<Case> {
         for placement in [Placement::Cross, Placement::Free] {
             add(Group::Placed, placement, op, 8, 1, 1);
         }
+        // On two cores, one side can decrypt while the other is still encrypting.
+        add(Group::Placed, Placement::Cross, op, 1 << 20, 1, 1);
         add(Group::ManyDeep, Placement::Cross, op, 8, 16, 64);
         for size_bytes in [64 << 10, 1 << 20] {
             add(Group::Bulk, Placement::Free, op, size_bytes, 1, 8);

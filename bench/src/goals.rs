@@ -1,6 +1,7 @@
 //! Targets of mcomp. They are ratios within one run.
 
 mod replicas;
+mod transport;
 
 use crate::hostile::{ALONE, ATTACKED};
 use crate::limits::MAX_CONNECTIONS;
@@ -8,7 +9,7 @@ use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::moves;
 use crate::paged;
-use crate::peer::NO_SECRET_NAME;
+use crate::peer::{PLAINTEXT_NAME, REDIS_TLS_NAME};
 use crate::raw;
 use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
@@ -20,9 +21,8 @@ use crate::target::{Check, Limit, Target};
 pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
     let found = Found { results };
     let mut targets = vec![
-        found.trips("TCP", 1.15, 1.20),
-        found.trips("Unix", 1.20, 1.20),
-        found.with_mac(),
+        found.trips(PLAINTEXT_NAME, "TCP", 1.15, 1.20),
+        found.trips(mcomp::NAME, "Unix", 1.20, 1.20),
         found.ahead_of_peers(),
         found.rates(
             "one connection, 64 requests of 8 B in flight: at least Redis",
@@ -138,6 +138,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
             250.0,
         ),
     ];
+    targets.extend(found.transport());
     targets.extend(found.replicas());
     targets
 }
@@ -171,8 +172,8 @@ impl Found<'_> {
         })
     }
 
-    fn trips(&self, transport: &str, limit: f64, limit_of_large: f64) -> Target {
-        let (ours, raw) = (format!("mcomp {transport}"), format!("raw {transport}"));
+    fn trips(&self, name: &str, transport: &str, limit: f64, limit_of_large: f64) -> Target {
+        let (ours, raw) = (format!("{name} {transport}"), format!("raw {transport}"));
         let limit_of = |result: &CaseResult| {
             if result.id.ends_with("1MiB") {
                 limit_of_large
@@ -184,7 +185,8 @@ impl Found<'_> {
             .cases("trip/")
             .filter_map(|result| self.ratio(result, &ours, &raw, Limit::AtMost(limit_of(result))));
         let goal = format!(
-            "round trips over {transport}: at most {limit:.2} x raw, 1 MiB {limit_of_large:.2} x"
+            "unencrypted round trips over {transport}: at most {limit:.2} x raw, 1 MiB \
+             {limit_of_large:.2} x"
         );
         Target {
             goal,
@@ -192,20 +194,7 @@ impl Found<'_> {
         }
     }
 
-    fn with_mac(&self) -> Target {
-        let of_4_kib = self
-            .cases("trip/")
-            .filter(|result| result.id.ends_with("-4KiB"));
-        let without = format!("{NO_SECRET_NAME} TCP");
-        let checks = of_4_kib
-            .filter_map(|result| self.ratio(result, "mcomp TCP", &without, Limit::AtMost(1.5)));
-        let goal = "4 KiB with a secret: at most 1.5 x the round trip without".to_owned();
-        Target {
-            goal,
-            checks: checks.collect(),
-        }
-    }
-
+    /// Compares like with like: a peer without TLS competes with mcomp without encryption.
     fn ahead_of_peers(&self) -> Target {
         let pairs = self.cases("trip/").flat_map(|result| {
             let peers = result.rows.iter().map(|row| row.system.as_str());
@@ -213,9 +202,14 @@ impl Found<'_> {
                 .filter(|peer| !peer.starts_with("raw") && !peer.starts_with("mcomp"))
                 .filter_map(|peer| {
                     let transport = peer.rsplit(' ').next()?;
+                    let name = if transport == "TCP" && !peer.starts_with(REDIS_TLS_NAME) {
+                        PLAINTEXT_NAME
+                    } else {
+                        mcomp::NAME
+                    };
                     self.ratio(
                         result,
-                        &format!("mcomp {transport}"),
+                        &format!("{name} {transport}"),
                         peer,
                         Limit::AtMost(1.0),
                     )

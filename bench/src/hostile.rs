@@ -4,15 +4,21 @@
 //! of the valid client is a failure of the run.
 
 use std::collections::VecDeque;
-use std::net::{SocketAddr, TcpStream};
+use std::io::{Read, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use anyhow::{Context, bail, ensure};
 use mcomp_client::meta::{Command, CommandRequest};
-use mcomp_client::{Cluster, Kind, Role};
-use mcomp_net::{Connection, Credentials, Endpoint, Timeouts};
-use mcomp_wire::control::{Hello, encode};
-use mcomp_wire::{Header, flags, limits};
+use mcomp_client::{Cluster, Kind};
+use mcomp_net::ConnectError;
+use mcomp_net::auth::{Key, Keyring};
+use mcomp_net::tls::crypto_provider;
+use mcomp_wire::control::encode;
+use mcomp_wire::{Header, Status, limits};
+use rustls::{ClientConfig, ClientConnection, ContentType, RootCertStore};
 use uuid::Uuid;
 
 use crate::bench::{Bench, System};
@@ -21,7 +27,9 @@ use crate::measure::{Sample, Trips};
 use crate::peer::{Conn, Transport};
 use crate::placement::Placement;
 use crate::result::{CaseResult, Unit};
-use crate::servers::Servers;
+use crate::servers::{Connector, Servers};
+use crate::socket::{Address, Socket};
+use crate::usage;
 
 /// Name of the row without a hostile client.
 pub(crate) const ALONE: &str = "mcomp alone";
@@ -34,26 +42,42 @@ const K_BYTES: u64 = 1 << 20;
 const KEPT: usize = 400;
 
 /// One step of an attack. Returns a connection to keep.
-type Attack = fn(&Servers) -> anyhow::Result<Box<dyn Send>>;
+type Attack = fn(&Attacker) -> anyhow::Result<Box<dyn Send>>;
 
-const ATTACKS: [(&str, &str, Attack); 4] = [
+const ATTACKS: [(&str, &str, Attack); 6] = [
     (
         "hostile/silent",
         "connections without a handshake",
-        |servers| {
-            Ok(Box::new(crate::socket::connect::<TcpStream>(
-                &servers.address(0).parse::<SocketAddr>()?.into(),
-            )?))
+        |attacker| Ok(Box::new(Socket::connect(&attacker.address, None)?)),
+    ),
+    (
+        "hostile/tls-replay",
+        "a stranger's replayed ClientHello, then a close",
+        // This costs the attacker no cryptography, and the server a key exchange and a signature.
+        |attacker| {
+            attacker.replay_client_hello()?;
+            Ok(Box::new(()))
+        },
+    ),
+    (
+        "hostile/tls-wrong-key",
+        "a stranger's complete handshakes with a wrong key",
+        |attacker| match attacker.stranger.open() {
+            Err(ConnectError::Rejected {
+                status: Status::Denied,
+                ..
+            }) => Ok(Box::new(())),
+            Err(error) => Err(error.into()),
+            Ok(_) => bail!("the server accepted a wrong key"),
         },
     ),
     (
         "hostile/buffers",
         "large frames that never end",
-        |servers| {
-            let mut connection = connect(servers)?;
+        |attacker| {
+            let mut connection = attacker.insider.open()?;
             let header = Header {
                 length: limits::MAX_BODY as u32,
-                flags: flags::MAC,
                 ..connection.header(Kind::Write, 2)
             };
             connection.send_frames(&header.emit())?;
@@ -63,13 +87,13 @@ const ATTACKS: [(&str, &str, Attack); 4] = [
     (
         "hostile/replies",
         "broken connections with stored replies",
-        |servers| {
-            connect(servers)?.call_raw(Kind::Write, &[0; 16])?;
+        |attacker| {
+            attacker.insider.open()?.call_raw(Kind::Write, &[0; 16])?;
             Ok(Box::new(()))
         },
     ),
-    ("hostile/sessions", "sessions of the metadata", |servers| {
-        let mut connection = connect(servers)?;
+    ("hostile/sessions", "sessions of the metadata", |attacker| {
+        let mut connection = attacker.insider.open()?;
         for _ in 0..64 {
             let command = Command::OpenSession {
                 token: Uuid::new_v4(),
@@ -93,13 +117,18 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         let servers = Servers::start(&bench.scratch, 1, K_BYTES)?;
         bench.cores.enter_client(placement)?;
         let valid = servers.client(Transport::Unix, 1)?;
+        let attacker = Attacker::new(&servers)?;
         // The first step must succeed, or nothing would be attacked.
-        attack(&servers)?;
+        attack(&attacker)?;
         let systems: Vec<System<'_>> = vec![
             (ALONE.to_owned(), Box::new(|window| p99(&valid, window))),
             (
                 ATTACKED.to_owned(),
-                Box::new(|window| during(attack, &servers, || p99(&valid, window))),
+                Box::new(|window| {
+                    let sample = during(attack, &attacker, || p99(&valid, window))?;
+                    await_idle(servers.pid(0))?;
+                    Ok(sample)
+                }),
             ),
         ];
         let rows = bench.interleave(id, systems)?;
@@ -118,43 +147,84 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn connect(servers: &Servers) -> anyhow::Result<Connection> {
-    let (cluster, session) = (servers.name().to_owned(), Uuid::new_v4());
-    let hello = Hello {
-        cluster,
-        role: Role::Client,
-        server: 0,
-        k: K_BYTES,
-        n: 1,
-        session,
-        features: 0,
-        auth: Vec::new(),
-    };
-    let timeouts = Timeouts {
-        connect: Duration::from_secs(2),
-        request: Duration::from_secs(2),
-    };
-    let keyring = servers.keyring()?;
-    let credentials = Credentials {
-        keyring: keyring.as_ref(),
-        ..Credentials::default()
-    };
-    Ok(Connection::open(
-        &Endpoint::Tcp(servers.address(0)),
-        &hello,
-        timeouts,
-        credentials,
-    )?)
+/// Everything that the attacks need. We prepare it once, so that each step is cheap for the
+/// attacker.
+struct Attacker {
+    address: Address,
+    /// Connects with a valid key.
+    insider: Connector,
+    /// Connects with a random key. It knows the server's public key, which every handshake reveals,
+    /// so it doesn't abort before the server has rejected it.
+    stranger: Connector,
+    /// The first message of a TLS handshake.
+    client_hello: Vec<u8>,
 }
 
-fn during<T>(attack: Attack, servers: &Servers, measure: impl FnOnce() -> T) -> T {
+impl Attacker {
+    fn new(servers: &Servers) -> anyhow::Result<Attacker> {
+        let keyring = servers.keyring()?.context("the cluster has no secret")?;
+        let wrong_keys = Keyring::parse(&format!(
+            "client {}\nserver {}",
+            Key::random()?.to_hex(),
+            keyring.server_keys()[0]
+        ))?;
+        let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+        let mut session = ClientConnection::new(Arc::new(config), "mcomp".try_into()?)?;
+        let mut client_hello = Vec::new();
+        session.write_tls(&mut client_hello)?;
+        let attacker = Attacker {
+            address: Address::Tcp(servers.address(0).parse::<SocketAddr>()?),
+            insider: servers.connector(Some(&keyring)),
+            stranger: servers.connector(Some(&wrong_keys)),
+            client_hello,
+        };
+        // The flood never reads a reply, so check here that the server does the expensive work
+        // instead of sending an alert.
+        let mut record_type = [0];
+        attacker
+            .replay_client_hello()?
+            .read_exact(&mut record_type)?;
+        ensure!(
+            ContentType::from(record_type[0]) == ContentType::Handshake,
+            "the server rejected the ClientHello that the attack replays"
+        );
+        Ok(attacker)
+    }
+
+    fn replay_client_hello(&self) -> anyhow::Result<Socket> {
+        let mut socket = Socket::connect(&self.address, None)?;
+        socket.write_all(&self.client_hello)?;
+        Ok(socket)
+    }
+}
+
+/// Waits until the server has worked off the connections that an attack left in its queue.
+/// Otherwise they would slow down the next measurement without an attack, and flatter the ratio.
+fn await_idle(server: u32) -> anyhow::Result<()> {
+    const INTERVAL: Duration = Duration::from_millis(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    let began = Instant::now();
+    while began.elapsed() < TIMEOUT {
+        let before_ns = usage::cpu_ns(server)?;
+        std::thread::sleep(INTERVAL);
+        if Duration::from_nanos(usage::cpu_ns(server)? - before_ns) < INTERVAL / 20 {
+            return Ok(());
+        }
+    }
+    bail!("the server is still busy {TIMEOUT:?} after the attack")
+}
+
+fn during<T>(attack: Attack, attacker: &Attacker, measure: impl FnOnce() -> T) -> T {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut kept = VecDeque::new();
             while !is_done.load(Ordering::Relaxed) {
                 // A rejected step does not end the attack.
-                kept.push_front(attack(servers));
+                kept.push_front(attack(attacker));
                 kept.truncate(KEPT);
             }
         });

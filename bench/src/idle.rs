@@ -8,7 +8,7 @@ use crate::bench::Bench;
 use crate::case::Group;
 use crate::limits;
 use crate::measure::Sample;
-use crate::peer::{Conn, Op, Peer, Transport, Work};
+use crate::peer::{Conn, Op, PLAINTEXT_NAME, Peer, Transport, Work};
 use crate::placement::Placement;
 use crate::raw;
 use crate::result::{CaseResult, Row, Unit};
@@ -86,10 +86,11 @@ fn run_case(bench: &mut Bench, count: usize, memory: String, served: String) -> 
     Ok(())
 }
 
-/// Small buffers and ranges do not matter for idle connections.
+/// Small buffers and ranges do not matter for idle connections, and an idle plaintext connection
+/// is the same as one without a secret.
 fn is_plain(peer: &dyn Peer) -> bool {
     let is_variant = peer.name().ends_with("range")
-        || [raw::SMALL_BUFFERS_NAME, raw::LOOPS_NAME].contains(&peer.name());
+        || [raw::SMALL_BUFFERS_NAME, raw::LOOPS_NAME, PLAINTEXT_NAME].contains(&peer.name());
     peer.transport() == Transport::Tcp && !is_variant
 }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mcomp_client::Cluster;
 
-use crate::peer::{Conn, NO_SECRET_NAME, Op, Peer, Transport, Work};
+use crate::peer::{Conn, NO_SECRET_NAME, Op, PLAINTEXT_NAME, Peer, Transport, Work};
 use crate::scratch::Scratch;
 use crate::servers::Servers;
 
@@ -23,9 +23,11 @@ pub(crate) struct Mcomp {
 }
 
 impl Mcomp {
-    /// Starts a server for both kinds of sockets, and another one without a secret.
+    /// Starts a server for both kinds of sockets, another one without encryption, and a third one
+    /// without a secret.
     pub(crate) fn start(scratch: &Scratch) -> anyhow::Result<Vec<Box<dyn Peer>>> {
         let usual = Rc::new(Servers::start(scratch, 1, SMALL_K_BYTES)?);
+        let plaintext = Rc::new(Servers::start_plaintext(scratch, SMALL_K_BYTES)?);
         let open = Rc::new(Servers::start_without_secret(scratch, SMALL_K_BYTES)?);
         let peer = |name, servers: &Rc<Servers>, transport| {
             Box::new(Mcomp {
@@ -37,6 +39,7 @@ impl Mcomp {
         Ok(vec![
             peer(NAME, &usual, Transport::Tcp),
             peer(NAME, &usual, Transport::Unix),
+            peer(PLAINTEXT_NAME, &plaintext, Transport::Tcp),
             peer(NO_SECRET_NAME, &open, Transport::Tcp),
         ])
     }
@@ -60,6 +63,13 @@ impl Peer for Mcomp {
     }
 
     fn connect(&self, work: Work) -> anyhow::Result<Box<dyn Conn>> {
+        if work.op == Op::Connect {
+            let connector = self.servers.connector(self.servers.keyring()?.as_ref());
+            return Ok(Box::new(move || {
+                connector.open()?;
+                Ok(())
+            }));
+        }
         let cluster = self.servers.client(self.transport, 1)?;
         Ok(Box::new(Link {
             cluster,
@@ -103,6 +113,7 @@ impl Conn for Link {
                     found.previous
                 };
             }
+            Op::Connect => unreachable!("a link keeps its connection"),
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ impl Peer for Memcached {
     }
 
     fn does(&self, op: Op) -> bool {
-        op != Op::Exchange
+        matches!(op, Op::Get | Op::Set | Op::Add)
     }
 
     fn connect(&self, work: Work) -> anyhow::Result<Box<dyn Conn>> {
@@ -94,7 +94,9 @@ impl Peer for Memcached {
         let (request, reply) = match work.op {
             Op::Get => get(&key, work.size_bytes),
             Op::Set => set(&key, &"v".repeat(work.size_bytes)),
-            Op::Add | Op::Exchange => (b"incr counter 1\r\n".to_vec(), Reply::Lines(1)),
+            Op::Add | Op::Exchange | Op::Connect => {
+                (b"incr counter 1\r\n".to_vec(), Reply::Lines(1))
+            }
         };
         let reply = match reply {
             Reply::Bytes { count, begin } => Reply::Bytes {

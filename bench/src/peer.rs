@@ -11,6 +11,12 @@ use serde::Serialize;
 /// Name of the rows of mcomp without a secret.
 pub(crate) const NO_SECRET_NAME: &str = "mcomp, no secret,";
 
+/// Name of the rows of mcomp with `security.encrypt = false`, where only the handshake uses TLS.
+pub(crate) const PLAINTEXT_NAME: &str = "mcomp, plaintext,";
+
+/// Name of the rows of Redis with TLS.
+pub(crate) const REDIS_TLS_NAME: &str = "Redis, TLS,";
+
 /// Transport between client and server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -44,6 +50,8 @@ pub(crate) enum Op {
     Add,
     /// Compares and swaps an 8-byte number.
     Exchange,
+    /// Opens a new connection, waits for the server's first reply, and closes the connection.
+    Connect,
 }
 
 impl Op {
@@ -54,6 +62,7 @@ impl Op {
             Op::Set => "set",
             Op::Add => "add",
             Op::Exchange => "cas",
+            Op::Connect => "connect",
         }
     }
 }
@@ -83,6 +92,12 @@ impl Work {
 pub(crate) trait Conn: Send {
     /// Does the work once, and waits for all replies.
     fn run(&mut self) -> anyhow::Result<()>;
+}
+
+impl<F: FnMut() -> anyhow::Result<()> + Send> Conn for F {
+    fn run(&mut self) -> anyhow::Result<()> {
+        self()
+    }
 }
 
 /// A measured system: a server process with one transport and one way of using it.

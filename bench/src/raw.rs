@@ -1,6 +1,9 @@
 //! Raw sockets as a measured system: the client of [`crate::raw_server`].
 
+use std::hint::black_box;
 use std::rc::Rc;
+
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::process::Process;
@@ -20,6 +23,9 @@ pub(crate) const SMALL_BUFFERS_NAME: &str = "raw, 64 KiB buffers,";
 
 /// Name of the rows that show the limit of event loops with many connections.
 pub(crate) const LOOPS_NAME: &str = "raw, event loops,";
+
+/// Name of the rows that show the cost of encryption without any socket; see [`cipher`].
+pub(crate) const CIPHER_NAME: &str = "raw AES-128-GCM";
 
 /// Kinds of raw servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +139,7 @@ impl Peer for Raw {
     }
 
     fn does(&self, op: Op) -> bool {
-        matches!(op, Op::Get | Op::Set)
+        matches!(op, Op::Get | Op::Set | Op::Connect)
     }
 
     fn connect(&self, work: Work) -> anyhow::Result<Box<dyn Conn>> {
@@ -153,11 +159,36 @@ impl Peer for Raw {
             count: reply_bytes * work.depth,
             begin: vec![0xa5],
         };
+        let request = one.repeat(work.depth);
+        let buffer_bytes = self.kind.buffer_bytes();
+        if work.op == Op::Connect {
+            let address = self.address.clone();
+            return Ok(Box::new(move || {
+                Scripted::connect(&address, request.clone(), reply.clone(), buffer_bytes)?.run()
+            }));
+        }
         Ok(Box::new(Scripted::connect(
             &self.address,
-            one.repeat(work.depth),
+            request,
             reply,
-            self.kind.buffer_bytes(),
+            buffer_bytes,
         )?))
+    }
+}
+
+/// Returns work that encrypts `bytes` with AES-128-GCM, in pieces as large as a TLS record. It
+/// reuses one piece, which stays in the cache, so no TLS implementation on ring can be faster.
+pub(crate) fn cipher(bytes: usize) -> impl Conn {
+    let key = UnboundKey::new(&AES_128_GCM, &[3; 16]).expect("a key of 128 bits");
+    let key = LessSafeKey::new(key);
+    let mut record = vec![0x5a; 16 << 10];
+    move || {
+        for _ in 0..bytes / record.len() {
+            // Reusing the nonce is harmless here, because we discard the ciphertext.
+            let nonce = Nonce::assume_unique_for_key([0; 12]);
+            let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut record);
+            black_box(&tag.expect("a record is short enough for GCM"));
+        }
+        Ok(())
     }
 }

@@ -3,13 +3,18 @@
 //! Programs mostly use plain keys. GETRANGE and SETRANGE of one value are comparable to mcomp,
 //! which has bytes at addresses.
 
+mod tls;
+
+use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use anyhow::Context;
+use rustls::ClientConfig;
 
 use crate::limits::ADMITTED_CONNECTIONS;
-use crate::peer::{Conn, Op, Peer, Transport, Work};
+use crate::peer::{Conn, Op, Peer, REDIS_TLS_NAME, Transport, Work};
 use crate::process::Process;
 use crate::scratch::Scratch;
 use crate::script::{Reply, Scripted};
@@ -28,6 +33,8 @@ pub(crate) struct Redis {
     process: Rc<Process>,
     address: Address,
     ranges: bool,
+    /// The client's TLS settings, if the server expects TLS.
+    tls: Option<Arc<ClientConfig>>,
 }
 
 impl Redis {
@@ -39,21 +46,11 @@ impl Redis {
     ) -> anyhow::Result<Vec<Box<dyn Peer>>> {
         let tcp = scratch.free_address()?;
         let path = scratch.path(&format!("{}.sock", scratch.unique(name)));
-        let args = [
-            ("--bind", tcp.ip().to_string()),
+        let listeners = [
             ("--port", tcp.port().to_string()),
             ("--unixsocket", path.to_string_lossy().into_owned()),
-            ("--save", String::new()),
-            ("--appendonly", "no".to_owned()),
-            // It reduces the number itself if the limit of open files is lower.
-            ("--maxclients", ADMITTED_CONNECTIONS.to_string()),
-            ("--dir", scratch.folder().to_string_lossy().into_owned()),
         ];
-        let args: Vec<String> = args
-            .into_iter()
-            .flat_map(|(flag, value)| [flag.to_owned(), value])
-            .collect();
-        let process = Rc::new(Process::start(scratch, name, program, &args)?);
+        let process = start_process(scratch, name, program, tcp, &listeners)?;
         let addresses = [Address::Tcp(tcp), Address::Path(path)];
         for address in &addresses {
             process.await_connection(address)?;
@@ -70,6 +67,7 @@ impl Redis {
                 process: Rc::clone(&process),
                 address: address.clone(),
                 ranges,
+                tls: None,
             }) as Box<dyn Peer>
         };
         Ok(addresses
@@ -77,6 +75,48 @@ impl Redis {
             .flat_map(|address| [(address, false), (address, true)])
             .map(peer)
             .collect())
+    }
+
+    /// Starts a server that accepts only TLS connections.
+    pub(crate) fn start_with_tls(
+        scratch: &Scratch,
+        program: &Path,
+    ) -> anyhow::Result<Box<dyn Peer>> {
+        let tcp = scratch.free_address()?;
+        let certificate = scratch.path(&scratch.unique("certificate"));
+        let key = scratch.path(&scratch.unique("key"));
+        tls::create_certificate(scratch, &certificate, &key)?;
+        let listeners = [
+            ("--port", "0".to_owned()),
+            ("--tls-port", tcp.port().to_string()),
+            (
+                "--tls-cert-file",
+                certificate.to_string_lossy().into_owned(),
+            ),
+            ("--tls-key-file", key.to_string_lossy().into_owned()),
+            ("--tls-auth-clients", "no".to_owned()),
+        ];
+        let process = start_process(scratch, "Redis", program, tcp, &listeners)?;
+        let address = Address::Tcp(tcp);
+        process.await_connection(&address)?;
+        Ok(Box::new(Redis {
+            name: REDIS_TLS_NAME.to_owned(),
+            process,
+            address,
+            ranges: false,
+            tls: Some(tls::client_config(&certificate)?),
+        }))
+    }
+
+    fn open(&self, request: Vec<u8>, reply: Reply) -> anyhow::Result<Box<dyn Conn>> {
+        Ok(match &self.tls {
+            Some(config) => Box::new(Scripted::over(
+                tls::connect(&self.address, config)?,
+                request,
+                reply,
+            )),
+            None => Box::new(Scripted::connect(&self.address, request, reply, None)?),
+        })
     }
 
     fn script(&self, work: Work) -> (Vec<u8>, Reply) {
@@ -98,7 +138,7 @@ impl Redis {
                 resp(&["SETRANGE", BIG, &from, &value]),
                 whole(format!(":{BIG_BYTES}\r\n")),
             ),
-            (Op::Add | Op::Exchange, _) => {
+            (Op::Add | Op::Exchange | Op::Connect, _) => {
                 return (
                     resp(&["INCR", "counter"]).repeat(work.depth),
                     Reply::Lines(work.depth),
@@ -132,7 +172,7 @@ impl Peer for Redis {
         match op {
             Op::Get | Op::Set => true,
             Op::Add => !self.ranges,
-            Op::Exchange => false,
+            Op::Exchange | Op::Connect => false,
         }
     }
 
@@ -145,17 +185,37 @@ impl Peer for Redis {
                 depth: 1,
                 ..work
             });
-            Scripted::connect(&self.address, set, done, None)?
+            self.open(set, done)?
                 .run()
                 .context("cannot set the value to be read")?;
         }
-        Ok(Box::new(Scripted::connect(
-            &self.address,
-            request,
-            reply,
-            None,
-        )?))
+        self.open(request, reply)
     }
+}
+
+/// Starts a server without persistence on the IP address of `tcp`. `listeners` are the flags that
+/// choose its ports and sockets.
+fn start_process(
+    scratch: &Scratch,
+    name: &str,
+    program: &Path,
+    tcp: SocketAddr,
+    listeners: &[(&str, String)],
+) -> anyhow::Result<Rc<Process>> {
+    let common = [
+        ("--bind", tcp.ip().to_string()),
+        ("--save", String::new()),
+        ("--appendonly", "no".to_owned()),
+        // It reduces the number itself if the limit of open files is lower.
+        ("--maxclients", ADMITTED_CONNECTIONS.to_string()),
+        ("--dir", scratch.folder().to_string_lossy().into_owned()),
+    ];
+    let args: Vec<String> = common
+        .iter()
+        .chain(listeners)
+        .flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()])
+        .collect();
+    Ok(Rc::new(Process::start(scratch, name, program, &args)?))
 }
 
 /// A reply with known contents.

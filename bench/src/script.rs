@@ -26,8 +26,8 @@ pub(crate) enum Reply {
 
 /// A connection with its request.
 #[derive(Debug)]
-pub(crate) struct Scripted {
-    socket: Socket,
+pub(crate) struct Scripted<S = Socket> {
+    socket: S,
     request: Vec<u8>,
     reply: Reply,
     buffer: Buffer,
@@ -43,16 +43,23 @@ impl Scripted {
     ) -> anyhow::Result<Scripted> {
         let socket = Socket::connect(address, buffer_bytes)
             .with_context(|| format!("cannot connect to {address}"))?;
+        Ok(Scripted::over(socket, request, reply))
+    }
+}
+
+impl<S: Read> Scripted<S> {
+    /// Uses a socket that is already connected.
+    pub(crate) fn over(socket: S, request: Vec<u8>, reply: Reply) -> Scripted<S> {
         let room = match &reply {
             Reply::Bytes { count, .. } => *count,
             Reply::Lines(_) => 4096,
         };
-        Ok(Scripted {
+        Scripted {
             socket,
             request,
             reply,
             buffer: Buffer::new(room),
-        })
+        }
     }
 
     fn read_lines(&mut self, count: usize) -> io::Result<()> {
@@ -71,7 +78,7 @@ impl Scripted {
     }
 }
 
-impl Conn for Scripted {
+impl<S: Read + Write + Send> Conn for Scripted<S> {
     fn run(&mut self) -> anyhow::Result<()> {
         self.socket.write_all(&self.request)?;
         match &self.reply {

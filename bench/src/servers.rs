@@ -4,12 +4,17 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mcomp_client::{Cluster, Options, Space};
+use mcomp_client::{Cluster, Options, Role, Space};
 use mcomp_net::auth::Keyring;
+use mcomp_net::tls::Tls;
+use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, Timeouts};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
+use mcomp_wire::control::Hello;
 use serde_json::Value;
+use uuid::Uuid;
 
 use crate::bench::Bench;
 use crate::limits::ADMITTED_CONNECTIONS;
@@ -27,7 +32,36 @@ pub(crate) struct Servers {
     shape: Shape,
     config: PathBuf,
     secret: Option<PathBuf>,
+    /// The setting `security.encrypt`, which servers and clients share.
+    encrypt: bool,
     program: PathBuf,
+}
+
+/// Opens bare TCP connections to server 0, without the client library's pool and retries.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    endpoint: Endpoint,
+    hello: Hello,
+    tls: Option<Tls>,
+}
+
+impl Connector {
+    /// Connects, and completes the handshake for a new client session.
+    pub(crate) fn open(&self) -> Result<Connection, ConnectError> {
+        let hello = Hello {
+            session: Uuid::new_v4(),
+            ..self.hello.clone()
+        };
+        let timeouts = Timeouts {
+            connect: Duration::from_secs(2),
+            request: Duration::from_secs(2),
+        };
+        let credentials = Credentials {
+            tls: self.tls.as_ref(),
+            ..Credentials::default()
+        };
+        Connection::open(&self.endpoint, &hello, timeouts, credentials)
+    }
 }
 
 impl Servers {
@@ -82,7 +116,19 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts one server with `k_bytes` and without a secret, so that frames over TCP have no MACs.
+    /// Starts one server with `k_bytes` and `security.encrypt = false`. Its clients use the same
+    /// setting, so their connections continue in plaintext after the TLS handshake.
+    pub(crate) fn start_plaintext(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
+        let mut servers = Servers::prepare(scratch, 1, k_bytes)?;
+        // The file ends with its `[security]` section.
+        let mut config = OpenOptions::new().append(true).open(&servers.config)?;
+        writeln!(config, "encrypt = false")?;
+        servers.encrypt = false;
+        servers.start_one(scratch, 0)?;
+        Ok(servers)
+    }
+
+    /// Starts one server with `k_bytes` and without a secret, so that it uses no TLS at all.
     pub(crate) fn start_without_secret(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
         let mut servers =
             Servers::configured_without_secret(Shape::new(1, k_bytes), scratch.folder())?;
@@ -143,6 +189,7 @@ impl Servers {
             shape,
             config,
             secret: None,
+            encrypt: true,
             program: program()?,
         })
     }
@@ -233,7 +280,17 @@ impl Servers {
         options.unix = transport != Transport::Tcp;
         options.segment = transport == Transport::Segment;
         options.secret_file = self.secret.clone();
+        options.encrypt = self.encrypt;
         options
+    }
+
+    /// Makes a connector that authenticates with `keyring`.
+    pub(crate) fn connector(&self, keyring: Option<&Keyring>) -> Connector {
+        Connector {
+            endpoint: Endpoint::Tcp(self.address(0)),
+            hello: Hello::new(self.name(), Role::Client, 0, self.space.k()),
+            tls: keyring.map(|keyring| Tls::new(keyring, self.encrypt)),
+        }
     }
 
     /// Keys of the cluster, if it has a secret.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::bench::{Bench, System};
-use crate::case::{Case, socket_cases};
+use crate::case::{Case, Group, socket_cases};
 use crate::measure;
 use crate::peer::{Conn, Peer, Work};
 use crate::placement::Placement;
@@ -55,6 +55,11 @@ fn run_case(bench: &mut Bench, case: Case, peers: &[Box<dyn Peer>]) -> anyhow::R
                 systems.push((peer.label(), Box::new(measure)));
             }
         }
+    }
+    if case.group == Group::Trip && case.work.size_bytes == 1 << 20 {
+        let mut cipher = raw::cipher(case.work.size_bytes);
+        let measure = move |window| measure::trips(&mut cipher, &[], window);
+        systems.push((raw::CIPHER_NAME.to_owned(), Box::new(measure)));
     }
     let rows = if case.is_trip() {
         bench.interleave_trips(&id, systems)

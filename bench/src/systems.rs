@@ -2,7 +2,7 @@
 //! installed.
 
 use crate::bench::Bench;
-use crate::peer::Peer;
+use crate::peer::{Peer, REDIS_TLS_NAME};
 use crate::placement::Placement;
 use crate::{mcomp, memcached, process, raw, redis};
 
@@ -12,16 +12,24 @@ pub(crate) fn start(bench: &mut Bench, placement: Placement) -> anyhow::Result<V
     bench.cores.enter_server(placement)?;
     let mut peers = raw::Raw::start(&bench.scratch, raw::Kind::Threads)?;
     peers.extend(raw::Raw::start(&bench.scratch, raw::Kind::SmallBuffers)?);
-    // This placement has the cases with many connections.
-    if placement == Placement::Free {
-        peers.extend(raw::Raw::start(&bench.scratch, raw::Kind::Loops)?);
-    }
+    peers.extend(raw::Raw::start(&bench.scratch, raw::Kind::Loops)?);
     peers.extend(mcomp::Mcomp::start(&bench.scratch)?);
     for (name, program) in [("Redis", "redis-server"), ("Valkey", "valkey-server")] {
         if let Some(program) = process::on_path(program)
             .filter(|_| bench.wants_system(&format!("{name} range TCP Unix")))
         {
             peers.extend(redis::Redis::start(&bench.scratch, name, &program)?);
+        }
+    }
+    // Only the round trips on one core include Redis with TLS.
+    if placement == Placement::SameCore
+        && bench.wants_system(&format!("{REDIS_TLS_NAME} TCP"))
+        && let Some(program) = process::on_path("redis-server")
+    {
+        let started = redis::Redis::start_with_tls(&bench.scratch, &program);
+        match started {
+            Ok(peer) => peers.push(peer),
+            Err(error) => bench.note_failure("Redis with TLS", Err(error))?,
         }
     }
     if let Some(program) =

@@ -14,7 +14,8 @@ const NEW_KEY: &str = "222222222222222222222222222222222222222222222222222222222
 
 fn keys(nodes: &[&str]) -> FileKeys {
     let lines: String = nodes.iter().map(|key| format!("node {key}\n")).collect();
-    FileKeys::of(&Keyring::parse(&format!("client {}\n{lines}", "f".repeat(64))).unwrap())
+    let other = "f".repeat(64);
+    FileKeys::of(&Keyring::parse(&format!("client {other}\nserver {other}\n{lines}")).unwrap())
 }
 
 /// Writes a signed snapshot of the given chunks, each with address and memory.

@@ -39,8 +39,8 @@ pub(crate) fn connect(
         &cancellation,
         to_error,
     ) {
-        // Servers don't limit connections with the node role, so `Busy` can only mean that the
-        // server is shutting down.
+        // The node role is exempt from the limit on clients, so `Busy` normally means that the
+        // server is shutting down. If it is overloaded instead, the message says so.
         Err(SnapshotError::Rejected {
             name,
             status: Status::Busy,

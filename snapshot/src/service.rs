@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    HandshakeLimiter, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
+    HandshakeLimiter, PeerOrigin, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
     RejectionCounters, Stream, Watch, begin_frame, error_frame, finish_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
@@ -69,6 +69,7 @@ pub(crate) struct Service {
 /// The state of one incoming connection, owned by the thread that serves it.
 pub(crate) struct PeerConnection {
     stream: Stream,
+    origin: PeerOrigin,
     input: ReceiveBuffer,
     watch: Watch,
     role: Role,
@@ -101,12 +102,18 @@ impl From<io::Error> for RequestFailure {
 }
 
 impl PeerConnection {
-    pub(crate) fn new(stream: Stream, watch: Watch, service: Arc<Service>) -> PeerConnection {
+    pub(crate) fn new(
+        stream: Stream,
+        origin: PeerOrigin,
+        watch: Watch,
+        service: Arc<Service>,
+    ) -> PeerConnection {
         let input = ReceiveBuffer::new(limits::MAX_HELLO);
         let role = Role::Client;
         let n = service.config.n();
         PeerConnection {
             stream,
+            origin,
             input,
             watch,
             role,

@@ -440,8 +440,8 @@ impl ConnectionHandler for SnapshotterContext {
         }
         let service = Arc::clone(&self.service);
         let serve = move || {
-            let _permit = permit;
-            PeerConnection::new(stream, watch, service).run();
+            PeerConnection::new(stream, permit.origin(), watch, service).run();
+            drop(permit);
         };
         spawn("peer", serve).map(drop).map_err(AcceptError::Thread)
     }

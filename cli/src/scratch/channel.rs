@@ -20,7 +20,7 @@ use rustix::net::sockopt::{self, Timeout};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Timeout for the handshake, and for sending one message.
+/// Timeout for the handshake, and for a send that makes no progress.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// If no packet arrives for this long, we consider the peer's machine dead.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(45);

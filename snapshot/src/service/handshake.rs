@@ -16,7 +16,7 @@ impl PeerConnection {
     pub(super) fn shake_hands(&mut self) -> io::Result<()> {
         if let Some(tls) = &self.service.tls {
             self.stream.accept_tls(tls)?;
-            self.service.handshakes.succeeded(self.stream.origin()?);
+            self.service.handshakes.succeeded(self.origin);
         }
         let frame = self.next_frame(false)?;
         let admitted = admit(&self.stream, &self.input, &frame);

@@ -50,7 +50,7 @@ fn parallel_copies_of_a_segment_are_limited() {
     .unwrap();
     let stream = Stream::from(UnixStream::pair().unwrap().0);
     let watch = watchdog.watch(&stream, stream.origin().unwrap(), Phase::Idle);
-    let mut peer = PeerConnection::new(stream, watch, Arc::clone(&service));
+    let mut peer = PeerConnection::new(stream, PeerOrigin::User(0), watch, Arc::clone(&service));
     let request = SnapshotCollect {
         cut: Uuid::nil(),
         epoch: 1,

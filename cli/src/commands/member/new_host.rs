@@ -139,7 +139,7 @@ pub(super) fn update_list(
 fn maker(config: &Config, new: NewServer<'_>) -> anyhow::Result<Option<BundleMaker>> {
     let maker = BundleMaker::find(config)?;
     if maker.is_none() && new.zone.is_some() {
-        let text = "--zone needs the folder of \"mcomp init\", with its client.bundle: write the \
+        let text = "--zone needs the folder of \"mcomp init\", with its mcomp.operator: write the \
                     zone into the mcomp.cfg of the new server";
         return Err(CliError::usage(text).into());
     }

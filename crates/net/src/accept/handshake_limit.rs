@@ -2,9 +2,10 @@
 //!
 //! Replaying a ClientHello costs an attacker almost nothing, but costs us a thread, a key exchange
 //! and a signature. Each *origin* (an IP address or a local user) therefore has a token bucket.
-//! Starting a handshake takes a token, and a peer that authenticates gets it back. Peers that know
-//! the secret can thus connect as often as they like, while failed handshakes are limited to the
-//! rate at which the bucket refills.
+//! Starting a handshake takes a token, and a peer that authenticates gets it back. Successful
+//! handshakes thus cost nothing, while failed ones are limited to the rate at which the bucket
+//! refills. We can't tell them apart in advance, so an origin with an empty bucket is rejected even
+//! if it knows the secret.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::{AcceptError, PeerOrigin};
 
-/// The capacity of a bucket. This also limits how many handshakes of one origin can be in progress,
+/// The capacity of a bucket. This also limits how many handshakes one origin can start at once,
 /// so it must be enough for all processes of a large machine to connect at once.
 const BURST: u32 = 1024;
 

@@ -58,7 +58,8 @@ impl Stream {
     /// Performs the server's TLS handshake, after which [`Stream::peer_role`] is known. If the
     /// socket has a timeout, the whole handshake takes at most twice as long.
     ///
-    /// On failure, we have already tried to tell the peer why, and the connection must be closed.
+    /// On failure, the connection must be closed. If the peer's key or protocol was wrong, we have
+    /// tried to tell it.
     pub fn accept_tls(&mut self, tls: &Tls) -> io::Result<()> {
         let mut session = tls.server_session()?;
         if let Err(error) = self.await_client(&mut session) {
@@ -106,8 +107,8 @@ impl Stream {
     /// point of the conversation, with nothing in flight.
     ///
     /// # Errors
-    /// `ConnectionAborted` if the TLS layer has already received another record or the start of a
-    /// plaintext frame, which would be lost.
+    /// `ConnectionAborted` if the TLS layer has already received another complete record or the
+    /// start of a plaintext frame, which would be lost.
     pub fn stop_encrypting(&mut self) -> io::Result<()> {
         if self.has_buffered() {
             return Err(io::Error::new(

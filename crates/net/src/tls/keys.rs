@@ -31,12 +31,12 @@ use crate::auth::PublicKey;
 // Every field of our certificates has a fixed length, so we can assemble their DER encoding from
 // constant pieces. The structures are defined in RFC 5280 and RFC 8410.
 
-/// A PKCS #8 private key, up to the 32-byte seed.
+/// The bytes of a PKCS #8 private key that precede the 32-byte seed.
 const PRIVATE_KEY_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-/// A `SubjectPublicKeyInfo`, up to the 32-byte public key.
+/// The bytes of a `SubjectPublicKeyInfo` that precede the 32-byte public key.
 const PUBLIC_KEY_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
-/// A `Name` that consists of a common name, up to its 16 characters.
+/// The start of a `Name`. Its only field, a 16-character common name, follows.
 const NAME_PREFIX: &[u8] = b"\x30\x1b\x31\x19\x30\x17\x06\x03\x55\x04\x03\x0c\x10";
 /// The header of the outermost `Certificate` sequence.
 const CERTIFICATE_PREFIX: &[u8] = b"\x30\x81\xe4";

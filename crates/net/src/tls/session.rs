@@ -72,8 +72,8 @@ pub(crate) struct TlsSession {
 struct Input {
     /// Receives ciphertext from the socket. On its own, rustls would read only 4 KiB at a time.
     buffer: Vec<u8>,
-    /// How many bytes the latest read had room for. We grow `buffer` only to this size, so that a
-    /// connection with small frames stays small.
+    /// The size of the caller's buffers in its latest `read`. We grow `buffer` no further, so that
+    /// a connection with small frames stays small.
     wanted: usize,
     /// The part of `buffer` that we haven't passed to rustls yet.
     unread: Range<usize>,

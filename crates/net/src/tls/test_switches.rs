@@ -13,9 +13,10 @@ pub(super) fn skips_signatures() -> bool {
 /// than a test can send.
 pub(super) fn limit_records(suite: SupportedCipherSuite) -> SupportedCipherSuite {
     let limit = variable("MCOMP_TEST_RECORDS_PER_KEY").and_then(|text| text.parse().ok());
-    let (Some(confidentiality_limit), Some(suite)) = (limit, suite.tls13()) else {
+    let Some(confidentiality_limit) = limit else {
         return suite;
     };
+    let suite = suite.tls13().expect("we use only TLS 1.3");
     let common = CipherSuiteCommon {
         confidentiality_limit,
         ..suite.common

@@ -182,8 +182,8 @@ fn reload_advice(contents: &Contents) -> String {
             pids.push(holder.pid.to_string());
         }
     }
-    let mut text = "servers and snapshot processes that already run keep their old keys and \
-                    settings until you send them SIGHUP"
+    let mut text = "servers, snapshot processes and gateways that already run keep their old keys \
+                    and settings until you send them SIGHUP"
         .to_owned();
     if !pids.is_empty() {
         text += &format!(": kill -HUP {}", pids.join(" "));

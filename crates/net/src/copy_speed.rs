@@ -21,9 +21,9 @@ pub(crate) fn mid_page_offset(buffer: &[u8]) -> usize {
 /// Returns unused allocations, which the caller should hold while rustls decrypts a large record.
 ///
 /// rustls copies each record from its 32 KiB input buffer into a new vector, which `malloc` tends
-/// to place directly behind that buffer. One of the spacers takes that place instead: the first if it
-/// is a hole that an earlier record left in the heap, and otherwise the second, which also shifts
-/// whatever follows it. This is only a heuristic, and affects nothing but speed.
+/// to place directly behind that buffer. One of the spacers takes that place instead: the first if
+/// it is a hole that an earlier record left in the heap, and otherwise the second, which also
+/// shifts whatever follows it. This is only a heuristic, and affects nothing but speed.
 pub(crate) fn spacers() -> [Vec<u8>; 2] {
     const RECORD_BYTES: usize = 16 << 10;
     black_box([RECORD_BYTES, 3 * RECORD_BYTES + 512].map(Vec::with_capacity))

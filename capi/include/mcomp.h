@@ -126,7 +126,8 @@ void mcomp_cancel(int is_cancelled);
  * enough space.
  *
  * *addr receives a plain address in the whole cluster. Calls with plain addresses are unchecked:
- * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open. */
+ * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open, and
+ * pass NULL for `addr`: the allocation is then split if no single free range is large enough. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
 
 /* Looks up the plain address and the size of the allocation `name`. Returns MCOMP_NO if there is no
@@ -139,8 +140,9 @@ int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t 
 int mcomp_free(const mcomp *cluster, const char *name);
 
 /* Like mcomp_alloc, but allocates `rows` rows of `row_bytes` bytes, and divides them evenly among
- * the `count` servers whose IDs are in `servers`, in that order. A count of 0 means all servers.
- * After MCOMP_FULL, the message names the server that has no space.
+ * the `count` servers whose IDs are in `servers`, in that order. After MCOMP_FULL, the message
+ * names the server that has no space. A count of 0 means all servers, and lets other servers take
+ * what a full server has no room for.
  *
  * The boundary between two servers always falls on a multiple of 4 KiB, and also between two rows
  * if that is possible nearby. If there are fewer rows or 4 KiB blocks than servers, the last
@@ -166,7 +168,9 @@ int mcomp_local_server(const mcomp *cluster, uint32_t *server);
  * column-major.
  *
  * `dtype` is a NumPy type name (bool, int8 to int64, uint8 to uint64, float16 to float64, complex64
- * or complex128), or a short form such as "f8". */
+ * or complex128), or a short form such as "f8".
+ *
+ * The array is split if no single free range is large enough. */
 int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                        size_t ndim, const uint64_t *shape, mcomp **handle);
 

@@ -27,7 +27,7 @@ unsafe extern "C" fn mcomp_create_array(
         let shape = unsafe { buffer(shape, ndim, "shape")?.as_ref() };
         let layout = new_layout(&dtype, order, shape)?;
         let cluster = required(cluster, "cluster")?;
-        *handle = Some(create(cluster, &name, &layout, Vec::new())?);
+        *handle = Some(create(cluster, &name, &layout, Vec::new(), true)?);
         Ok(())
     })
 }
@@ -54,7 +54,7 @@ unsafe extern "C" fn mcomp_create_array_on(
         let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
         let layout = new_layout(&dtype, order, shape)?;
         let parts = parts_of(cluster, &layout, servers)?;
-        *handle = Some(create(cluster, &name, &layout, parts)?);
+        *handle = Some(create(cluster, &name, &layout, parts, servers.is_empty())?);
         Ok(())
     })
 }
@@ -135,6 +135,7 @@ fn create(
     name: &Text,
     layout: &Layout,
     parts: Vec<(u32, u64)>,
+    flexible: bool,
 ) -> Result<Box<Cluster>, Error> {
     let size = layout.size.max(1);
     let name = Some(name.required("name")?.to_owned());
@@ -144,6 +145,7 @@ fn create(
         name,
         labels,
         parts,
+        flexible,
         ..AllocationSpec::default()
     };
     // The session exists only for this command. When it closes, the allocation stays, and its

@@ -156,6 +156,8 @@ extern "C" fn mcomp_alloc(
         let spec = AllocationSpec {
             size,
             name: Some(name.required("name")?.to_owned()),
+            // Only a caller that asks for the address needs one contiguous range.
+            flexible: addr.0.is_none(),
             ..AllocationSpec::default()
         };
         // The session exists only for this command. When it closes, the allocation stays, and its

@@ -46,6 +46,7 @@ unsafe extern "C" fn mcomp_alloc_on(
             size: rows * row_bytes,
             name,
             parts,
+            flexible: servers.is_empty(),
             ..AllocationSpec::default()
         };
         cluster.session()?.allocate(spec)?;

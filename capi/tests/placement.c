@@ -44,5 +44,18 @@ int main(void) {
     CHECK(!mcomp_alloc_on(cluster, "all", 3, 4096, NULL, 0));
     CHECK(!mcomp_open(cluster, "all", &rows) && mcomp_shard_count(rows) == 3);
     mcomp_close(rows);
+
+    /* Each server has 1 MiB. Once server 2 is nearly full, only a list of servers fails. */
+    CHECK(!mcomp_alloc_on(cluster, "filler", 1, 1000 << 10, servers, 1));
+    CHECK(mcomp_alloc_on(cluster, "uneven", 30, 4096, servers, 2) == MCOMP_FULL);
+    CHECK(!mcomp_alloc_on(cluster, "uneven", 30, 4096, NULL, 0));
+
+    /* The free memory of servers 0 and 1 is not contiguous. */
+    len = 1200 << 10;
+    CHECK(mcomp_alloc(cluster, "large", len, &offset) == MCOMP_FULL);
+    CHECK(!mcomp_alloc(cluster, "large", len, NULL) && !mcomp_free(cluster, "large"));
+    CHECK(!mcomp_create_array(cluster, "large", "u1", 'C', 1, &len, &rows));
+    CHECK(mcomp_shard_count(rows) == 2);
+    mcomp_close(rows);
     mcomp_close(cluster);
 }

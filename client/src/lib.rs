@@ -219,6 +219,7 @@ pub use mcomp_pager::{
     Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
     mapped_address,
 };
+pub use mcomp_shm::set_resident_limit;
 pub use mcomp_wire::control::{Activity, ServerState, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{
     BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
@@ -226,7 +227,9 @@ pub use mcomp_wire::mapping::{
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use members::ask_seeds;
-pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
+pub use metadata::{
+    AllocationHistory, AllocationRestore, Lock, RenewedSession, Session, SoftReference,
+};
 pub use ops::atomics::{Exchanged, Exchanged16};
 pub use ops::barrier::Barrier;
 pub use ops::batch::{Batch, BatchOutcome};

@@ -11,6 +11,7 @@ mod reference;
 mod renewed_session;
 mod restore;
 mod session;
+mod soft_reference;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -31,6 +32,7 @@ pub(crate) use reference::{Reference, Referent};
 pub use renewed_session::RenewedSession;
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
+pub use soft_reference::SoftReference;
 
 /// The longest that we wait for one server before trying the next. It is slightly longer than the
 /// server's own timeout for a metadata request.

@@ -18,10 +18,13 @@ use pyo3::types::PyBytes;
 
 use crate::buffer::{Buffer, Mapping, Offsets, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
+use crate::resident::refresh_limit;
 
 mod lock;
+mod soft_reference;
 
 pub(crate) use lock::Lock;
+pub(crate) use soft_reference::SoftReference;
 
 /// A client for a whole cluster, or a *handle* whose addresses are offsets into one allocation.
 /// Addresses and lengths are in bytes.
@@ -209,13 +212,13 @@ impl Cluster {
     fn command<T: Send>(
         &self,
         py: Python<'_>,
-        run: impl Fn(&Session) -> Result<T, Error> + Sync,
+        run: impl Fn(&Arc<Session>) -> Result<T, Error> + Sync,
     ) -> PyResult<T> {
-        call(py, || match run(&*self.session.current()?) {
+        call(py, || match run(&self.session.current()?) {
             Err(Error::Metadata {
                 status: Status::NoSession,
                 ..
-            }) => run(&*self.session.current()?),
+            }) => run(&self.session.current()?),
             result => result,
         })
     }
@@ -347,6 +350,7 @@ impl Cluster {
         addr: u64,
         length: usize,
     ) -> PyResult<Bound<'py, PyBytes>> {
+        refresh_limit(py)?;
         // Check the bounds first, so that an invalid length doesn't make us allocate a huge `bytes`
         // object.
         call(py, || self.client.range(addr, length as u64))?;
@@ -360,6 +364,7 @@ impl Cluster {
     fn read_into(&self, py: Python<'_>, addr: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
+        refresh_limit(py)?;
         self.access(py, |client| client.read_at(addr, bytes))
     }
 
@@ -390,6 +395,7 @@ impl Cluster {
     ) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
+        refresh_limit(py)?;
         self.access(py, |client| client.gather(&offsets.0, length, bytes))
     }
 
@@ -566,6 +572,7 @@ impl Cluster {
     /// Sends several requests together, and returns one result per request. If a request fails, its
     /// result is the exception, which is returned rather than raised.
     fn batch(&self, py: Python<'_>, items: Vec<BatchItem<'_>>) -> PyResult<Vec<Py<PyAny>>> {
+        refresh_limit(py)?;
         let mut batch = self.client.batch();
         for (operation, handle, addr, operand) in &items {
             batch.on(&handle.get().client);
@@ -595,16 +602,21 @@ impl Cluster {
 
     /// Allocates `size` bytes of zeroed memory. An ephemeral allocation is freed when this
     /// process's session closes or expires, unless it has been published by then.
-    #[pyo3(signature = (size, name, labels, is_ephemeral, parts = Vec::new()))]
+    ///
+    /// `parts` lists the server and size of each part. The default is one contiguous range on any
+    /// servers. With `flexible`, any other free memory is used if that placement has no room.
+    #[pyo3(signature = (size, name, labels, is_ephemeral, parts = Vec::new(), flexible = false))]
     fn allocate(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         size: u64,
         name: Option<String>,
         mut labels: Vec<(String, String)>,
         is_ephemeral: bool,
         parts: Vec<(u32, u64)>,
+        flexible: bool,
     ) -> PyResult<Allocation> {
+        let py = slf.py();
+        let cluster = slf.get();
         if is_ephemeral {
             labels.push((meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned()));
         }
@@ -613,14 +625,15 @@ impl Cluster {
             name,
             labels,
             parts,
+            flexible,
             ..AllocationSpec::default()
         };
-        let allocation = self.command(py, |session| session.allocate(spec.clone()))?;
+        let allocation = cluster.command(py, |session| session.allocate(spec.clone()))?;
         // If a signal such as Ctrl-C is pending, Python would raise its exception before the caller
         // can store our result, and the allocation would leak. So we run the signal handlers here,
         // and free the allocation if one of them raises.
         if let Err(exception) = py.check_signals() {
-            drop(self.free(py, allocation.addr, allocation.generation));
+            drop(cluster.free(py, allocation.addr, allocation.generation));
             return Err(exception);
         }
         Ok(Allocation(allocation))
@@ -679,6 +692,12 @@ impl Cluster {
     /// Returns the allocation with this name, if there is one.
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Option<Allocation>> {
         Ok(call(py, || self.client.allocation_named(name))?.map(Allocation::from))
+    }
+
+    /// Like `find`, but keeps the allocation readable even if it is replaced or removed.
+    fn retain_softly(&self, py: Python<'_>, name: &str) -> PyResult<Option<SoftReference>> {
+        let found = self.command(py, |session| session.retain_softly(name))?;
+        Ok(found.map(|reference| SoftReference::new(reference, self.clone())))
     }
 
     /// Returns the allocation that contains `addr`, if there is one.

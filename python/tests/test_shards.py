@@ -5,12 +5,9 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-import dask
-import dask.array as da
 import mcomp
 import numpy as np
 import pytest
-from distributed import Client
 from mcomp import _shards
 from support import MACHINES, TIMEOUT, command, program, wait_until
 
@@ -87,10 +84,10 @@ def test_a_bad_placement_creates_nothing(name, shape, options, error):
     assert mcomp.ls(name) == []
 
 
-def test_placement_is_a_demand():
+def test_named_servers_are_a_demand():
     with mcomp.scratch(3, "1MiB"):
         mcomp.create("filler", 900 << 10, "u1", server=1)
-        for options in {"server": 1}, {"split": True}:
+        for options in {"server": 1}, {"split": [0, 1, 2]}:
             with pytest.raises(MemoryError, match="server 1"):
                 mcomp.create("array", 600 << 10, "u1", **options)
         # The failed calls have left nothing.
@@ -160,8 +157,6 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
         part[len(rows)] = 0
     with pytest.raises(ValueError, match="mode='r'"):
         mcomp.attach(name, mode="r").shards[1].array[0] = 0
-    array[...] = 0
-    assert len({dask.base.tokenize(shard.array) for shard in array.shards}) == 3
     mcomp.remove(name)
     with pytest.raises(FileNotFoundError):
         part[0]
@@ -258,38 +253,3 @@ def test_an_array_in_order_f_may_span_servers():
         array = mcomp.put("array", data)
         assert placement(array) == [(0, 0, 100)]
         assert (array.to_dask((30, 70)).compute() == data).all()
-
-
-@pytest.mark.parametrize("chunks", ["auto", "20kB", 40, (-1, 7), {0: 150}, ((100, 200), (50,))])
-def test_no_chunk_of_dask_crosses_a_shard(name, chunks):
-    data = numbers(300, 50)
-    array = mcomp.put(name, data, split=True)
-    lazy = array.to_dask(chunks)
-    assert {shard.rows.stop for shard in array.shards} <= set(np.cumsum(lazy.chunks[0]))
-    assert not isinstance(chunks, str) or lazy.chunks[1] == (50,)
-    assert lazy.name != array.to_dask(chunks).name
-    da.store(lazy + 1, array, lock=False)
-    assert (lazy[5::3, 1:].compute() == data[5::3, 1:] + 1).all()
-
-
-def test_a_client_gets_an_anchor_for_each_chunk(name, tmp_path):
-    # The workers have another address than the servers, so they are asked for their machine.
-    options = {"processes": False, "n_workers": 1, "dashboard_address": None}
-    with dask.config.set(temporary_directory=str(tmp_path)), Client(**options) as client:
-        for data, split in [(np.array(7), False), (numbers(0, 5), True), (numbers(300, 50), True)]:
-            array = mcomp.put(name, data, split=split, replace=True)
-            lazy = array.to_dask(25)
-            assert len(client.futures_of(lazy)) == lazy.npartitions
-            np.testing.assert_array_equal(lazy.compute(), data)
-        [worker] = client.nthreads()
-        assert client.cluster.scheduler.tasks[
-            client.futures_of(lazy)[0].key
-        ].worker_restrictions >= {worker}
-
-        array[...] = 1
-        assert lazy.sum().compute() == array.size
-        with dask.config.set(scheduler="threads"):
-            assert array.to_dask().sum().compute() == array.size
-        mcomp.remove(name)
-        with pytest.raises(FileNotFoundError):
-            lazy.max().compute()

@@ -116,21 +116,16 @@ def test_deletes_get_no_error_beside_writers(core):
     )
 
 
-def test_the_tokens_of_a_zarr_array_follow_its_values(core):
-    def tokens():
-        return [
-            dask.array.from_zarr(array).name,
-            dask.base.tokenize(array.store),
-            joblib.hash(array),
-        ]
-
+def test_caches_notice_new_values_of_a_zarr_array(core):
     seen = []
     for value in (1, 2):
         array = zarr.create_array(Store("z"), name="a", shape=(2,), dtype="i4", overwrite=True)
-        seen += tokens()
+        seen.append(joblib.hash(array))
         array[:] = value
-        seen += tokens()
-        assert tokens() == seen[-3:]
+        seen.append(joblib.hash(array))
+        assert joblib.hash(array) == seen[-1]
+        for _ in range(2):
+            seen += [dask.array.from_zarr(array).name, dask.base.tokenize(array.store)]
     assert len(set(seen)) == len(seen)
     assert dask.array.from_zarr(zarr.ones(2)).sum().compute() == 2
 

@@ -159,7 +159,7 @@ fn a_placement_that_cannot_be_met_allocates_nothing() {
         (
             73,
             "server 1 has no room",
-            &["alloc", "48KiB", "--split"][..],
+            &["alloc", "48KiB", "--split=0,1,2"][..],
         ),
         (
             73,

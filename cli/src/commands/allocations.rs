@@ -38,6 +38,7 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
         }
     }
     let cluster = globals.cluster()?;
+    let flexible = split.as_ref().is_some_and(Vec::is_empty);
     let parts = match split.or(server.map(|server| vec![server])) {
         Some(servers) if size > 0 => cluster.split_rows(size, 1, &servers)?,
         _ => Vec::new(),
@@ -51,6 +52,7 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
         shared,
         labels,
         parts,
+        flexible,
         ..AllocationSpec::default()
     };
     let allocation = operations::alloc(&session, spec)?;

@@ -53,7 +53,8 @@ impl Session {
     ///
     /// If [`AllocationSpec::parts`] names servers, no others are tried. The call then fails with
     /// [`Status::Full`] if one of them has no space, and with [`Status::Invalid`] if one of them
-    /// doesn't exist.
+    /// doesn't exist. With [`AllocationSpec::flexible`], any other free memory is used instead of a
+    /// full server.
     pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
         if spec.parts.is_empty() {
             return self.allocate_anywhere(spec);
@@ -435,7 +436,7 @@ impl Cluster {
 
     /// Waits until the part of the allocation in `server`'s address range has been zeroed. With
     /// replication, another replica can do the zeroing if `server` doesn't reply.
-    fn await_server(
+    pub(super) fn await_server(
         &self,
         allocation: &Allocation,
         server: u32,

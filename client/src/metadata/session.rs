@@ -686,6 +686,12 @@ impl Session {
             .map(|(number, _)| number)
     }
 
+    /// Like [`Session::numbered_command`], but also returns the command's result.
+    pub(super) fn numbered_result(&self, command: Command) -> Result<(u64, CommandResult), Error> {
+        let (number, reply) = self.inner.command(command, Duration::ZERO)?;
+        Ok((number, reply.result))
+    }
+
     /// Executes a command that returns an allocation.
     pub(super) fn allocation_command(&self, command: Command) -> Result<Allocation, Error> {
         match self.command(command)?.result {
@@ -751,7 +757,9 @@ impl SessionInner {
                         taken_by: number,
                     })
                 }
-                Command::Retain { .. } => Some(Command::Unretain { taken_by: number }),
+                Command::Retain { .. } | Command::RetainSoftly { .. } => {
+                    Some(Command::Unretain { taken_by: number })
+                }
                 release @ (Command::Unlock { .. } | Command::Unretain { .. }) => Some(release),
                 _ => None,
             };

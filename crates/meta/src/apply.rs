@@ -223,6 +223,7 @@ impl MetadataState {
             Command::Acquire { .. }
             | Command::Arrive { .. }
             | Command::Retain { .. }
+            | Command::RetainSoftly { .. }
             | Command::Rename { .. } => self.check_memory(origin)?,
             _ => {}
         }
@@ -259,6 +260,7 @@ impl MetadataState {
                 generation,
                 size,
             } => self.retain(id, addr, generation, size).map(Some),
+            Command::RetainSoftly { name } => self.retain_softly(id, &name, context).map(Some),
             Command::Unretain { taken_by } => self
                 .unretain(
                     CommandId {

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::allocator::MAX_SPACE_BYTES;
 use crate::entry::CommandId;
 use crate::history::{AllocationMap, Entries};
-use crate::records::{BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
+use crate::records::{BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry, SoftReference};
 use crate::reset::StoredTable;
 use crate::state::{Expiry, IncomingTable, InvariantResult};
 use crate::{MemoryEffect, MetadataState, size};
@@ -68,6 +68,7 @@ struct StateSnapshot<'a> {
     restore_epoch: u64,
     snapshots: Cow<'a, SnapshotRecords>,
     closed_slabs: Vec<u64>,
+    soft_references: Cow<'a, BTreeMap<CommandId, SoftReference>>,
 }
 
 impl MetadataState {
@@ -95,6 +96,7 @@ impl MetadataState {
             restore_epoch: self.restore_epoch,
             snapshots: Cow::Borrowed(&self.snapshots),
             closed_slabs: self.allocator.closed_slabs(),
+            soft_references: Cow::Borrowed(&self.soft_references),
         })
     }
 
@@ -128,6 +130,7 @@ impl MetadataState {
             allocations: AllocationMap::new(stored.allocations.into_owned(), stored.index),
             leases: stored.leases.into_owned(),
             retained: stored.retained.into_owned(),
+            soft_references: stored.soft_references.into_owned(),
             locks: stored.locks.into_owned(),
             barriers: stored.barriers.into_owned(),
             replaced_by: stored.replaced_by,
@@ -173,6 +176,11 @@ impl MetadataState {
                 .map(|allocation| MemoryEffect::Begin(allocation.generation)),
         );
         effects.extend(
+            self.soft_references
+                .values()
+                .map(|reference| MemoryEffect::Begin(reference.entry.generation)),
+        );
+        effects.extend(
             self.leases
                 .values()
                 .filter_map(|lease| self.guard_of(lease.addr)),
@@ -191,8 +199,18 @@ impl MetadataState {
     /// its log index, in log order. A server that has applied the log up to `index` and then jumps
     /// to this state uses them to catch up on changes of ownership.
     pub fn new_owners_since(&self, index: u64) -> Vec<(u64, MemoryEffect)> {
+        // Readers can still reach freed memory through soft references, so it needs zeroing too.
+        let mut entries = BTreeMap::new();
+        for reference in self.soft_references.values() {
+            entries.insert(reference.addr, &reference.entry);
+        }
+        entries.retain(|addr, _| self.allocations.get(addr).is_none());
+        let live = self
+            .allocations
+            .iter()
+            .map(|(addr, allocation)| (*addr, &**allocation));
         let mut effects = Vec::new();
-        for (&addr, allocation) in self.allocations.iter() {
+        for (addr, allocation) in live.chain(entries) {
             if !allocation.extents.is_empty() {
                 let (_, zeroed_at) = allocation.zeroed[0];
                 effects.extend(allocation.zero_all(addr).map(|effect| (zeroed_at, effect)));

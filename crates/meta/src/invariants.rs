@@ -7,7 +7,7 @@ use mcomp_wire::meta::{Owner, are_extents, is_name};
 
 use crate::allocator::Run;
 use crate::entry::CommandId;
-use crate::records::AllocationEntry;
+use crate::records::{AllocationEntry, SoftReference};
 use crate::state::{Expiry, InvariantResult};
 use crate::{MetadataState, size};
 
@@ -258,6 +258,31 @@ impl MetadataState {
             let begins_here = |runs: &Vec<Run>| runs.first().is_some_and(|run| run.addr == *addr);
             ensure(retained.freed.as_ref().is_none_or(begins_here), || {
                 format!("{addr} withholds other memory")
+            })?;
+        }
+        for (id, SoftReference { addr, entry }) in &self.soft_references {
+            let session = self.sessions.get(&id.session);
+            let held = session.and_then(|session| session.references.get(&id.number));
+            ensure(held == Some(addr), || {
+                format!("no session holds the soft reference to {addr}")
+            })?;
+            let retained = &self.retained[addr];
+            let runs = match &retained.freed {
+                Some(runs) => runs.clone(),
+                None => self.allocations[addr].runs(*addr).collect(),
+            };
+            let is_copy = entry.runs(*addr).eq(runs)
+                && entry.lease.is_none()
+                && entry.zeroed.first().is_some_and(|(from, _)| from == addr)
+                && entry.zeroed.is_sorted()
+                && entry
+                    .zeroed
+                    .iter()
+                    .all(|(from, _)| from - addr < entry.capacity)
+                && retained.generation < entry.generation
+                && entry.generation <= self.serial;
+            ensure(is_copy, || {
+                format!("the soft reference to {addr} describes another allocation")
             })?;
         }
         Ok(())

@@ -13,8 +13,8 @@
 //! - A *session* is a client's registration, which expires without heartbeats. It owns allocations,
 //!   holds locks, and caches replies so that retries can be deduplicated.
 //! - An *allocation* is an address range with an owner and an optional name. It becomes an *orphan*
-//!   if its owner's session expires. A *split* allocation consists of several *extents* on chosen
-//!   servers.
+//!   if its owner's session expires. A *split* allocation consists of several *extents*, usually on
+//!   different servers.
 //! - A *generation* is a number that identifies one allocation and is never reused. Clients send it
 //!   with their requests, so that servers can reject access to memory that has been freed. An
 //!   allocation gets a new generation when it moves or shrinks.
@@ -22,7 +22,8 @@
 //! - A *fencing token* increases with each new holder of a lease or lock. Servers reject writes
 //!   that carry a stale token before they let the next holder write.
 //! - A *reference* records that a session has mapped an allocation. Freed memory is not reused
-//!   until its last reference is dropped.
+//!   until its last reference is dropped. A *soft* reference lets a reader finish after a free, but
+//!   is revoked when a new allocation needs the memory.
 //!
 //! # Guarantees
 //!

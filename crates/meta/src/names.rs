@@ -159,7 +159,7 @@ impl MetadataState {
         allocation.labels = labels;
     }
 
-    fn addr_named(&self, name: &str) -> Result<u64, CommandError> {
+    pub(crate) fn addr_named(&self, name: &str) -> Result<u64, CommandError> {
         check_name(name)?;
         self.names
             .get(name)

@@ -1,15 +1,23 @@
 //! Chooses the memory for a new allocation: anywhere, on one given server, or split into extents on
 //! several servers.
 //!
-//! If a request lists servers, that is binding. Either every part fits on its server, or nothing is
-//! allocated. Rolling back the earlier parts leaves no trace, because the allocator's behavior
-//! depends only on what is currently allocated.
+//! We try these steps in order:
+//!
+//! 1. Place the allocation as requested: each part on its server, or else as one contiguous range.
+//! 2. If the request is *flexible*, assemble it from whatever ranges are free.
+//! 3. Take back a freed allocation that only readers keep alive, and start over.
+//!
+//! A failed attempt leaves no trace, because the allocator's behavior depends only on what is
+//! currently allocated.
 
-use mcomp_wire::meta::{AllocationSpec, Extent};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use mcomp_wire::meta::{AllocationSpec, Extent, servers_of};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
 
 use crate::allocator::{AllocError, FitPolicy, Run};
-use crate::state::invalid;
+use crate::state::{ApplyContext, invalid};
 use crate::{CommandError, MetadataState};
 
 /// The memory reserved for one allocation.
@@ -21,26 +29,170 @@ pub(crate) struct Placement {
     pub(crate) extents: Vec<Extent>,
 }
 
+impl From<Run> for Placement {
+    fn from(Run { addr, capacity }: Run) -> Placement {
+        Placement {
+            addr,
+            capacity,
+            extents: Vec::new(),
+        }
+    }
+}
+
+impl From<Vec<Extent>> for Placement {
+    fn from(mut extents: Vec<Extent>) -> Placement {
+        let addr = extents[0].addr;
+        let capacity = extents.iter().map(|extent| extent.capacity()).sum();
+        if extents.len() == 1 {
+            extents.clear();
+        }
+        Placement {
+            addr,
+            capacity,
+            extents,
+        }
+    }
+}
+
 impl MetadataState {
-    /// Reserves the memory for an allocation. `policy` applies only if `spec` names no servers.
+    /// Reserves the memory for an allocation.
     pub(crate) fn place(
+        &mut self,
+        spec: &AllocationSpec,
+        context: &mut ApplyContext,
+    ) -> Result<Placement, CommandError> {
+        self.check_parts(spec)?;
+        let mut placed = self.take_free_memory(spec, context.fit_policy());
+        if placed.is_ok() {
+            return placed;
+        }
+        for addr in self.worth_reclaiming(spec) {
+            self.revoke_soft_references(addr, context);
+            placed = self.take_free_memory(spec, context.fit_policy());
+            if placed.is_ok() {
+                break;
+            }
+        }
+        placed
+    }
+
+    /// Returns the addresses of the freed allocations that we can take back from their readers to
+    /// make room for `spec`. We spare those that can't help: all of them if the request is too
+    /// large anyway, and those on servers that it can't use.
+    fn worth_reclaiming(&self, spec: &AllocationSpec) -> Vec<u64> {
+        let is_usable = |server: u32| {
+            if spec.flexible || spec.parts.is_empty() {
+                !spec.avoid.contains(&server)
+            } else {
+                spec.parts.iter().any(|(demanded, _)| *demanded == server)
+            }
+        };
+        let helps = |run: &Run| servers_of(run.addr, run.capacity, self.space.k()).any(is_usable);
+        let mut room = self.space.size() - self.allocator.taken_bytes();
+        let mut addrs = Vec::new();
+        for runs in self.reclaimable() {
+            if runs.iter().any(helps) {
+                room += runs.iter().map(|run| run.capacity).sum::<u64>();
+                addrs.push(runs[0].addr);
+            }
+        }
+        if spec.size == 0 || spec.size > room {
+            addrs.clear();
+        }
+        addrs
+    }
+
+    /// Reserves memory that is free now. `policy` applies only if the allocator chooses the server.
+    fn take_free_memory(
         &mut self,
         spec: &AllocationSpec,
         policy: FitPolicy,
     ) -> Result<Placement, CommandError> {
-        self.check_parts(spec)?;
-        let Run { addr, capacity } = match *spec.parts {
+        let as_requested = match *spec.parts {
             [] => self
                 .take_anywhere(spec, policy)
-                .map_err(|error| self.alloc_error(error))?,
-            [(server, size)] => self.allocate_on(server, size)?,
-            _ => return self.take_extents(&spec.parts),
+                .map(Placement::from)
+                .map_err(|error| self.alloc_error(error)),
+            [(server, size)] => self.allocate_on(server, size).map(Placement::from),
+            _ => self.take_extents(&spec.parts),
         };
-        Ok(Placement {
-            addr,
-            capacity,
-            extents: Vec::new(),
-        })
+        if as_requested.is_ok() || !spec.flexible {
+            return as_requested;
+        }
+        if spec.parts.len() == 1
+            && let Ok(run) = self.take_anywhere(spec, policy)
+        {
+            return Ok(run.into());
+        }
+        if spec.size == 0 || spec.lease_ms.is_some() {
+            return as_requested;
+        }
+        self.take_scattered(spec)
+    }
+
+    /// Assembles an allocation from the largest free ranges. A request for several parts is divided
+    /// among the servers as evenly as their free memory allows. Any other request gets as few
+    /// extents as possible.
+    fn take_scattered(&mut self, spec: &AllocationSpec) -> Result<Placement, CommandError> {
+        let size = spec.size;
+        let free = self.space.size() - self.allocator.taken_bytes();
+        if size > free {
+            return Err(self.full(format!(
+                "the cluster has no room for {size} bytes: only {free} of its {} bytes are free",
+                self.space.size()
+            )));
+        }
+        let capacity = size.next_multiple_of(BLOCK_SIZE);
+        let ranges = self.largest_free_ranges(&spec.avoid);
+        let usable: u64 = ranges.iter().map(|range| range.capacity).sum();
+        if usable < capacity {
+            return Err(self.full(format!(
+                "the cluster has no room for {size} bytes: {free} bytes are free, but they are \
+                 fragmented, and the {} largest ranges have only {usable} bytes",
+                ranges.len()
+            )));
+        }
+        let mut runs = if spec.parts.len() > 1 {
+            even_shares(ranges, capacity, self.space.k())
+        } else {
+            leading_bytes(ranges, capacity)
+        };
+        // In address order, each server's extents are adjacent in the contents, and form one shard.
+        runs.sort_by_key(|run| run.addr);
+        let mut extents = Vec::new();
+        let mut left = size;
+        for run in runs {
+            self.allocator.reserve(run).expect("the range is free");
+            let size = run.capacity.min(left);
+            extents.push(Extent {
+                addr: run.addr,
+                size,
+            });
+            left -= size;
+        }
+        Ok(extents.into())
+    }
+
+    /// Returns up to [`limits::MAX_EXTENTS`] ranges of free blocks, largest first. Each lies within
+    /// one server that is not in `avoid`.
+    fn largest_free_ranges(&mut self, avoid: &[u32]) -> Vec<Run> {
+        let mut largest = BinaryHeap::new();
+        for server in (0..self.space.n()).filter(|server| !avoid.contains(server)) {
+            largest.push((self.allocator.largest_free_run_on(server), Reverse(server)));
+        }
+        // The allocator only knows the largest range, so we allocate each one to find the next.
+        let mut ranges = Vec::new();
+        while ranges.len() < limits::MAX_EXTENTS
+            && let Some((bytes, Reverse(server))) = largest.pop()
+            && let Ok(range) = self.allocator.allocate(bytes, FitPolicy::On(server))
+        {
+            ranges.push(range);
+            largest.push((self.allocator.largest_free_run_on(server), Reverse(server)));
+        }
+        for range in &ranges {
+            self.allocator.free(*range);
+        }
+        ranges
     }
 
     fn check_parts(&self, spec: &AllocationSpec) -> Result<(), CommandError> {
@@ -134,12 +286,7 @@ impl MetadataState {
                 }
             }
         }
-        let capacity = extents.iter().map(|extent| extent.capacity()).sum();
-        Ok(Placement {
-            addr: extents[0].addr,
-            capacity,
-            extents,
-        })
+        Ok(extents.into())
     }
 
     fn server_full(&self, server: u32, size: u64) -> CommandError {
@@ -170,10 +317,55 @@ impl MetadataState {
     /// Builds an out-of-memory error. If freed memory is still mapped and so cannot be reused yet,
     /// the message says how much.
     fn full(&self, mut message: String) -> CommandError {
-        let withheld: u64 = self.withheld().map(|run| run.capacity).sum();
+        let freed: u64 = self.withheld().map(|run| run.capacity).sum();
+        let reclaimable: u64 = self
+            .reclaimable()
+            .iter()
+            .flatten()
+            .map(|run| run.capacity)
+            .sum();
+        let withheld = freed - reclaimable;
         if withheld > 0 {
             message += &format!("; {withheld} more bytes are free when their last mapping ends");
         }
         CommandError::new(Status::Full, message)
     }
+}
+
+/// Takes `bytes` from `ranges`, as evenly from all servers as possible (max-min fairness). We visit
+/// the fullest server first, so that the others divide what it can't take. `k` is the number of
+/// bytes per server.
+fn even_shares(ranges: Vec<Run>, bytes: u64, k: u64) -> Vec<Run> {
+    let mut by_server = BTreeMap::<u64, Vec<Run>>::new();
+    for range in ranges {
+        by_server.entry(range.addr / k).or_default().push(range);
+    }
+    let total = |runs: &Vec<Run>| runs.iter().map(|run| run.capacity).sum::<u64>();
+    let mut servers: Vec<Vec<Run>> = by_server.into_values().collect();
+    servers.sort_by_key(total);
+    let mut servers_left = servers.len() as u64;
+    let mut bytes_left = bytes;
+    let mut runs = Vec::new();
+    for ranges in servers {
+        let share = (bytes_left / BLOCK_SIZE).div_ceil(servers_left) * BLOCK_SIZE;
+        let taken = leading_bytes(ranges, share);
+        bytes_left -= total(&taken);
+        servers_left -= 1;
+        runs.extend(taken);
+    }
+    runs
+}
+
+/// Truncates a list of ranges to at most `bytes` in total.
+fn leading_bytes(ranges: Vec<Run>, mut bytes: u64) -> Vec<Run> {
+    let mut runs = Vec::new();
+    for range in ranges {
+        if bytes == 0 {
+            break;
+        }
+        let capacity = range.capacity.min(bytes);
+        runs.push(Run { capacity, ..range });
+        bytes -= capacity;
+    }
+    runs
 }

@@ -11,6 +11,8 @@ use mcomp_wire::meta::{
 use uuid::Uuid;
 
 use crate::MetadataState;
+use crate::entry::CommandId;
+use crate::records::SoftReference;
 
 /// We end a page of results once it exceeds this many bytes. That leaves room in the reply for one
 /// more item of the largest size.
@@ -69,6 +71,19 @@ impl MetadataState {
             Query::Allocations { from } => self.allocations(*from),
             Query::At { addr } => one(self.base_of(*addr)),
             Query::Named { name } => one(self.names.get(name).copied()),
+            Query::SoftReference { session, taken_by } => {
+                let id = CommandId {
+                    session: *session,
+                    number: *taken_by,
+                };
+                let found = self
+                    .soft_references
+                    .get(&id)
+                    .map(|SoftReference { addr, entry }| {
+                        Box::new(entry.report(*addr, None, entry.zeroed_at()))
+                    });
+                QueryResult::Allocation(found)
+            }
             Query::Leased { lease } => one(self.leases.get(lease).map(|lease| lease.addr)),
             Query::Space => QueryResult::Space(self.space_report()),
             Query::Locks { from } => self.lock_reports(from),

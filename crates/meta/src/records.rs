@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mcomp_wire::meta::{CommandReply, Extent, Owner, SessionOrigin, reserved_ranges};
+use mcomp_wire::meta::{
+    Allocation, CommandReply, Extent, Lease, Owner, SessionOrigin, reserved_ranges,
+};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -40,6 +42,32 @@ impl AllocationEntry {
         reserved_ranges(addr, self.capacity, &self.extents)
             .map(|(addr, capacity)| Run { addr, capacity })
     }
+
+    /// Returns this allocation, which starts at `addr`, as reported to clients.
+    pub(crate) fn report(&self, addr: u64, lease: Option<Lease>, ready_at: u64) -> Allocation {
+        Allocation {
+            addr,
+            size: self.size,
+            capacity: self.capacity,
+            generation: self.generation,
+            name: self.name.clone(),
+            owner: self.owner,
+            lease,
+            labels: self.labels.clone(),
+            created_ms: self.created_ms,
+            ready_at,
+            extents: self.extents.clone(),
+        }
+    }
+
+    /// Returns the index of the last log entry that zeroed part of this allocation.
+    pub(crate) fn zeroed_at(&self) -> u64 {
+        self.zeroed
+            .iter()
+            .map(|(_, index)| *index)
+            .max()
+            .unwrap_or_default()
+    }
 }
 
 /// A lease.
@@ -54,7 +82,16 @@ pub(crate) struct LeaseState {
     pub(crate) moved_at: u64,
 }
 
-/// The reference count of an allocation that programs have mapped. It can outlive the allocation.
+/// A reader's revocable reference to an allocation. It is also counted in [`Retained`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SoftReference {
+    pub(crate) addr: u64,
+    /// A copy of the allocation's entry with the reference's own generation, and without a name,
+    /// labels or lease. We need it to describe the memory after the allocation has been freed.
+    pub(crate) entry: AllocationEntry,
+}
+
+/// The reference count of an allocation that programs map or read. It can outlive the allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retained {
     pub(crate) generation: u64,
@@ -104,7 +141,7 @@ pub(crate) struct SessionEntry {
     pub(crate) replies: BTreeMap<u64, StoredCommand>,
     /// The commands that can block on a lock or barrier. They have their own range of numbers.
     pub(crate) waits: WaitingCommands,
-    /// The addresses of the allocations that the session has mapped, keyed by the number of the
+    /// The addresses of the allocations that the session maps or reads, keyed by the number of the
     /// command that took the reference.
     pub(crate) references: BTreeMap<u64, u64>,
     /// The addresses of the allocations that the session owns. Derived from the allocation table.

@@ -1,4 +1,4 @@
-//! Reference counts for allocations that programs have mapped.
+//! Reference counts for allocations that programs have mapped or are reading.
 //!
 //! A mapped allocation behaves like an open file. Freeing it removes its name immediately, but its
 //! memory is not reused until the last reference is dropped. References belong to sessions, so a
@@ -7,15 +7,23 @@
 //! Small allocations share a block (a slab) with others. If a machine becomes unresponsive, its
 //! pager can hold that block long after the last reference is gone, and a new allocation in the
 //! block would have to wait for it. So taking a reference closes the slab to new allocations.
+//!
+//! A reader that races with a writer takes a *soft* reference. Like its namesake in Java, it keeps
+//! freed memory alive only until a new allocation needs the room, so a stopped reader can't make a
+//! writer fail. The reader accesses the memory under a generation of its own. That way, other
+//! handles still fail as soon as the allocation is freed, and we can revoke the reference by ending
+//! that generation.
+
+use std::collections::BTreeMap;
 
 use mcomp_wire::Status;
-use mcomp_wire::meta::CommandResult;
+use mcomp_wire::meta::{CommandResult, Owner};
 
 use crate::allocator::Run;
 use crate::entry::CommandId;
-use crate::records::Retained;
+use crate::records::{AllocationEntry, Retained, SoftReference};
 use crate::state::ApplyContext;
-use crate::{CommandError, MetadataState};
+use crate::{CommandError, MemoryEffect, MetadataState};
 
 impl MetadataState {
     pub(crate) fn retain(
@@ -25,10 +33,11 @@ impl MetadataState {
         generation: u64,
         size: u64,
     ) -> Result<CommandResult, CommandError> {
-        let own = self
-            .retained
-            .get(&addr)
-            .filter(|retained| retained.generation == generation);
+        // A freed allocation can be mapped again only while another mapping keeps it alive.
+        let own = self.retained.get(&addr).filter(|retained| {
+            retained.generation == generation
+                && retained.count > self.soft_references_to(addr).len() as u64
+        });
         let present = match own.and_then(|retained| retained.freed.as_ref()) {
             Some(runs) => runs.iter().map(|run| run.capacity).sum(),
             None => self.find(addr, Some(generation))?.size,
@@ -39,6 +48,39 @@ impl MetadataState {
             );
             return Err(CommandError::new(Status::OutOfRange, message));
         }
+        self.add_reference(id, addr, generation);
+        self.allocator.close_slab(addr);
+        Ok(CommandResult::Done)
+    }
+
+    pub(crate) fn retain_softly(
+        &mut self,
+        id: CommandId,
+        name: &str,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
+        let addr = self.addr_named(name)?;
+        let allocation = Box::new(self.allocation(addr));
+        let generation = self.next_serial();
+        let entry = AllocationEntry {
+            generation,
+            name: None,
+            owner: Owner::Cluster,
+            lease: None,
+            labels: Vec::new(),
+            ..*self.allocations[&addr].clone()
+        };
+        self.add_reference(id, addr, allocation.generation);
+        self.soft_references
+            .insert(id, SoftReference { addr, entry });
+        context.effect(MemoryEffect::Begin(generation));
+        Ok(CommandResult::RetainedSoftly {
+            allocation,
+            generation,
+        })
+    }
+
+    fn add_reference(&mut self, id: CommandId, addr: u64, generation: u64) {
         self.change_session(id.session, |session| {
             session.references.insert(id.number, addr)
         });
@@ -48,8 +90,6 @@ impl MetadataState {
             freed: None,
         });
         retained.count += 1;
-        self.allocator.close_slab(addr);
-        Ok(CommandResult::Done)
     }
 
     pub(crate) fn unretain(
@@ -64,11 +104,15 @@ impl MetadataState {
             let message = format!("command {} of this session holds no reference", id.number);
             return Err(CommandError::new(Status::NotFound, message));
         };
-        self.end_reference(addr, context);
+        self.end_reference(id, addr, context);
         Ok(CommandResult::Done)
     }
 
-    pub(crate) fn end_reference(&mut self, addr: u64, context: &mut ApplyContext) {
+    /// Ends the reference that command `id` took, after it has been removed from its session.
+    pub(crate) fn end_reference(&mut self, id: CommandId, addr: u64, context: &mut ApplyContext) {
+        if let Some(reference) = self.soft_references.remove(&id) {
+            context.result.effects.extend(reference.entry.end(addr));
+        }
         let retained = self
             .retained
             .get_mut(&addr)
@@ -84,6 +128,41 @@ impl MetadataState {
         }
     }
 
+    /// Ends all soft references to the memory at `addr`, which makes their readers fail.
+    pub(crate) fn revoke_soft_references(&mut self, addr: u64, context: &mut ApplyContext) {
+        for id in self.soft_references_to(addr) {
+            self.change_session(id.session, |session| session.references.remove(&id.number));
+            self.end_reference(id, addr, context);
+        }
+    }
+
+    fn soft_references_to(&self, addr: u64) -> Vec<CommandId> {
+        self.soft_references
+            .iter()
+            .filter(|(_, reference)| reference.addr == addr)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Returns the ranges of each freed allocation that only soft references keep alive. The oldest
+    /// allocation comes first, because its readers are the most likely to have been stopped.
+    pub(crate) fn reclaimable(&self) -> Vec<Vec<Run>> {
+        let mut counts = BTreeMap::<u64, u64>::new();
+        for reference in self.soft_references.values() {
+            *counts.entry(reference.addr).or_default() += 1;
+        }
+        let mut by_generation = BTreeMap::new();
+        for (addr, count) in counts {
+            let retained = &self.retained[&addr];
+            if let Some(runs) = &retained.freed
+                && retained.count == count
+            {
+                by_generation.insert(retained.generation, runs.clone());
+            }
+        }
+        by_generation.into_values().collect()
+    }
+
     /// Fails if the allocation at `addr` is mapped. Call this before moving or shrinking it.
     pub(crate) fn check_unmapped(&self, addr: u64) -> Result<(), CommandError> {
         if !self.retained.contains_key(&addr) {
@@ -97,7 +176,7 @@ impl MetadataState {
     }
 
     /// Returns the memory that has been freed but cannot be reused yet, because programs still map
-    /// it.
+    /// or read it.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
         self.retained
             .values()

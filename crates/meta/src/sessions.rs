@@ -315,8 +315,15 @@ impl MetadataState {
         self.drop_incoming(id);
         self.expiries
             .remove(&(session.deadline_ms, Expiry::Session(id)));
-        for addr in session.references.values() {
-            self.end_reference(*addr, context);
+        for (&number, &addr) in &session.references {
+            self.end_reference(
+                CommandId {
+                    session: id,
+                    number,
+                },
+                addr,
+                context,
+            );
         }
         self.leave_allocations(&session, owner, context);
         self.release_session_locks(id, &session.locks, context);

@@ -4,7 +4,7 @@
 //! A server also holds a Raft snapshot of the state and the log entries since then, so its real
 //! memory use is several times the estimate.
 
-use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
+use mcomp_wire::meta::{CommandReply, CommandResult, Extent, SessionOrigin};
 use mcomp_wire::{Status, limits};
 
 use crate::{CommandError, MetadataState};
@@ -13,6 +13,8 @@ use crate::{CommandError, MetadataState};
 const ALLOCATION: usize = 300;
 const EXTENT: usize = 60;
 const LEASE: usize = 100;
+/// A soft reference copies its allocation's extents, so we allow for the longest list.
+const SOFT_REFERENCE: usize = ALLOCATION + size_of::<Extent>() * limits::MAX_EXTENTS;
 const SESSION: usize = 500;
 const LOCK: usize = 300;
 /// Estimated bytes per pending deadline, and per command that holds or waits for a lock or barrier.
@@ -65,6 +67,7 @@ impl MetadataState {
         ALLOCATION * self.allocations.len()
             + EXTENT * self.extents.len()
             + LEASE * self.leases.len()
+            + SOFT_REFERENCE * self.soft_references.len()
             + SESSION * self.sessions.len()
             + LOCK * (self.locks.len() + self.barriers.len())
             + DEADLINE * (self.expiries.len() + self.lock_links)
@@ -111,7 +114,8 @@ pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
         Err(error) => return REPLY + error.message.len(),
     };
     let result_bytes = match &reply.result {
-        CommandResult::Allocation(allocation) => {
+        CommandResult::Allocation(allocation)
+        | CommandResult::RetainedSoftly { allocation, .. } => {
             size_of_val(&**allocation)
                 + size_of_val(allocation.extents.as_slice())
                 + of_texts(allocation.name.as_ref(), &allocation.labels)

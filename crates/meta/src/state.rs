@@ -10,7 +10,9 @@ use uuid::Uuid;
 use crate::allocator::{Allocator, FitPolicy};
 use crate::entry::CommandId;
 use crate::history::AllocationMap;
-use crate::records::{BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry};
+use crate::records::{
+    BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry, SoftReference,
+};
 use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 
 /// The cluster's metadata as of some log entry.
@@ -47,6 +49,8 @@ pub struct MetadataState {
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
     /// Reference counts of mapped allocations, by address.
     pub(crate) retained: BTreeMap<u64, Retained>,
+    /// The references that are soft, by the command that took them.
+    pub(crate) soft_references: BTreeMap<CommandId, SoftReference>,
     pub(crate) locks: BTreeMap<String, LockEntry>,
     pub(crate) barriers: BTreeMap<String, BarrierEntry>,
     /// The allocation table that a restore is uploading, if any.
@@ -137,6 +141,7 @@ impl MetadataState {
             names: BTreeMap::new(),
             leases: BTreeMap::new(),
             retained: BTreeMap::new(),
+            soft_references: BTreeMap::new(),
             locks: BTreeMap::new(),
             barriers: BTreeMap::new(),
             incoming: None,

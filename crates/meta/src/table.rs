@@ -22,7 +22,7 @@ use crate::{CommandError, MemoryEffect, MetadataState, mutant, size};
 
 impl AllocationEntry {
     /// Returns the effects that revoke this allocation's current generation.
-    fn end(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
+    pub(crate) fn end(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
         self.runs(addr).map(|run| MemoryEffect::End {
             generation: self.generation,
             addr: run.addr,
@@ -77,7 +77,7 @@ impl MetadataState {
             addr,
             capacity,
             extents,
-        } = self.place(&spec, context.fit_policy())?;
+        } = self.place(&spec, context)?;
         let generation = self.next_serial();
         let lease = spec
             .lease_ms
@@ -171,6 +171,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, addr, generation)?;
+        self.revoke_soft_references(addr, context);
         let allocation = self.find(addr, generation)?;
         let old = Run {
             addr,
@@ -263,6 +264,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
+        self.revoke_soft_references(from, context);
         self.check_unmapped(from)?;
         let old = self.find(from, None)?;
         let new = self.find(to, Some(generation))?;
@@ -546,29 +548,7 @@ impl MetadataState {
     pub(crate) fn allocation(&self, addr: u64) -> Allocation {
         let allocation = &self.allocations[&addr];
         let lease = allocation.lease.map(|id| self.lease(id));
-        let AllocationEntry {
-            size,
-            capacity,
-            generation,
-            owner,
-            created_ms,
-            ..
-        } = **allocation;
-        let name = allocation.name.clone();
-        let labels = allocation.labels.clone();
-        Allocation {
-            addr,
-            size,
-            capacity,
-            generation,
-            name,
-            owner,
-            lease,
-            labels,
-            created_ms,
-            ready_at: self.owned_since(addr),
-            extents: allocation.extents.clone(),
-        }
+        allocation.report(addr, lease, self.owned_since(addr))
     }
 
     /// Returns the index of the last log entry that zeroed part of this allocation or transferred
@@ -576,13 +556,7 @@ impl MetadataState {
     fn owned_since(&self, addr: u64) -> u64 {
         let allocation = &self.allocations[&addr];
         let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
-        allocation
-            .zeroed
-            .iter()
-            .map(|(_, index)| *index)
-            .chain(moved_at)
-            .max()
-            .unwrap_or_default()
+        allocation.zeroed_at().max(moved_at.unwrap_or_default())
     }
 
     /// If the allocation at `addr` has a lease, emits the effect that makes servers check its

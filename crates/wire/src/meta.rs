@@ -327,10 +327,10 @@ pub enum Command {
         /// client looked it up.
         size: u64,
     },
-    /// Drops a reference that was taken with [`Command::Retain`]. References are also dropped when
-    /// their session closes or expires.
+    /// Drops a reference that was taken with [`Command::Retain`] or [`Command::RetainSoftly`].
+    /// References are also dropped when their session closes or expires.
     Unretain {
-        /// The sequence number of the `Retain` command that took the reference.
+        /// The sequence number of the command that took the reference.
         taken_by: u64,
     },
     /// Reports that a clone of the client, such as a copied virtual machine, is using the same
@@ -426,6 +426,17 @@ pub enum Command {
         /// The version to activate, which is one above the active version.
         version: u16,
     },
+    /// Looks up a name and takes a *soft reference* to its allocation, so that a reader can finish
+    /// even if the allocation is replaced or freed meanwhile. The result is
+    /// [`CommandResult::RetainedSoftly`].
+    ///
+    /// Unlike [`Command::Retain`], this never makes another command fail. The reference is revoked
+    /// if the allocation is resized, or if it has been freed and a new allocation needs the memory.
+    /// Otherwise it lasts until [`Command::Unretain`] or the end of the session.
+    RetainSoftly {
+        /// The allocation's name.
+        name: String,
+    },
 }
 
 /// One of the allocations that a [`Command::Publish`] gives a name to.
@@ -514,6 +525,12 @@ pub struct AllocationSpec {
     ///
     /// `avoid` doesn't apply to these parts.
     pub parts: Vec<(u32, u64)>,
+    /// Whether any free memory will do if the requested placement has no room. `parts` is then only
+    /// a preference, and the result can be a split allocation even if `parts` is empty. Set this if
+    /// the memory is accessed through handles, not as `addr + offset`, and is never resized.
+    ///
+    /// An allocation with a lease is never split.
+    pub flexible: bool,
 }
 
 /// The label (key and value) that makes an allocation ephemeral: it is freed when the session that
@@ -762,6 +779,14 @@ pub enum CommandResult {
         /// the server has lost its memory.
         is_lost: bool,
     },
+    /// The answer to [`Command::RetainSoftly`].
+    RetainedSoftly {
+        /// The allocation that has the name.
+        allocation: Box<Allocation>,
+        /// A second generation for the same memory. Servers accept it for as long as the reference
+        /// exists, while the allocation's own generation still ends when it is freed.
+        generation: u64,
+    },
 }
 
 /// The body of a QUERY request, which reads the metadata. It needs no session, and any server can
@@ -830,6 +855,14 @@ pub enum Query {
     },
     /// Returns what the metadata has recorded about snapshots and restores.
     Snapshots,
+    /// Checks that a soft reference still exists. The result describes its memory as an unnamed
+    /// allocation with the reference's generation.
+    SoftReference {
+        /// The session that holds the reference.
+        session: Uuid,
+        /// The sequence number of the [`Command::RetainSoftly`] that took it.
+        taken_by: u64,
+    },
 }
 
 /// The reply to a [`Query`].

@@ -141,8 +141,7 @@ _CLASSES = {
 
 _REMEDIES = {
     "full": (
-        "Free memory with remove() (ls() lists the names), "
-        "spread the value over all servers with split=True, or pass a larger size to scratch()"
+        "Free memory with remove() (ls() lists the names), or pass a larger size to scratch()"
     ),
     "unavailable": (
         "Check the servers with status(), and start them with `mcomp up`. "

@@ -10,13 +10,16 @@ import operator
 import time
 import weakref
 from collections.abc import Callable
+from typing import TypeVar
 
 from mcomp import _core
 from mcomp._core import Allocation
-from mcomp._errors import make
+from mcomp._errors import Error, make
 
 Place = int | str | Allocation | tuple[str | Allocation, int]
 """An address, an allocation, a name, or a pair of an allocation or name and a byte offset."""
+
+_T = TypeVar("_T")
 
 _MAX_HANDLES = 256
 _POLL = 0.05
@@ -32,14 +35,25 @@ We cache them because the first use of a new handle costs an extra request.
 
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
     """Look up an allocation by name, polling for up to `wait` seconds if it does not exist yet."""
+    found = poll(core.find, name, wait)
+    if found is None:
+        raise no_such_name(name)
+    return found
+
+
+def poll(look_up: Callable[[str], _T | None], name: str, wait: float) -> _T | None:
+    """Call `look_up` until it finds the name. Returns None if `wait` seconds pass first."""
     deadline = time.monotonic() + wait
     while True:
-        found = core.find(name)
-        if found is not None:
+        found = look_up(name)
+        if found is not None or time.monotonic() >= deadline:
             return found
-        if time.monotonic() >= deadline:
-            raise make("not_found", f"nothing is named {name!r}: use ls() to list the names")
         time.sleep(_POLL)
+
+
+def no_such_name(name: str) -> Error:
+    """Build the error for a name that does not exist."""
+    return make("not_found", f"nothing is named {name!r}: use ls() to list the names")
 
 
 def locate(

@@ -63,7 +63,7 @@ class Shard:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The placement that a caller requires through the `server` and `split` arguments."""
+    """The placement that a caller asks for through the `server` and `split` arguments."""
 
     servers: list[int] | None
     """The servers to use. None lets the cluster choose, and an empty list means all servers."""
@@ -80,6 +80,11 @@ class Placement:
                 "usage", f"server={server!r} conflicts with split={split!r}: pass only one of them"
             )
         return cls([] if split is True else _server_ids(split), True)
+
+    @property
+    def is_flexible(self) -> bool:
+        """Whether any free memory will do. Only servers that the caller has named are a demand."""
+        return not self.servers
 
     def parts(self, core: _core.Cluster, rows: int, row_bytes: int) -> list[tuple[int, int]]:
         """Return the server ID and size in bytes of each part of a new allocation.

@@ -8,16 +8,16 @@
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import importlib.util
 import os
 import sys
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _core, _values
-from mcomp._errors import NotFoundError, UsageError, make
+from mcomp._errors import UsageError, make
 from mcomp._objects import _codec, _copies
-from mcomp._places import find, handle_of
+from mcomp._places import no_such_name
 
 if TYPE_CHECKING:
     from mcomp._array import Array
@@ -41,8 +41,8 @@ def put(
     if is_list or _is_array(value):
         from mcomp import _array
 
-        labels = (_values.IMMUTABLE,) if is_list else ()
-        return _array.put(core, name, value, replace, labels, align_rows, placement)
+        access = (_values.IMMUTABLE,) if is_list else ()
+        return _array.put(core, name, value, replace, access, align_rows, placement)
     if align_rows:
         raise make(
             "usage",
@@ -52,20 +52,20 @@ def put(
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))
     parts = placement.parts(core, size, 1)
-    _values.store(core, name, pieces, size, (label, _values.IMMUTABLE), replace, parts)
+    labels = label, _values.IMMUTABLE
+    _values.store(core, name, pieces, size, labels, replace, parts, placement.is_flexible)
     return None
 
 
 def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
-    """Implement `Cluster.get`. If the value is replaced while we read it, we start over."""
-    while True:
-        allocation = find(core, name, wait)
-        with contextlib.suppress(NotFoundError):
-            if _values.OBJECT not in dict(allocation.labels):
-                return _read(core, allocation)
-            memory = _copies.memory_of(handle_of(core, allocation), allocation)
-            break
-    return decode(name, memory, allow_pickle)
+    """Implement `Cluster.get`."""
+    found = _values.read_version(core, name, functools.partial(_read, core), wait)
+    if found is None:
+        raise no_such_name(name)
+    version, value = found
+    if _values.OBJECT in dict(version.allocation.labels):
+        return decode(name, value, allow_pickle)
+    return value
 
 
 def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
@@ -76,14 +76,20 @@ def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
         raise make(error.kind, f"{name!r} was not loaded: {error}") from error
 
 
-def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
-    """Return a private copy of an array, a stored list of numbers, or raw bytes."""
+def _read(core: _core.Cluster, version: _values.Version) -> Any:
+    """Return the encoding of an object, or a private copy of any other kind of value."""
+    labels = dict(version.allocation.labels)
+    if _values.OBJECT in labels:
+        return _copies.memory_of(version.handle, version.allocation)
     _copies.remove_unused()
-    if _values.ARRAY not in dict(allocation.labels):
-        return _values.Version(core, allocation).read(_values.WHOLE)
+    if _values.ARRAY not in labels:
+        return version.read(_values.WHOLE)
     from mcomp._array import Array
 
-    return value_of(Array(core, allocation, "r"))
+    array = Array(core, version.allocation, "r")
+    # Unlike the array's own handle, that of a retained version survives a replacement.
+    array._handle = version.handle
+    return value_of(array)
 
 
 def value_of(array: Array) -> Any:

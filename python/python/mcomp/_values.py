@@ -3,17 +3,24 @@
 We write new contents to an unnamed allocation, and then give it the name in one atomic step. Each
 allocation is therefore one `Version` of the name's value, and a handle either reads that version or
 raises.
+
+A writer might replace a value faster than a reader can fetch it. So a reader that has lost one race
+takes a *soft reference* to the next version, which keeps that version readable after it has been
+replaced. The cluster revokes the reference if a writer needs the memory.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar
 
 from mcomp import _core, _display
 from mcomp._errors import Error, NotFoundError, make
+from mcomp._places import handle_of, poll
+
+_T = TypeVar("_T")
 
 _EMPTY = ("length", "0")
 """The label that marks an empty value, because an allocation always has at least one byte."""
@@ -30,21 +37,31 @@ IMMUTABLE = ("access", "immutable")
 _STAGED = 4 << 20
 """We join buffers smaller than this before writing, since a copy is cheaper than a round trip."""
 
+_RETAINED_ATTEMPTS = 3
+"""How many soft references a reader takes if they keep expiring, for example as it is stopped."""
+
 WHOLE = slice(None)
 
 
 class Version:
     """The allocation that a name referred to at the time of one lookup."""
 
-    def __init__(self, core: _core.Cluster, allocation: _core.Allocation) -> None:
+    def __init__(
+        self,
+        allocation: _core.Allocation,
+        handle: _core.Cluster,
+        reference: _core.SoftReference | None = None,
+    ) -> None:
         self.allocation = allocation
-        self._handle = core.open(allocation)
+        self.handle = handle
+        # We never use the reference, but the handle only works for as long as it is alive.
+        self._reference = reference
 
     def read(self, part: slice) -> bytes:
         """Read a slice of the bytes. Raises `NotFoundError` if this version is gone."""
         start, end, _ = part.indices(size_of(self.allocation))
         try:
-            return self._handle.read(start, max(end - start, 0))
+            return self.handle.read(start, max(end - start, 0))
         except NotFoundError as error:
             text = (
                 f"{self.allocation.name!r} was replaced or removed while it was being read: "
@@ -76,20 +93,54 @@ def check_mutable(allocation: _core.Allocation) -> None:
         )
 
 
-def load(
-    core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)
-) -> tuple[Version, list[bytes]] | None:
-    """Read several slices from a single version of a value, retrying if it is replaced meanwhile.
+def read_version(
+    core: _core.Cluster,
+    name: str,
+    read: Callable[[Version], _T],
+    wait: float = 0,
+    is_contended: bool = False,
+) -> tuple[Version, _T] | None:
+    """Call `read` with a version of a value, and again with a retained one if that is replaced.
 
-    Returns None if the name does not exist.
+    Returns None if the name does not exist after `wait` seconds. With `is_contended`, we retain the
+    version right away.
     """
-    while True:
-        allocation = core.find(name)
+    if not is_contended:
+        allocation = poll(core.find, name, wait)
         if allocation is None:
             return None
-        version = Version(core, allocation)
         with contextlib.suppress(NotFoundError):
-            return version, [version.read(part) for part in parts]
+            version = Version(allocation, handle_of(core, allocation))
+            return version, read(version)
+    for _ in range(_RETAINED_ATTEMPTS):
+        reference = poll(core.retain_softly, name, wait)
+        if reference is None:
+            return None
+        with contextlib.suppress(NotFoundError):
+            version = Version(reference.allocation, reference.open(), reference)
+            return version, read(version)
+        if not reference.has_expired():
+            raise make(
+                "full",
+                f"{name!r} was replaced or resized while it was being read, and the cluster has no "
+                f"room to keep the old version of {_display.size(reference.allocation.size)}",
+            )
+    raise make(
+        "timeout",
+        f"{name!r} was replaced {_RETAINED_ATTEMPTS} times while this process was stopped or "
+        "disconnected: read it again",
+    )
+
+
+def load(
+    core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,), is_contended: bool = False
+) -> tuple[Version, list[bytes]] | None:
+    """Read several slices from a single version of a value. See `read_version`."""
+
+    def read(version: Version) -> list[bytes]:
+        return [version.read(part) for part in parts]
+
+    return read_version(core, name, read, is_contended=is_contended)
 
 
 def store(
@@ -100,12 +151,13 @@ def store(
     labels: tuple[tuple[str, str], ...] = (),
     replace: bool = False,
     parts: Sequence[tuple[int, int]] = (),
+    flexible: bool = True,
 ) -> _core.Allocation:
     """Store `size` bytes under a name, so that other processes see all of them or none.
 
     `data` is a contiguous buffer, a list of buffers to concatenate, or None for zeros. `parts`
     lists the server and size of each part of the allocation. If `parts` is empty, the cluster
-    chooses.
+    chooses. With `flexible`, it uses any other free memory if that placement has no room.
     """
     if not replace and core.find(name) is not None:
         text = (
@@ -117,7 +169,7 @@ def store(
     # dies. The unique label lets us discard it even if `allocate` raised without returning it.
     draft = "draft", os.urandom(16).hex()
     try:
-        allocation = core.allocate(max(size, 1), None, [draft], True, parts)
+        allocation = core.allocate(max(size, 1), None, [draft], True, parts, flexible)
         if data is not None and size > 0:
             _write(core.open(allocation), data, name)
         if size == 0:

@@ -33,8 +33,11 @@ def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocatio
                 raise
 
 
-def _attach(kind: Any, name: str, cluster_name: str, config: str) -> Any:
-    """Load a pickled `SharedMemory` or `ShareableList`. Stored pickles refer to this function."""
+def _attach(kind: Any, name: str, cluster_name: str, config: str, _nonce: object = None) -> Any:
+    """Load a pickled `SharedMemory` or `ShareableList`. Stored pickles refer to this function.
+
+    Unlike our other loaders, this one attaches immediately and can fail, as in CPython.
+    """
     return kind(name=name, cluster=_unpickle(cluster_name, config))
 
 
@@ -113,7 +116,8 @@ class SharedMemory:
         keep_alive.atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach, (self.__class__, self._name, *_pickles.identity_of(self._core))
+        identity = _pickles.identity_of(self._core)
+        return _attach, (self.__class__, self._name, *identity, *_pickles.token_nonce())
 
     def __repr__(self) -> str:
         return f"{self.__class__.__name__}({self._name!r}, size={self._size})"
@@ -300,7 +304,8 @@ class ShareableList(Sequence[Any]):
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach, (self.__class__, self.shm.name, *_pickles.identity_of(self.shm._core))
+        identity = _pickles.identity_of(self.shm._core)
+        return _attach, (self.__class__, self.shm.name, *identity, *_pickles.token_nonce())
 
     def __repr__(self) -> str:
         try:

@@ -27,7 +27,7 @@ from zarr.core.buffer import Buffer, BufferPrototype
 from zarr.core.buffer.core import default_buffer_prototype
 from zarr.storage import StorePath
 
-from mcomp import _values
+from mcomp import _pickles, _values
 from mcomp._array import _JOBLIB_PROTOCOL
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import ExistsError, NotFoundError
@@ -41,6 +41,14 @@ class _Index(NamedTuple):
     request: ByteRequest
     version: _values.Version
 
+    def read(self, part: slice) -> bytes:
+        """Read from the version that the index came from."""
+        try:
+            return self.version.read(part)
+        except NotFoundError:
+            _contended.add(self.store._name(self.key))
+            raise
+
 
 _LAST_INDEX: ContextVar[_Index | None] = ContextVar("mcomp.zarr.index", default=None)
 """The current task's latest read that might have been a shard's index, or None.
@@ -49,12 +57,20 @@ zarr reads a shard within one task: first the index, then the byte ranges that t
 Those ranges are only valid for the same version of the shard, so we remember that version.
 """
 
+_contended: set[str] = set()
+"""The names of shards that were replaced after we had read their index.
+
+zarr does not start such a read again, so it fails. The next read of the shard retains its version
+from the start, which lets a caller's retry succeed however busy the writer is.
+"""
+
 
 class Store(_Store):
     """A zarr store whose keys are names in a cluster, below a common prefix.
 
-    Each value is replaced atomically. If a shard is replaced while zarr reads it, the read either
-    returns data from a single version or raises `FileNotFoundError`.
+    Each value is replaced atomically, and a read returns a single version as `mcomp.get` does. If
+    a shard is replaced while zarr reads a part of it, that read can raise `FileNotFoundError`. The
+    cluster then keeps a version for the next attempt.
 
     Parameters
     ----------
@@ -102,19 +118,16 @@ class Store(_Store):
     __hash__ = None  # type: ignore[assignment]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        hashed = {"_hashed": self._token("")} if protocol == _JOBLIB_PROTOCOL else {}
+        hashed = {"_hashed": self._versions()} if protocol == _JOBLIB_PROTOCOL else {}
         return object.__new__, (type(self),), self.__dict__ | hashed
 
-    def __dask_tokenize__(self) -> tuple[object, ...]:
-        return self._token("")
+    def __dask_tokenize__(self) -> bytes:
+        return _pickles.new_token()
 
-    def _token(self, folder: str) -> tuple[object, ...]:
-        """Return a cache key that changes whenever a value below `folder` is set or deleted."""
-        prefix = self._name(f"{folder}/" if folder else "")
-        versions = [
-            (each.name, each.generation) for each in self._cluster._core.with_prefix(prefix)
-        ]
-        return "mcomp.zarr.Store", self._cluster.name, prefix, self.read_only, versions
+    def _versions(self) -> list[tuple[str | None, int]]:
+        """Return a cache key for joblib that changes whenever a value is set or deleted."""
+        allocations = self._cluster._core.with_prefix(self._name(""))
+        return [(each.name, each.generation) for each in allocations]
 
     def with_read_only(self, read_only: bool = False) -> Store:
         """Return a store for the same values, with different write permission.
@@ -186,10 +199,10 @@ class Store(_Store):
             and index.key == key
             and index.request != byte_range
         ):
-            data = await asyncio.to_thread(index.version.read, part)
+            data = await asyncio.to_thread(index.read, part)
             _LAST_INDEX.set(index)
             return _buffer(prototype, data)
-        found = await asyncio.to_thread(_values.load, self._cluster._core, self._name(key), [part])
+        found = await asyncio.to_thread(self._load, key, [part])
         if found is None:
             return None
         version, [data] = found
@@ -228,12 +241,20 @@ class Store(_Store):
         b'hello'
         """
         _LAST_INDEX.set(None)
-        found = _values.load(self._cluster._core, self._name(key), [_slice_of(byte_range)])
+        found = self._load(key, [_slice_of(byte_range)])
         if found is None:
             return None
         version, [data] = found
         self._note_index(key, byte_range, version)
         return _buffer(prototype, data)
+
+    def _load(
+        self, key: str, parts: Sequence[slice]
+    ) -> tuple[_values.Version, Sequence[bytes]] | None:
+        name = self._name(key)
+        is_contended = name in _contended
+        _contended.discard(name)
+        return _values.load(self._cluster._core, name, parts, is_contended)
 
     def _note_index(self, key: str, request: ByteRequest | None, version: _values.Version) -> None:
         if isinstance(request, SuffixByteRequest) or (
@@ -349,7 +370,7 @@ class Store(_Store):
             # fill values.
             buffers = []
             for request in byte_ranges:
-                buffers.append(_buffer(prototype, index.version.read(_slice_of(request))))
+                buffers.append(_buffer(prototype, index.read(_slice_of(request))))
             return [*enumerate(buffers)]
         parts = self._get_parts(key, prototype, byte_ranges)
         if any(part is None for part in parts):
@@ -403,9 +424,7 @@ class Store(_Store):
     def _get_parts(
         self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
     ) -> Sequence[Buffer | None]:
-        found = _values.load(
-            self._cluster._core, self._name(key), [_slice_of(request) for request in requests]
-        )
+        found = self._load(key, [_slice_of(request) for request in requests])
         if found is None:
             return [None] * len(requests)
         _, parts = found
@@ -684,9 +703,9 @@ with contextlib.suppress(ImportError):
     _token_by_pickle = normalize_token.dispatch(StorePath)  # type: ignore[no-untyped-call]
 
     def _token_of_path(path: StorePath) -> object:
-        """Tokenize our stores by their values' versions, so that Dask notices changed contents."""
+        """Give a zarr array in one of our stores a new token each time, like the store itself."""
         if isinstance(path.store, Store):
-            return path.store._token(path.path)
+            return _pickles.new_token()
         return _token_by_pickle(path)
 
     normalize_token.register(StorePath, _token_of_path)  # type: ignore[no-untyped-call]

@@ -65,6 +65,13 @@ impl Allocator {
         self.pages.longest() * PAGE_BYTES
     }
 
+    /// Returns the size of the largest range of free pages within one server, in bytes.
+    pub fn largest_free_run_on(&self, server: u32) -> u64 {
+        self.pages
+            .longest_in(&self.servers.pages_of(server as usize))
+            * PAGE_BYTES
+    }
+
     fn server_stats(&self, server: usize) -> ServerStats {
         let pages = self.servers.pages_of(server);
         let taken_bytes = self.servers.taken_bytes(server);

@@ -1,12 +1,13 @@
 //! Random histories, compared with a model that keeps everything in plain lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::meta::{Publication, Replaces};
 use proptest::prelude::*;
 
 use super::*;
+use crate::MemoryEffect;
 
 /// A step of a random history.
 #[derive(Clone, Debug)]
@@ -22,6 +23,14 @@ enum Step {
         client: usize,
         parts: Vec<(u32, u64)>,
         name: Option<u8>,
+        flexible: bool,
+    },
+    RetainSoftly {
+        client: usize,
+        name: u8,
+    },
+    Unretain {
+        nth: usize,
     },
     Free {
         nth: usize,
@@ -78,8 +87,12 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(client, size, lease_ms, name)| {
                 Step::Allocate { client, size, lease_ms, name }
             }),
-        3 => (0..4usize, parts(), prop::option::of(0u8..6))
-            .prop_map(|(client, parts, name)| Step::Place { client, parts, name }),
+        5 => (0..4usize, parts(), prop::option::of(0u8..6), any::<bool>())
+            .prop_map(|(client, parts, name, flexible)| {
+                Step::Place { client, parts, name, flexible }
+            }),
+        4 => (0..4usize, 0u8..6).prop_map(|(client, name)| Step::RetainSoftly { client, name }),
+        1 => (0..9usize).prop_map(|nth| Step::Unretain { nth }),
         3 => (0..9usize).prop_map(|nth| Step::Free { nth }),
         3 => (0..9usize, size).prop_map(|(nth, size)| Step::Resize { nth, size }),
         3 => (0..9usize, 0u8..6, prop::option::of(0..9usize))
@@ -118,6 +131,15 @@ struct ModelAllocation {
     name: Option<String>,
 }
 
+/// A soft reference in the model.
+#[derive(Debug)]
+struct ModelReference {
+    client: usize,
+    taken_by: u64,
+    allocation: Allocation,
+    generation: u64,
+}
+
 /// A command that holds a lock or waits for it.
 #[derive(Debug)]
 struct InQueue {
@@ -137,6 +159,7 @@ struct Model {
     /// By the name of the lock: the holder, then those that wait, in order.
     locks: BTreeMap<u8, Vec<InQueue>>,
     fence: u64,
+    references: Vec<ModelReference>,
 }
 
 const TTL_MS: u64 = 2500;
@@ -154,6 +177,7 @@ impl Model {
             allocations: BTreeMap::new(),
             locks: BTreeMap::new(),
             fence: 0,
+            references: Vec::new(),
         }
     }
 
@@ -213,16 +237,30 @@ impl Model {
                 client,
                 parts,
                 name,
+                flexible,
             } => {
                 let size = parts.iter().map(|(_, size)| size).sum();
                 self.allocate(
                     client,
                     AllocationSpec {
                         parts,
+                        flexible,
                         ..bytes(size)
                     },
                     name,
                 )
+            }
+            Step::RetainSoftly { client, name } => {
+                self.retain_softly(client, format!("name-{name}"))
+            }
+            Step::Unretain { nth } => {
+                if nth < self.references.len() {
+                    let ModelReference {
+                        client, taken_by, ..
+                    } = self.references.remove(nth);
+                    let reply = self.request(client, Command::Unretain { taken_by });
+                    assert_eq!(reply, Some(Ok(CommandResult::Done)));
+                }
             }
             Step::Free { nth } => {
                 let Some(addr) = addr_of(&self.allocations, nth) else {
@@ -259,6 +297,10 @@ impl Model {
                 let allocation = &self.allocations[&addr];
                 let is_foreign = allocation.lease.is_some() && allocation.owner != Some(client);
                 let is_split = allocation.is_split;
+                if !is_split && !is_foreign {
+                    self.references
+                        .retain(|reference| reference.allocation.addr != addr);
+                }
                 match self
                     .request(
                         client,
@@ -357,6 +399,7 @@ impl Model {
             size,
             lease_ms,
             parts,
+            flexible,
             ..
         } = spec.clone();
         let name = name.map(|name| format!("name-{name}"));
@@ -370,23 +413,29 @@ impl Model {
             ..spec
         };
         let alive = self.is_alive(client);
+        let free_blocks = self.free_blocks();
         let reply = self.request(client, Command::Allocate(spec)).unwrap();
+        self.forget_reclaimed();
         let allocation = match reply {
             Ok(CommandResult::Allocation(allocation)) => *allocation,
             Err(Status::Exists) => return assert!(is_name_taken),
-            Err(Status::Full) => return,
+            Err(Status::Full) => return assert!(!flexible || size > free_blocks * BLOCK_SIZE),
             other => return assert!(!alive, "{other:?}"),
         };
         assert!(!is_name_taken);
-        self.check_place(&allocation, &parts);
+        self.check_place(&allocation, if flexible { &[] } else { &parts });
         assert!(
             self.allocations
                 .values()
                 .all(|earlier| earlier.generation < allocation.generation)
         );
-        let lease =
-            lease_ms.map(|lease_ms| (allocation.lease.unwrap().id, self.harness.now_ms + lease_ms));
-        let (generation, is_split) = (allocation.generation, parts.len() > 1);
+        let lease = lease_ms.map(|lease_ms| {
+            (
+                allocation.lease.as_ref().unwrap().id,
+                self.harness.now_ms + lease_ms,
+            )
+        });
+        let (generation, is_split) = (allocation.generation, allocation.is_split());
         let new = ModelAllocation {
             size,
             generation,
@@ -399,6 +448,72 @@ impl Model {
         self.allocations.insert(allocation.addr, new);
     }
 
+    /// Counts the blocks that no allocation touches. Those that only readers keep count as free.
+    fn free_blocks(&self) -> u64 {
+        let mut taken = BTreeSet::new();
+        for allocation in self.harness.state.all_allocations() {
+            for (addr, len) in allocation.reserved_ranges() {
+                taken.extend(addr / BLOCK_SIZE..(addr + len).div_ceil(BLOCK_SIZE));
+            }
+        }
+        3 * K_BYTES / BLOCK_SIZE - taken.len() as u64
+    }
+
+    fn retain_softly(&mut self, client: usize, name: String) {
+        if !self.is_alive(client) {
+            return;
+        }
+        let addr = self.addr_named(&name);
+        match self
+            .request(client, Command::RetainSoftly { name })
+            .unwrap()
+        {
+            Ok(CommandResult::RetainedSoftly {
+                allocation,
+                generation,
+            }) => {
+                assert_eq!(Some(allocation.addr), addr);
+                self.references.push(ModelReference {
+                    client,
+                    taken_by: self.clients[client].0.number,
+                    allocation: *allocation,
+                    generation,
+                });
+            }
+            reply => assert_eq!((reply, addr), (Err(Status::NotFound), None)),
+        }
+    }
+
+    /// Drops the references that the last entry has revoked, which must be to freed allocations.
+    fn forget_reclaimed(&mut self) {
+        for effect in &self.harness.last.effects {
+            if let MemoryEffect::End {
+                generation, addr, ..
+            } = effect
+            {
+                assert!(!self.allocations.contains_key(addr), "{effect:?}");
+                self.references
+                    .retain(|reference| reference.generation != *generation);
+            }
+        }
+    }
+
+    /// Checks that servers accept exactly the generations of the allocations and references.
+    fn compare_generations(&self) {
+        let mut accepted = BTreeSet::new();
+        for effect in self.harness.state.guards() {
+            if let MemoryEffect::Begin(generation) = effect {
+                accepted.insert(generation);
+            }
+        }
+        let of_allocations = self
+            .allocations
+            .values()
+            .map(|allocation| allocation.generation);
+        let of_references = self.references.iter().map(|reference| reference.generation);
+        assert_eq!(accepted, of_allocations.chain(of_references).collect());
+    }
+
     /// Checks that a new allocation overlaps no other one, is where its parts demand, and is found
     /// by its addresses.
     fn check_place(&self, new: &Allocation, parts: &[(u32, u64)]) {
@@ -406,6 +521,11 @@ impl Model {
         let others: Vec<Allocation> = state
             .all_allocations()
             .filter(|other| other.addr != new.addr)
+            .chain(
+                self.references
+                    .iter()
+                    .map(|reference| reference.allocation.clone()),
+            )
             .collect();
         for (addr, len) in new.reserved_ranges() {
             let overlaps =
@@ -617,6 +737,8 @@ impl Model {
     }
 
     fn end_session(&mut self, client: usize, died: bool) {
+        self.references
+            .retain(|reference| reference.client != client);
         for allocation in self
             .allocations
             .values_mut()
@@ -679,6 +801,7 @@ impl Model {
             .map(|(a, h)| (*a, h.size, h.generation, h.name.clone()))
             .collect();
         assert_eq!(actual, expected);
+        self.compare_generations();
         let QueryResult::Locks { locks, .. } = self.harness.state.query(&Query::Locks {
             from: String::new(),
         }) else {

@@ -11,11 +11,12 @@
 //! | `wait TIME` | lets time pass; what ends meanwhile is listed with its time |
 //! | `CLIENT open TIME` | opens a session that expires after TIME without heartbeats |
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
-//! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE parts=SERVER:SIZE,…` |
+//! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE parts=SERVER:SIZE,… flexible` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option: `generation=N`, for `replace` that of TO |
 //! | `CLIENT publish ADDR GENERATION NAME` | each is a list such as `0,4K`; option: `replace` or `replace-only=GENERATION` |
 //! | `CLIENT rename FROM TO`, `free-named NAME`, `discard KEY VALUE` | |
 //! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
+//! | `CLIENT retain-softly NAME` | |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
 //! | `CLIENT lock NAME`, `barrier NAME PARTIES` | options: `wait=TIME permits=N` |
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
@@ -313,6 +314,9 @@ impl Runner {
                 generation: number(words.at(3)),
                 size: words.option("size").map_or(1, number),
             },
+            "retain-softly" => Command::RetainSoftly {
+                name: words.at(2).into(),
+            },
             "unretain" => Command::Unretain {
                 taken_by: number(words.at(2)),
             },
@@ -532,6 +536,15 @@ impl Runner {
                 self.leases.extend(new);
                 self.show_allocation(allocation)
             }
+            CommandResult::RetainedSoftly {
+                allocation,
+                generation,
+            } => {
+                format!(
+                    "{}; readable as generation {generation}",
+                    self.show_allocation(allocation)
+                )
+            }
             CommandResult::Lease(lease) => self.show_lease(lease),
             CommandResult::Freed { allocations, bytes } => {
                 format!(
@@ -724,6 +737,7 @@ fn spec(words: &Words<'_>) -> AllocationSpec {
         name: words.option("name").map(str::to_owned),
         lease_ms: words.option("lease").map(time),
         shared: words.has("shared"),
+        flexible: words.has("flexible"),
         labels: label
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))

@@ -104,7 +104,7 @@ fn golden_commands() {
             size: 300,
             ..AllocationSpec::default()
         }),
-        &[&[3], &[0xac, 2], &[0], &[0], &[0], &[0], &[0], &[0]],
+        &[&[3], &[0xac, 2], &[0; 7]],
     );
     let labels = vec![("k".into(), "v".into())];
     let name = Some("ab".into());
@@ -117,6 +117,7 @@ fn golden_commands() {
         labels,
         avoid,
         parts: vec![(2, 1)],
+        flexible: true,
     };
     same(
         &Command::Allocate(full),
@@ -129,6 +130,7 @@ fn golden_commands() {
             &[1, 1, b'k', 1, b'v'],
             &[2, 1, 0xac, 2],
             &[1, 2, 1],
+            &[1],
         ],
     );
     same(
@@ -241,6 +243,10 @@ fn golden_commands() {
         &[&[29], &[2, 1]],
     );
     same(&Command::Unretain { taken_by: 300 }, &[&[24], &[0xac, 2]]);
+    same(
+        &Command::RetainSoftly { name: "a".into() },
+        &[&[36], &[1, b'a']],
+    );
     same(&Command::ReportCopy, &[&[25]]);
     same(
         &Command::Rename {
@@ -375,7 +381,10 @@ fn golden_example() {
         command,
         nonce: 0,
     };
-    same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0, 0]]);
+    same(
+        &ask,
+        &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0, 0, 0]],
+    );
     let name = None;
     let lease = None;
     let labels = Vec::new();
@@ -457,6 +466,13 @@ fn golden_replies() {
     );
     same(&CommandResult::Passed { round: 300 }, &[&[6], &[0xac, 2]]);
     same(&CommandResult::MemoryReported { is_lost: true }, &[&[8, 1]]);
+    same(
+        &CommandResult::RetainedSoftly {
+            allocation: Box::new(an_allocation()),
+            generation: 300,
+        },
+        &[&[9], &allocation_bytes(), &[0xac, 2]],
+    );
 }
 
 #[test]
@@ -476,6 +492,13 @@ fn golden_queries() {
     same(&Query::Members, &[&[7]]);
     same(&Query::LocalMembers, &[&[8]]);
     same(&Query::Snapshots, &[&[12]]);
+    same(
+        &Query::SoftReference {
+            session: ID,
+            taken_by: 2,
+        },
+        &[&[13], ID_BYTES, &[2]],
+    );
     same(&Query::Sessions { from: ID }, &[&[9], ID_BYTES]);
     same(
         &Query::Names {

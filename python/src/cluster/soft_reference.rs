@@ -1,0 +1,61 @@
+//! The Python wrapper for a soft reference, which keeps a replaced value readable.
+
+use pyo3::prelude::*;
+
+use super::{Allocation, Cluster};
+use crate::error::call;
+
+/// Keeps an allocation readable after it has been replaced or removed, until this object is
+/// destroyed or a writer needs the memory.
+#[pyclass(frozen, module = "mcomp._core")]
+pub(crate) struct SoftReference {
+    /// `None` only while this value is being dropped.
+    reference: Option<mcomp_client::SoftReference>,
+    cluster: Cluster,
+}
+
+impl SoftReference {
+    pub(crate) fn new(reference: mcomp_client::SoftReference, cluster: Cluster) -> SoftReference {
+        SoftReference {
+            reference: Some(reference),
+            cluster,
+        }
+    }
+
+    fn reference(&self) -> &mcomp_client::SoftReference {
+        self.reference
+            .as_ref()
+            .expect("only `drop` takes the reference")
+    }
+}
+
+#[pymethods]
+impl SoftReference {
+    /// The allocation that had the name when the reference was taken.
+    #[getter]
+    fn allocation(&self) -> Allocation {
+        self.reference().allocation().clone().into()
+    }
+
+    /// Returns a handle for reading the allocation. It works for as long as the reference exists.
+    fn open(&self, py: Python<'_>) -> PyResult<Cluster> {
+        let client = call(py, || self.reference().open(&self.cluster.client))?;
+        Ok(Cluster {
+            client,
+            ..self.cluster.clone()
+        })
+    }
+
+    /// Whether the reference ended together with this process's session.
+    fn has_expired(&self, py: Python<'_>) -> PyResult<bool> {
+        call(py, || self.reference().has_expired())
+    }
+}
+
+impl Drop for SoftReference {
+    fn drop(&mut self) {
+        // Dropping the reference waits for the servers, so we release the GIL.
+        let reference = self.reference.take();
+        Python::attach(|py| py.detach(|| drop(reference)));
+    }
+}

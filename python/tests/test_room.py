@@ -1,0 +1,254 @@
+"""While the cluster has room, writers succeed and readers finish."""
+
+import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import mcomp
+import numpy as np
+import pytest
+import zarr
+from mcomp import _store, _values
+from mcomp.zarr import Store
+from support import command, program, stop
+from zarr.core.buffer import cpu
+
+KIB = 1 << 10
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module", params=[1, 3], ids=["unreplicated", "replicated"])
+def replicas(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def small_cluster(replicas):
+    """Three servers with 1 MiB of the address space each."""
+    with mcomp.scratch(3, "1MiB", replicas=replicas) as cluster:
+        assert cluster.size == 3 * MIB
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def empty_cluster(small_cluster):
+    yield
+    for name in mcomp.ls():
+        mcomp.remove(name)
+
+
+def fragment():
+    """Leaves 1.5 MiB free, in ranges of 128 KiB."""
+    for number in range(24):
+        mcomp.create(f"filler/{number}", 128 * KIB, "u1", server=number // 8)
+    for number in range(0, 24, 2):
+        mcomp.remove(f"filler/{number}")
+
+
+def rows_by_server(array):
+    return [(shard.server, len(shard.array)) for shard in array.shards]
+
+
+def sessions():
+    return {each["id"] for each in json.loads(command("session", "ls", "--json"))["sessions"]}
+
+
+def put_chunk(name, data):
+    Store("z").set_sync(name.removeprefix("z/"), cpu.Buffer.from_bytes(data.tobytes()))
+
+
+KINDS = {
+    "array": (lambda name, data: mcomp.put(name, data, replace=True), mcomp.get),
+    "split": (lambda name, data: mcomp.put(name, data, replace=True, split=True), mcomp.get),
+    "object": (
+        lambda name, data: mcomp.put(name, {"data": data}, replace=True),
+        lambda name: mcomp.get(name)["data"],
+    ),
+    "bytes": (lambda name, data: mcomp.put(name, data.tobytes(), replace=True), mcomp.get),
+    "raw": (put_chunk, mcomp.get),
+    "zarr": (put_chunk, lambda name: Store("z").get_sync(name.removeprefix("z/")).to_bytes()),
+}
+"""How to store an array of bytes as each kind of value, and how to load it."""
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_value_fits_into_fragmented_memory(kind):
+    put, get = KINDS[kind]
+    fragment()
+    data = np.random.default_rng(0).integers(0, 256, 1400 * KIB + 1, "u1")
+    put("z/value", data)
+    assert bytes(get("z/value")) == data.tobytes()
+    with pytest.raises(MemoryError, match="the cluster has no room"):
+        put("z/more", data[: 200 * KIB])
+
+
+@pytest.mark.parametrize("options", [{}, {"order": "F"}, {"lifetime": "process"}, {"split": True}])
+def test_a_scattered_array_works_like_any_other(options, replicas):
+    fragment()
+    expected = np.arange(500 * 301).reshape(500, 301)
+    array = mcomp.create("array", expected.shape, "i8", **options)
+    assert not array[...].any()
+    array[...] = expected
+    array.add_at(slice(None), 1)
+    with array.map() if replicas == 1 else array.map_release() as memory:
+        assert np.array_equal(memory, expected + 1)
+        memory -= 1
+    assert np.array_equal(np.concatenate([shard.array[...] for shard in array.shards]), expected)
+
+
+@pytest.mark.parametrize(
+    ("free_blocks", "expected"),
+    [(0, [(1, 150), (2, 150)]), (20, [(0, 20), (1, 140), (2, 140)])],
+)
+def test_other_servers_share_what_a_full_one_cannot_take(free_blocks, expected):
+    mcomp.create("filler", (256 - free_blocks, 4096), "u1", server=0)
+    assert rows_by_server(mcomp.create("array", (300, 4096), "u1", split=True)) == expected
+    mcomp.create("tiny", (1, 4096), "u1", split=True)
+
+
+def test_concurrent_creators_can_use_all_memory():
+    fragment()
+
+    def create(number):
+        mcomp.put(f"part/{number}", np.full(192 * KIB, number, "u1"), split=number % 2 == 0)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(create, range(8)))
+    for number in range(8):
+        assert (mcomp.get(f"part/{number}") == number).all()
+
+
+def before_each_read(monkeypatch, action):
+    """Runs `action` whenever a reader has chosen a version, and is about to read it."""
+    read_version = _values.read_version
+
+    def interrupted(core, name, read, *arguments, **options):
+        def read_later(version):
+            action()
+            return read(version)
+
+        return read_version(core, name, read_later, *arguments, **options)
+
+    monkeypatch.setattr(_values, "read_version", interrupted)
+
+
+def replacing(put, size):
+    """Stores version 1, and returns a function that replaces the value twice."""
+    numbers = iter(range(1, 10))
+
+    def replace_twice():
+        for _ in range(2):
+            put("z/value", np.full(size, next(numbers), "u1"))
+
+    put("z/value", np.full(size, next(numbers), "u1"))
+    return replace_twice
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_reader_finishes_although_each_version_is_replaced(kind, monkeypatch):
+    put, get = KINDS[kind]
+    before_each_read(monkeypatch, replacing(put, 900 * KIB))
+    assert bytes(get("z/value")) == b"\3" * (900 * KIB)
+    assert json.loads(command("stat", "--json"))["retained"] == 0
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_reader_raises_if_the_writer_needs_its_version(kind, monkeypatch):
+    put, get = KINDS[kind]
+    before_each_read(monkeypatch, replacing(put, 1200 * KIB))
+    with pytest.raises(MemoryError, match="no room to keep the old version"):
+        get("z/value")
+
+
+def test_an_uncontended_reader_needs_no_session():
+    mcomp.put("value", np.ones(3))
+    before = sessions()
+    with mcomp.connect() as reader:
+        reader.get("value")
+        assert sessions() <= before
+
+
+def test_other_handles_of_a_retained_version_fail(small_cluster, replicas):
+    old = mcomp.put("value", np.ones(3))
+    reference = small_cluster._core.retain_softly("value")
+    mcomp.put("value", np.zeros(3), replace=True)
+    with pytest.raises(FileNotFoundError):
+        old[0] = 2
+    if replicas == 1:
+        with pytest.raises(FileNotFoundError):
+            old.mapped()
+    assert reference.open().read(0, 24) == np.ones(3).tobytes()
+
+
+def test_a_reader_whose_session_has_ended_tries_again(monkeypatch):
+    mcomp.put("value", np.zeros(3))
+    others = sessions()
+    read = _store._read
+    steps = iter([1, 2])
+
+    def interrupted(core, version):
+        step = next(steps, None)
+        if step is not None:
+            mcomp.put("value", np.full(3, step), replace=True)
+        if step == 2:
+            [session] = sessions() - others
+            command("session", "end", session)
+        return read(core, version)
+
+    monkeypatch.setattr(_store, "_read", interrupted)
+    with mcomp.connect() as reader:
+        assert reader.get("value").tolist() == [2, 2, 2]
+
+
+@pytest.mark.parametrize("end", [stop, lambda process: process.kill()], ids=["stopped", "dead"])
+def test_an_absent_reader_makes_no_writer_fail(end):
+    code = """
+def read(version):
+    print("retained")
+    sys.stdin.readline()
+    return version.read(slice(None))
+try:
+    mcomp._values.read_version(mcomp._default._core, "value", read, is_contended=True)
+except MemoryError:
+    print("no room")
+"""
+    mcomp.put("value", np.ones(1400 * KIB, "u1"))
+    with program("import mcomp._values\n" + code) as reader:
+        assert reader.stdout.readline() == "retained\n"
+        end(reader)
+        for _ in range(3):
+            mcomp.put("value", np.zeros(1400 * KIB, "u1"), replace=True)
+        if end is stop:
+            reader.send_signal(signal.SIGCONT)
+            assert reader.communicate("\n")[0] == "no room\n"
+
+
+def test_the_second_read_of_a_busy_shard_succeeds(monkeypatch):
+    array = zarr.create_array(Store("z"), shape=(8,), chunks=(2,), shards=(8,), dtype="u1")
+    array[:] = 1
+    shard = np.frombuffer(mcomp.get("z/c/0"), "u1")
+    read = _values.Version.read
+
+    def then_replace(version, part):
+        data = read(version, part)
+        put_chunk("c/0", shard)
+        return data
+
+    monkeypatch.setattr(_values.Version, "read", then_replace)
+    with pytest.raises(FileNotFoundError, match="read it again"):
+        array[2:4]
+    assert array[2:4].tolist() == [1, 1]
+
+
+def test_many_readers_beside_a_writer():
+    def work(number):
+        for step in range(20):
+            if number == 0:
+                mcomp.put("value", np.full(100 * KIB, step, "u1"), replace=True)
+            else:
+                version, [data] = _values.load(mcomp._default._core, "value", is_contended=True)
+                assert data == data[:1] * version.allocation.size
+
+    mcomp.put("value", np.zeros(100 * KIB, "u1"))
+    with ThreadPoolExecutor(9) as pool:
+        list(pool.map(work, range(9)))

@@ -106,6 +106,11 @@ impl Dataset {
         self.0.chain().meta().cut.to_string()
     }
 
+    #[getter]
+    fn mid_step(&self) -> bool {
+        self.0.chain().meta().is_mid_step
+    }
+
     /// A hash that identifies the snapshot's files, so that another process can check that it has
     /// opened the same ones.
     #[getter]

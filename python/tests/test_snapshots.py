@@ -130,14 +130,30 @@ def test_a_saved_array_has_no_writes_and_no_memory(saved):
             call()
 
 
-def test_a_read_takes_only_its_chunks_and_each_once(saved):
+def test_a_read_takes_only_its_pieces_and_each_once(saved):
     before = bytes_read()
     grid = mcomp.open_snapshot(saved.path)["sim/grid"]
     for row in range(10):
         grid[row]
-    assert bytes_read() - before < 1.1 * 2**20
+    assert bytes_read() - before < 100_000
     grid[np.random.default_rng(2).permutation(1200)]
     assert bytes_read() - before < 2**20 + 1.1 * os.path.getsize(saved.path)
+
+
+@pytest.mark.parametrize("high", [2**64, 2**56], ids=["uncompressed", "compressed"])
+def test_shuffled_rows_read_about_those_rows_in_many_threads(high):
+    table = np.random.default_rng(3).integers(0, high, (1 << 14, 64), "u8")
+    mcomp.put("table", table, split=True)
+    saved = mcomp.snapshot()["table"]
+
+    def read(seed):
+        ids = np.random.default_rng(seed).choice(len(table), 16)
+        before = bytes_read()
+        assert np.array_equal(saved[ids], table[ids])
+        return (bytes_read() - before) / len(ids)
+
+    with ThreadPoolExecutor(8) as pool:
+        assert max(pool.map(read, range(32))) < (16_000 if high == 2**64 else 40_000)
 
 
 def test_split_and_aligned_arrays_and_objects():
@@ -183,10 +199,10 @@ def test_an_incremental_chain_stays_readable_after_its_files_are_deleted():
 def test_damage_fails_its_rows_and_the_whole_restore(saved, tmp_path):
     damaged = mcomp.open_snapshot(damaged_copy(saved, tmp_path))
     assert np.array_equal(damaged["sim/grid"][:10], GRID[:10])
-    with pytest.raises(mcomp.FileError, match="CRC"):
+    with pytest.raises(mcomp.FileError, match="checksums"):
         damaged["sim/grid"][-1]
     present = mcomp.put("sim/columns", np.ones(3))
-    with pytest.raises(mcomp.FileError, match="CRC"):
+    with pytest.raises(mcomp.FileError, match="checksums"):
         damaged.restore("sim/")
     assert (len(allocations()), present[0]) == (1, 1)
 
@@ -226,7 +242,7 @@ def test_files_and_pickles_need_no_cluster(saved, tmp_path, monkeypatch):
     assert run(sys.executable, "-c", code, env=NO_CLUSTER, cwd="/") == f"{GRID[7, 7]} b'abc'"
     os.replace(mcomp.snapshot().path, tmp_path / "copy.mcs")
     with pytest.raises(FileNotFoundError, match="different snapshot"):
-        pickle.loads(pickled)
+        pickle.loads(pickled)[0]
 
 
 def test_dask(saved):

@@ -154,6 +154,7 @@ mod tests {
             name,
             labels,
             is_orphan: false,
+            is_leased: false,
             extents: Vec::new(),
         };
         Allocation {

@@ -1,6 +1,7 @@
 //! Opens connections to servers and snapshot processes, using the secret named in mcomp.cfg.
 
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
@@ -14,7 +15,7 @@ use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Role, Status};
 
 use crate::SnapshotError;
-use crate::file::FileKeys;
+use crate::file::{FileKeys, SnapshotKey};
 
 /// Initial and maximum backoff when a snapshot process has reached its connection limit.
 const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
@@ -128,16 +129,20 @@ pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError>
     Ok(config.secret_file().map(in_effect::keyring).transpose()?)
 }
 
-/// Loads the keys for signing and verifying snapshot files, or returns `None` if the cluster has no
-/// secret.
+/// Loads the keys for signing and verifying snapshot files: the key in `snapshot.key_file` if that
+/// is set, and otherwise the secret's node keys. Returns `None` if the cluster has neither.
 ///
 /// If the secret file has been rotated, we use the new keys even before the process reloads its
 /// configuration. Otherwise new snapshots would be signed with a key that is about to be retired.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Secret`] if the secret file named in mcomp.cfg cannot be loaded.
+/// [`SnapshotError::Secret`] if the secret file named in mcomp.cfg cannot be loaded, and
+/// [`SnapshotError::File`] if the key file cannot.
 pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
+    if let Some(path) = &config.snapshot().key_file {
+        return Ok(Some(SnapshotKey::load(path)?.file_keys()));
+    }
     let Some(accepted) = keyring(config)? else {
         return Ok(None);
     };
@@ -146,6 +151,17 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
         .and_then(|path| Keyring::load(path).ok());
     let rotated = current.filter(|current| current.shares_key_with(&accepted, Role::Node));
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
+}
+
+/// Creates the key file for `snapshot.key_file` and its folder, unless they exist. Returns a
+/// fingerprint of the key, which isn't secret. Concurrent callers all get the same key.
+///
+/// # Errors
+///
+/// [`SnapshotError::File`] if the file can't be created, or if it isn't a regular file that belongs
+/// to this user and that nobody else can access.
+pub fn ensure_snapshot_key(path: &Path) -> Result<String, SnapshotError> {
+    Ok(SnapshotKey::load_or_create(path)?.fingerprint())
 }
 
 /// Returns the TLS configuration for this process's current keys, or `None` if the cluster has no

@@ -28,8 +28,8 @@ pub struct Dataset {
     /// Allocations by name. The value is `None` if the allocation changed while the snapshot was
     /// being cut, so that its contents are unknown.
     names: BTreeMap<String, Option<Allocation>>,
-    /// Recently decoded chunks. We only ever use `try_lock` on this, because a forked child can
-    /// inherit the mutex in its locked state.
+    /// Piece indexes and decoded memory. We only ever use `try_lock` on this, because a forked
+    /// child can inherit the mutex in its locked state.
     cache: Mutex<ChunkCache>,
 }
 
@@ -117,7 +117,7 @@ impl Dataset {
     }
 
     /// Reads `len` bytes from each of `offsets` in the named allocation, and stores them back to
-    /// back in `into`. We read in offset order, so a compressed chunk that serves several offsets
+    /// back in `into`. We read in offset order, so a piece of a chunk that serves several offsets
     /// is decoded only once.
     ///
     /// # Errors

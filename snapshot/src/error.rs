@@ -157,6 +157,29 @@ pub enum SnapshotError {
         /// The allocation's name.
         name: String,
     },
+    /// A job cannot resume from a snapshot file or folder.
+    #[error("cannot resume from {path}: {reason}")]
+    CannotResume {
+        /// The snapshot file or folder.
+        path: PathBuf,
+        /// What is wrong, and what to do about it.
+        reason: String,
+    },
+    /// The cluster is too small for the snapshot from which a job resumes. Nothing was changed.
+    #[error(
+        "cannot resume from {path}: it needs {needed} bytes per server with servers={servers}, \
+         but the size is {k}: increase the size or the number of servers"
+    )]
+    TooSmall {
+        /// The snapshot file.
+        path: PathBuf,
+        /// The cluster's number of servers.
+        servers: u32,
+        /// The minimum number of bytes per server.
+        needed: u64,
+        /// The cluster's bytes per server.
+        k: u64,
+    },
     /// A prefix restore got no reply to its final, atomic command, so it replaced either all of its
     /// named allocations or none.
     #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
@@ -269,16 +292,20 @@ impl SnapshotError {
             SnapshotError::Rejected { status, .. } => status.word(),
             SnapshotError::Protocol { .. } => "protocol",
             SnapshotError::File(FileError::Io { .. }) => "io",
-            SnapshotError::File(FileError::Unauthenticated { .. }) => "denied",
+            SnapshotError::File(FileError::Unauthenticated { .. } | FileError::Key { .. }) => {
+                "denied"
+            }
             SnapshotError::File(FileError::NotFound { .. }) => "not_found",
             SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. }) => "bad_data",
             SnapshotError::File(FileError::Poisoned { .. }) => Status::Torn.word(),
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
-            SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
+            SnapshotError::DoesNotFit { .. }
+            | SnapshotError::NoRoom { .. }
+            | SnapshotError::TooSmall { .. } => "full",
             SnapshotError::NewestUnknown { .. } => "unavailable",
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
-            SnapshotError::NoTable { .. } => "bad_data",
+            SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => "bad_data",
             SnapshotError::Changed { .. } => Status::Torn.word(),
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
@@ -305,17 +332,21 @@ impl SnapshotError {
             SnapshotError::Rejected { status, .. } => rejected_exit_code(*status),
             SnapshotError::Protocol { .. } => 76,
             SnapshotError::File(FileError::Io { .. }) => 74,
-            SnapshotError::File(FileError::Unauthenticated { .. }) => 77,
+            SnapshotError::File(FileError::Unauthenticated { .. } | FileError::Key { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
             SnapshotError::File(
                 FileError::Bad { .. } | FileError::Chain { .. } | FileError::Poisoned { .. },
             ) => 65,
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
-            SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
+            SnapshotError::DoesNotFit { .. }
+            | SnapshotError::NoRoom { .. }
+            | SnapshotError::TooSmall { .. } => 73,
             SnapshotError::NewestUnknown { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
-            SnapshotError::NoTable { .. } | SnapshotError::Changed { .. } => 65,
+            SnapshotError::NoTable { .. }
+            | SnapshotError::Changed { .. }
+            | SnapshotError::CannotResume { .. } => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }
     }
@@ -327,7 +358,7 @@ impl SnapshotError {
                 Status::Unavailable
             }
             SnapshotError::Rejected { status, .. } => *status,
-            SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
+            SnapshotError::File(FileError::Io { .. } | FileError::Key { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
             SnapshotError::Thread(_) => Status::Busy,
             // This happens when a server has no snapshot process configured.

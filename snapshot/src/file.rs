@@ -26,8 +26,8 @@
 //! Someone with write access to the folder can still create a valid unsigned file, or replace a
 //! file with an older one.
 //!
-//! This module knows nothing about servers, shared memory, the lifetime of allocations, or where
-//! keys come from.
+//! This module knows nothing about servers, shared memory, the lifetime of allocations, or which
+//! key a cluster signs with.
 
 mod allocation_table;
 mod calls;
@@ -40,6 +40,7 @@ mod export;
 mod fault;
 mod folder;
 mod format;
+mod key;
 mod merge;
 mod out;
 mod random_access;
@@ -85,6 +86,8 @@ pub use format::meta::{Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRec
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
+pub use key::SNAPSHOT_KEY_NAME;
+pub(crate) use key::SnapshotKey;
 pub use merge::{ChunkSlice, MemoryCursor, MemoryRange, RangeContents};
 pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;

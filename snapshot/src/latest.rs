@@ -3,6 +3,9 @@
 //! This module does the I/O: it lists the local folder, the folders of all snapshot processes and
 //! the backup, and verifies files. The `newest` module makes all the decisions.
 
+mod placement;
+mod resume;
+
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -21,6 +24,8 @@ use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
 use crate::peer_folder::{folder_of_peer, local_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
+
+pub use resume::Resume;
 
 /// Maximum number of times a command runs the search. We start over if a file disappears after
 /// being listed, since pruning may have removed it in favor of a newer snapshot.

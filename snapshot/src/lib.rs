@@ -28,6 +28,7 @@
 //!
 //! A program can also read named allocations straight from a file, without a cluster
 //! (`dataset.rs`), or restore some of them while the cluster keeps running (`prefix_restore.rs`).
+//! A job can load an earlier job's snapshot into a new cluster of any size (`latest/resume.rs`).
 //!
 //! # Guarantees
 //!
@@ -61,6 +62,8 @@
 //! # Terms
 //!
 //! - A *chain* is a full snapshot together with the incremental snapshots that build on it.
+//! - An *exit snapshot* is taken after a job's processes have exited, possibly in the middle of a
+//!   step. It is never pruned, and no other snapshot builds on it or is pruned in its favor.
 //! - A *receipt* is the persistent record that a backup copy was verified.
 //! - A *timeline* is the sequence of snapshots between two restores. It branches off from the
 //!   restored snapshot, which is its first *ancestor*.
@@ -116,12 +119,13 @@ mod snapshotter;
 mod stats;
 
 pub use backup::{had_copies, probe_backup};
-pub use connect::file_keys;
+pub use connect::{ensure_snapshot_key, file_keys};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
-pub use latest::Latest;
+pub use file::SNAPSHOT_KEY_NAME;
+pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
-pub use requests::{create, create_cancellable, list, snapshotter_status};
+pub use requests::{create, create_cancellable, create_exit_snapshot, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{has_store_credentials, is_in_object_store, use_object_store, wait_for_object_store};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

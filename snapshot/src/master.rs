@@ -39,7 +39,8 @@ use crate::stats::{SnapshotQueue, SnapshotStats};
 /// time out, and the outer one if too many allocations change while we read their table.
 const MAX_CUTS: u32 = 4;
 
-/// Delay before retrying a snapshot that was interrupted by a server restart.
+/// Delay before retrying a snapshot that was interrupted by a server restart, or an exit snapshot
+/// that lacked an allocation.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// As long as a chain's incremental files total less than this, their size never forces a new full
@@ -64,6 +65,9 @@ pub(crate) enum SnapshotRequest {
     /// A periodic snapshot. It is incremental, except for an occasional full one that keeps chains
     /// short, and is subject to automatic pruning.
     Scheduled,
+    /// A full snapshot after a job has exited, possibly in the middle of a step. The next job loads
+    /// it unattended, so it fails unless it captures every allocation exactly.
+    Exit,
 }
 
 /// Creates a cluster's snapshots, one at a time.
@@ -229,7 +233,11 @@ impl SnapshotAttempt<'_> {
                 ..Options::from_config(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
-            let (cut, table) = self.cut_with_allocations(&limit, &copiers, &metadata)?;
+            let (cut, table) = if self.request == SnapshotRequest::Exit {
+                self.cut_with_all_allocations(&limit, &copiers, &metadata)?
+            } else {
+                self.cut_with_allocations(&limit, &copiers, &metadata)?
+            };
             Ok((cut, table, copiers, folder, metadata))
         };
         let (cut, table, copiers, folder, metadata) =
@@ -310,6 +318,34 @@ impl SnapshotAttempt<'_> {
         }
     }
 
+    /// Like [`Self::cut_with_allocations`], but fails unless the table is complete. An allocation
+    /// can be missing because a dead program's session expired just then, so we try a few times.
+    fn cut_with_all_allocations(
+        &self,
+        limit: &Deadline<'_>,
+        copiers: &[Option<CopyStream>],
+        metadata: &Cluster,
+    ) -> Result<(CutCoordinator, Option<SavedTable>), SnapshotError> {
+        let mut attempts = 1;
+        loop {
+            let (cut, table) = self.cut_with_allocations(limit, copiers, metadata)?;
+            let reason = match table.as_ref().map(|table| table.missing.first()) {
+                Some(None) => return Ok((cut, table)),
+                Some(Some(missing)) => format!(
+                    "{missing} changed during the cut: stop all programs that use the cluster"
+                ),
+                None => "no server returned it: check that a majority of them run".to_owned(),
+            };
+            cut.end(Some(&reason));
+            if table.is_none() || attempts == MAX_CUTS {
+                let name = "the allocation table".to_owned();
+                return Err(SnapshotError::Unavailable { name, reason });
+            }
+            attempts += 1;
+            std::thread::sleep(RESTART_DELAY);
+        }
+    }
+
     /// Performs the cut on all servers. We retry if they time out, because that only costs clients
     /// another brief pause. By contrast, a failed copy is never retried, since it would probably
     /// fail again.
@@ -353,9 +389,9 @@ impl SnapshotAttempt<'_> {
         let newest = newest_first.peek().cloned();
         let keys = file_keys(&self.config)?;
         // Scheduled snapshots build only on other scheduled snapshots, because an operator may
-        // remove manual ones at any time.
+        // remove manual ones at any time. Nothing builds on an exit snapshot.
         let is_parent = |(_, meta): &(PathBuf, Meta)| {
-            self.request != SnapshotRequest::Scheduled || meta.is_scheduled
+            !meta.is_mid_step && (self.request != SnapshotRequest::Scheduled || meta.is_scheduled)
         };
         // If the cluster's newest snapshot isn't in our folder, another process has been standing
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
@@ -375,10 +411,12 @@ impl SnapshotAttempt<'_> {
             parent.as_ref().map(|(path, _)| path.as_path()),
             keys.as_ref(),
         )?;
-        let number = newest
-            .as_ref()
-            .map_or(0, |(_, meta)| meta.number.min(MAX_NUMBER - 1))
-            + 1;
+        // Count the files of other clusters and damaged files too. Successive jobs share a folder
+        // but not a cluster name, and the next job has to know which file is the newest.
+        let numbers = entries
+            .iter()
+            .filter_map(|entry| Some(entry.meta.as_ref()?.number));
+        let number = numbers.max().unwrap_or(0).min(MAX_NUMBER - 1) + 1;
         let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
         if let Some((_, previous)) = &newest {
@@ -475,6 +513,7 @@ impl SnapshotAttempt<'_> {
             created_us: Timestamp::now().as_microsecond(),
             number,
             is_scheduled: self.request == SnapshotRequest::Scheduled,
+            is_mid_step: self.request == SnapshotRequest::Exit,
             lineage,
         }
     }
@@ -492,7 +531,7 @@ impl SnapshotAttempt<'_> {
         keys: Option<&FileKeys>,
     ) -> Result<Option<Meta>, SnapshotError> {
         let max_files = match self.request {
-            SnapshotRequest::Full => return Ok(None),
+            SnapshotRequest::Full | SnapshotRequest::Exit => return Ok(None),
             SnapshotRequest::Incremental => MAX_CHAIN_FILES - 1,
             SnapshotRequest::Scheduled => {
                 (self.config.snapshot().full_every as usize - 1).min(MAX_CHAIN_FILES - 1)

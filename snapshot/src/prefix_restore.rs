@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use mcomp_client::{Cancellation, Cluster, Error, Outcome, RenewedSession, Session};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Publication, Replaces, is_name};
-use mcomp_wire::{Status, limits};
+use mcomp_wire::{Status, control, limits};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -27,6 +27,11 @@ use crate::file::{ProgressFn, is_zero};
 
 /// Number of bytes copied at a time.
 const PART_BYTES: u64 = 4 << 20;
+
+/// The encoded size of the names and labels at which a batch is full. It leaves room in a metadata
+/// command for one more name, and for addresses and generations that encode longer than the saved
+/// ones.
+const BATCH_BYTES: usize = limits::MAX_CONTROL / 8;
 
 /// A set of named allocations from a snapshot, ready to be restored atomically.
 #[derive(Debug)]
@@ -46,6 +51,8 @@ struct Item<'a> {
     /// The name it will have in the cluster.
     target: String,
     saved: &'a Allocation,
+    /// The server ID and size of each part, if the caller has planned the placement.
+    parts: Option<Vec<(u32, u64)>>,
 }
 
 impl<'a> PrefixRestore<'a> {
@@ -74,6 +81,7 @@ impl<'a> PrefixRestore<'a> {
                 source,
                 target,
                 saved,
+                parts: None,
             });
         }
         if items.is_empty() {
@@ -90,6 +98,37 @@ impl<'a> PrefixRestore<'a> {
             .collect();
         Session::check_publications(&publications)?;
         Ok(PrefixRestore { dataset, items })
+    }
+
+    /// Divides any number of named allocations into restores that each fit into one metadata
+    /// command. Each allocation comes with the server ID and size of its parts, and keeps its name.
+    pub(crate) fn batches(
+        dataset: &'a Dataset,
+        placed: impl Iterator<Item = (&'a Allocation, Vec<(u32, u64)>)>,
+    ) -> Vec<PrefixRestore<'a>> {
+        let mut batches = Vec::new();
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        for (saved, parts) in placed {
+            let source = saved.name.as_deref().expect("the allocations have names");
+            let item = Item {
+                source,
+                target: source.to_owned(),
+                saved,
+                parts: Some(parts),
+            };
+            bytes += control::encode(&item.publication(saved)).len();
+            items.push(item);
+            if bytes >= BATCH_BYTES {
+                let items = std::mem::take(&mut items);
+                batches.push(PrefixRestore { dataset, items });
+                bytes = 0;
+            }
+        }
+        if !items.is_empty() {
+            batches.push(PrefixRestore { dataset, items });
+        }
+        batches
     }
 
     /// Returns the names that the restored allocations will have, in ascending order.
@@ -165,7 +204,8 @@ impl<'a> PrefixRestore<'a> {
         let mut unresponsive = BTreeSet::new();
         let n = session.cluster().present_space()?.n();
         let allocate = |item: &Item<'_>| {
-            let parts = self.placement(item.saved, n);
+            let planned = item.parts.clone();
+            let parts = planned.unwrap_or_else(|| self.placement(item.saved, n));
             let spec = AllocationSpec {
                 size: item.saved.size,
                 labels: labels.clone(),
@@ -313,6 +353,7 @@ fn allocate_in_place(
     session.allocate(AllocationSpec {
         parts: Vec::new(),
         avoid: unresponsive.iter().copied().collect(),
+        flexible: true,
         ..spec
     })
 }
@@ -347,6 +388,7 @@ mod tests {
             name,
             labels,
             is_orphan: false,
+            is_leased: false,
             extents,
         }
     }

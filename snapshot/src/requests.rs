@@ -1,6 +1,8 @@
 //! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
 //! status.
 
+use std::path::PathBuf;
+
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::{CallError, Cancellation, Connection};
@@ -10,7 +12,7 @@ use mcomp_wire::control::{
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
-use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
+use crate::connect::{connect_any_size, connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::{Members, order};
 
 /// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
@@ -42,6 +44,66 @@ pub fn create_cancellable(
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
+    let request = if incremental {
+        SnapshotCreate::Incremental
+    } else {
+        SnapshotCreate::Full
+    };
+    request_snapshot(config, &request, cancellation, progress)
+}
+
+/// Takes an exit snapshot: a full snapshot after a job's processes have exited, flagged as possibly
+/// in the middle of a step. Returns the file's path on the machine that wrote it.
+///
+/// Poisoned blocks don't make it fail. The file lists them, so they stay unreadable in the next job
+/// while the rest of the memory is saved.
+///
+/// # Errors
+///
+/// As for [`create`]. It also fails, and leaves no file, unless it can save every allocation.
+pub fn create_exit_snapshot(
+    config: &Config,
+    cancellation: &Cancellation,
+) -> Result<PathBuf, SnapshotError> {
+    check_memory_reachable(config)?;
+    let (_, created) = request_snapshot(config, &SnapshotCreate::Exit, cancellation, &mut |_| {})?;
+    Ok(created.path.into())
+}
+
+/// Fails unless a majority of the replicas of all memory respond. The master would notice that too,
+/// but only after waiting out several timeouts in a row, and a job's grace time is short.
+fn check_memory_reachable(config: &Config) -> Result<(), SnapshotError> {
+    let errors = std::thread::scope(|scope| {
+        let mut probes = Vec::new();
+        for id in 0..config.n() {
+            let probe = move || connect_any_size(config, id).err();
+            probes.push(std::thread::Builder::new().spawn_scoped(scope, probe)?);
+        }
+        let errors = probes.into_iter().map(|probe| probe.join().ok().flatten());
+        Ok(errors.collect::<Vec<_>>())
+    })
+    .map_err(SnapshotError::Thread)?;
+    for home in 0..config.n() {
+        let replicas = (0..config.replicas()).map(|replica| (home + replica) % config.n());
+        let failed: Vec<&SnapshotError> = replicas
+            .filter_map(|id| errors[id as usize].as_ref())
+            .collect();
+        if failed.len() as u32 > config.replicas() / 2 {
+            return Err(SnapshotError::Unavailable {
+                name: format!("the memory of server {home}"),
+                reason: failed[0].to_string(),
+            });
+        }
+    }
+    Ok(())
+}
+
+fn request_snapshot(
+    config: &Config,
+    request: &SnapshotCreate,
+    cancellation: &Cancellation,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> Result<(String, SnapshotCreated), SnapshotError> {
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
@@ -51,10 +113,7 @@ pub fn create_cancellable(
         .set_request_timeout(timeout)
         .map_err(|error| failed(error.into()))?;
     connection
-        .start(
-            Kind::SnapshotCreate,
-            &control::encode(&SnapshotCreate { incremental }),
-        )
+        .start(Kind::SnapshotCreate, &control::encode(request))
         .map_err(failed)?;
     loop {
         // The connection checks for cancellation only during a long wait, which never happens while

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
+use mcomp_client::{Cancellation, Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
@@ -35,7 +35,10 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, Unsigned};
+use crate::dataset::check_cancellation;
+use crate::file::{
+    Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, SavedAllocation, Unsigned,
+};
 use crate::members::current_config;
 
 /// How many ranges of memory, of up to 1 MiB each, we read ahead of the one being sent.
@@ -50,6 +53,9 @@ pub struct Restore {
     chain: Chain,
     plan: RestorePlan,
     config: Config,
+    /// The allocation table to install, if it isn't the snapshot's own.
+    table: Option<Vec<SavedAllocation>>,
+    cancellation: Cancellation,
 }
 
 /// Opt-ins for restoring snapshots that would otherwise be rejected, or be only partly readable
@@ -223,6 +229,8 @@ impl Restore {
             chain,
             plan,
             config: config.clone(),
+            table: None,
+            cancellation: Cancellation::default(),
         })
     }
 
@@ -252,6 +260,17 @@ impl Restore {
         self.run_if(|_| Ok(()), None, progress)
     }
 
+    /// Like [`Restore::run`], but installs `table` as the allocation table, and can be cancelled.
+    pub(crate) fn run_with(
+        mut self,
+        table: Vec<SavedAllocation>,
+        cancellation: &Cancellation,
+    ) -> Result<Restored, SnapshotError> {
+        self.table = Some(table);
+        self.cancellation = cancellation.clone();
+        self.run(&mut |_, _| {})
+    }
+
     /// Like [`Restore::run`], but first passes all servers' statuses to `check`, and aborts if that
     /// fails. No other restore can complete between the check and ours, because the servers would
     /// then reject our connections for their outdated restore epoch.
@@ -270,17 +289,15 @@ impl Restore {
         let options = Options {
             role: Role::Admin,
             has_fixed_servers: true,
+            cancellation: self.cancellation.clone(),
             ..Options::from_config(&self.config)
         };
         let cluster = Cluster::with_options(options)?;
-        let allocations = self
-            .chain
-            .newest()
-            .allocation_table()?
-            .unwrap_or_default()
-            .into_iter()
-            .map(Allocation::from)
-            .collect();
+        let table = match self.table {
+            Some(table) => table,
+            None => self.chain.newest().allocation_table()?.unwrap_or_default(),
+        };
+        let allocations = table.into_iter().map(Allocation::from).collect();
         let restore = RestoreBegin {
             restore: Uuid::new_v4(),
         };
@@ -299,6 +316,7 @@ impl Restore {
             done: 0,
             is_unchanged: true,
             was_open: true,
+            cancellation: self.cancellation,
         };
         let statuses = target.statuses()?;
         target.was_open = count_with(&statuses, ProblemKind::Restoring) == 0;
@@ -472,6 +490,7 @@ struct RestoreTarget {
     /// Whether the memory was open to clients when we started, rather than left closed by an
     /// earlier failed restore.
     was_open: bool,
+    cancellation: Cancellation,
 }
 
 impl RestoreTarget {
@@ -627,6 +646,7 @@ impl RestoreTarget {
         let total = self.space.size();
         for range in ranges {
             let range = range?;
+            check_cancellation(&self.cancellation)?;
             self.zero_until(range.address.min(total))?;
             match range.contents {
                 RangeContents::Zero(_) => {}

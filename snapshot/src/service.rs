@@ -330,10 +330,10 @@ impl PeerConnection {
     /// configured) is verified.
     fn create(&mut self, header: Header, request: &SnapshotCreate) -> Result<(), RequestFailure> {
         let service = Arc::clone(&self.service);
-        let wanted = if request.incremental {
-            SnapshotRequest::Incremental
-        } else {
-            SnapshotRequest::Full
+        let wanted = match request {
+            SnapshotCreate::Full => SnapshotRequest::Full,
+            SnapshotCreate::Incremental => SnapshotRequest::Incremental,
+            SnapshotCreate::Exit => SnapshotRequest::Exit,
         };
         let mut reported = None::<Instant>;
         let created = service

@@ -6,14 +6,20 @@ use std::io::IoSliceMut;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use mcomp_client::{Cluster, Options};
+use mcomp_client::{Cancellation, Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
-use mcomp_snapshot::file::{Chain, EncodedChunk, Folder, Lineage, Meta, SnapshotWriter, Unsigned};
-use mcomp_snapshot::{Latest, Restore, RestoreOptions, SnapshotError, Snapshotter};
+use mcomp_snapshot::file::{
+    Chain, EncodedChunk, Folder, Lineage, Meta, PruneScope, SnapshotWriter, Unsigned,
+};
+use mcomp_snapshot::{
+    Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
+    create_exit_snapshot, ensure_snapshot_key,
+};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
+use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Owner};
 use mcomp_wire::{Kind, Role};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
@@ -452,4 +458,112 @@ fn one_wrong_clock_dates_no_later_snapshot() {
         Some(now.cut),
         "and built on"
     );
+}
+
+const BLOCK: u64 = 4096;
+
+/// Starts a cluster that signs its snapshots with the key in their folder, like a scratch cluster.
+fn start_job(dir: &Path, snapshots: &Path, n: u32, k: u64) -> Running {
+    let key = snapshots.join(SNAPSHOT_KEY_NAME);
+    ensure_snapshot_key(&key).expect("a key");
+    let settings = format!("[snapshot]\ndir = {snapshots:?}\nkey_file = {key:?}\nhold_max = '5s'");
+    Running::start(dir, n, k, &settings)
+}
+
+fn named(name: &str, size: u64) -> AllocationSpec {
+    AllocationSpec {
+        size,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    }
+}
+
+#[test]
+fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = dir.path().join("saved");
+    let label = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
+    let mut kept = vec![
+        AllocationSpec {
+            parts: vec![(0, 10 * BLOCK), (2, 10 * BLOCK + 1)],
+            ..named("split", 20 * BLOCK + 1)
+        },
+        AllocationSpec {
+            labels: label("object", "1"),
+            ..named("larger than a new server", 90 * BLOCK + 5)
+        },
+        named("raw", 9 * BLOCK),
+    ];
+    for size in [1, 700, 1400, 2049, 4097].repeat(5) {
+        kept.push(named(&format!("small {}", kept.len()), size));
+    }
+    let contents = |spec: &AllocationSpec| random_bytes(spec.size as usize, spec.size);
+    {
+        let first = start_job(&dir.path().join("first"), &snapshots, 3, 1 << 20);
+        let client = first.client();
+        let killed = client.session().unwrap();
+        for spec in &kept {
+            let allocation = killed.allocate(spec.clone()).unwrap();
+            let handle = client.open_allocation(&allocation).unwrap();
+            handle.write_at(0, &contents(spec)).unwrap();
+        }
+        let admin = Options {
+            role: Role::Admin,
+            ..Options::from_config(&first.config)
+        };
+        let admin = Cluster::with_options(admin).unwrap();
+        admin.end_session(killed.id()).unwrap();
+        let running = client.session().unwrap();
+        let leased = AllocationSpec {
+            lease_ms: Some(3_600_000),
+            ..named("leased", BLOCK)
+        };
+        let ephemeral = AllocationSpec {
+            labels: label(EPHEMERAL.0, EPHEMERAL.1),
+            ..named("ephemeral", BLOCK)
+        };
+        running.allocate(leased).unwrap();
+        running.allocate(ephemeral).unwrap();
+        create_exit_snapshot(&first.config, &Cancellation::default()).unwrap();
+    }
+    let resume = Resume::find(&snapshots).unwrap().unwrap();
+    assert!(resume.is_mid_step());
+    let tight = |n| (n, resume.min_server_bytes(n));
+    for (n, k) in [tight(1), tight(2), tight(4), (3, resume.server_bytes())] {
+        let next = start_job(&dir.path().join(n.to_string()), &snapshots, n, k);
+        let too_small = resume.min_server_bytes(n) - BLOCK;
+        let too_small = config(&next.scratch, dir.path(), n, too_small, "");
+        let refused = resume.run(&too_small, &Cancellation::default());
+        assert!(matches!(refused, Err(SnapshotError::TooSmall { .. })));
+        resume.run(&next.config, &Cancellation::default()).unwrap();
+        let client = next.client();
+        let allocations = client.allocations().unwrap();
+        assert_eq!(allocations.len(), kept.len(), "{n} servers");
+        for spec in &kept {
+            let is_same = |found: &&Allocation| found.name == spec.name;
+            let found = allocations.iter().find(is_same).unwrap();
+            assert_eq!(found.owner, Owner::Cluster);
+            assert!(!found.is_split() || spec.size > 9 * BLOCK, "{found:?}");
+            let mut bytes = vec![0; spec.size as usize];
+            let handle = client.open_allocation(found).unwrap();
+            handle.read_at(0, &mut bytes).unwrap();
+            assert!(bytes == contents(spec), "{found:?} on {n} servers");
+        }
+    }
+}
+
+#[test]
+fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = dir.path().join("saved");
+    let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
+    let exit = || create_exit_snapshot(&job.config, &Cancellation::default()).unwrap();
+    let full = job.create(false);
+    exit();
+    let incremental = Chain::open(job.create(true).path).unwrap();
+    assert_eq!(incremental.meta().parent.unwrap().cut, full.cut);
+    exit();
+    let folder = Folder::open(&snapshots).unwrap();
+    let pruned = folder.prune_verified(job.config.name(), 1, PruneScope::All, None, &mut |_, _| {});
+    assert_eq!(pruned.unwrap().removed, []);
 }

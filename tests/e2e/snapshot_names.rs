@@ -224,7 +224,7 @@ fn names_from_peers_are_never_used_as_paths() {
             );
         }
         // No request has a field for a name.
-        let create = control::encode(&SnapshotCreate { incremental: false });
+        let create = control::encode(&SnapshotCreate::Full);
         let mut peer = Peer::open(&endpoints[0], &hello(&fixture.cluster, 0, Role::Admin));
         let mut longer = [&create[..], &control::encode(&name.to_owned())].concat();
         assert_eq!(

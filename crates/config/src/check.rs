@@ -260,6 +260,7 @@ impl Checker {
             _ => Err(scalar.unexpected("a region such as \"eu-west-1\"")),
         });
         let restore_on_loss = self.boolean("snapshot.restore_on_loss");
+        let key_file = self.optional_path("snapshot.key_file");
         Some(SnapshotConfig {
             master: master?,
             every: every?,
@@ -273,6 +274,7 @@ impl Checker {
             s3_endpoint,
             s3_region,
             restore_on_loss: restore_on_loss?,
+            key_file,
         })
     }
 

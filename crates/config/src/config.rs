@@ -99,6 +99,9 @@ pub struct SnapshotConfig {
     /// Whether to restore the newest snapshot automatically when the servers have lost their
     /// memory, for example in a reboot.
     pub restore_on_loss: bool,
+    /// Absolute path of a key that only signs and authenticates snapshot files. If `None`, the node
+    /// key in the cluster's secret does that.
+    pub key_file: Option<PathBuf>,
 }
 
 impl SnapshotConfig {

@@ -26,7 +26,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order that `mcomp config show` prints them.
-pub(crate) const KEYS: [ConfigKey; 46] = [
+pub(crate) const KEYS: [ConfigKey; 47] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -43,6 +43,7 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("snapshot.s3_endpoint", Absent),
     key("snapshot.s3_region", Absent),
     key("snapshot.restore_on_loss", Text("false")),
+    key("snapshot.key_file", Absent),
     key("metadata.dir", Text("metadata")),
     key("metadata.quarantine", Text("off")),
     key("metadata.placement", Text("pack")),

@@ -591,10 +591,15 @@ pub struct RestoreAbort {
 /// The body of SNAPSHOT_CREATE, which asks the snapshot master to take a snapshot. The master
 /// streams [`SnapshotProgress`] frames, and finishes with a [`SnapshotCreated`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotCreate {
-    /// Whether to save only the blocks that have changed since the last snapshot. The master takes
-    /// a full snapshot if that isn't possible.
-    pub incremental: bool,
+pub enum SnapshotCreate {
+    /// Save all blocks.
+    Full,
+    /// Save only the blocks that have changed since the last snapshot. The master takes a full
+    /// snapshot if that isn't possible.
+    Incremental,
+    /// Save all blocks after a job has exited, and flag the file as possibly taken in the middle of
+    /// a step. The snapshot fails unless it captures every allocation exactly.
+    Exit,
 }
 
 /// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.

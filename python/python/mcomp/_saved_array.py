@@ -6,7 +6,7 @@ implementation of indexing. Anything that needs a server or an address raises.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
+from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
 
 from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
@@ -36,34 +36,46 @@ class _FileHandle:
 class SavedArray(Array):
     """An immutable array in a `Snapshot`."""
 
-    __slots__ = ("_dataset",)
+    __slots__ = ()
 
     def __init__(self, dataset: _core.Dataset, name: str) -> None:
-        self._allocation = dataset.find(name)
-        self._whole, self._order = _label.decode(self._allocation)
-        self._handle = _FileHandle(dataset, name)  # type: ignore[assignment]
-        self._dataset = dataset
         self._name = name
         self._mode = "r"
         self._rows = None
+        self._reference = None
+        self._open(dataset)
+        self._whole, self._order = _label.decode(self._allocation)
+
+    def _open(self, dataset: _core.Dataset) -> None:
+        self._allocation = dataset.find(self._name)
+        self._handle = _FileHandle(dataset, self._name)  # type: ignore[assignment]
+
+    def _connect(self, reference: _pickles.Reference) -> None:
+        self._open(_pickles.reopen_snapshot(*reference.location))
+
+    def _location(self) -> tuple[Any, ...]:
+        dataset = cast(_FileHandle, self._handle)._dataset
+        return str(dataset.path), dataset.fingerprint
 
     def _facts(self) -> dict[str, object]:
-        file = repr(str(self._dataset.path))
+        path, _ = self._location()
         return {
             "shape": self.shape,
             "dtype": self.dtype,
-            "file": file,
+            "file": repr(path),
             "size": _display.size(self.nbytes),
         }
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, (str(self._dataset.path), self._dataset.fingerprint, self.name)
+        location, label = self._to_reference()
+        return _unpickle, (*location, self.name, label)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         return self.__reduce__()
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
-        return "mcomp.Snapshot", self._dataset.fingerprint, self.name
+        _, fingerprint = self._to_reference().location
+        return "mcomp.Snapshot", fingerprint, self.name
 
     def _check_writable(self) -> NoReturn:
         raise make(
@@ -83,7 +95,9 @@ class SavedArray(Array):
 
     shards = local = addr
 
-    def __getattr__(self, name: str) -> NoReturn:
+    def __getattr__(self, name: str) -> Any:
+        if name in Array.__slots__:
+            return super().__getattr__(name)  # type: ignore[misc]
         if name in ("addr", "shards", "local"):
             raise AttributeError(
                 f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it"
@@ -96,7 +110,7 @@ class SavedArray(Array):
         """Wrap this array like `Array.to_dask`. Workers need the file at the same path."""
         from mcomp import _dask
 
-        return _dask.without_shards(self, chunks)
+        return _dask.to_dask(self, (), chunks)
 
 
 def _not_in_memory(kind: str, name: str) -> Exception:
@@ -105,6 +119,6 @@ def _not_in_memory(kind: str, name: str) -> Exception:
     )
 
 
-def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:
+def _unpickle(path: str, fingerprint: str, name: str, label: str | None = None) -> SavedArray:
     """Load a pickled `SavedArray`. Stored pickles refer to this function by module and name."""
-    return SavedArray(_pickles.reopen_snapshot(path, fingerprint), name)
+    return SavedArray._unconnected(_pickles.Reference((path, fingerprint), label), name, "r", None)

@@ -13,7 +13,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mcomp import _core, _display, _pickles, _store, _values
 from mcomp._client import Client
@@ -55,6 +55,16 @@ class _Unopened:
         return _accept(dataset, self._core, False)
 
 
+class _Pickled(NamedTuple):
+    """An unpickled snapshot whose file this process has not opened yet."""
+
+    path: str
+    fingerprint: str
+
+    def open(self) -> _core.Dataset:
+        return _pickles.reopen_snapshot(self.path, self.fingerprint)
+
+
 class Snapshot:  # numpydoc ignore=PR01
     """The named values of a cluster at one point in time, stored in a file.
 
@@ -81,11 +91,9 @@ class Snapshot:  # numpydoc ignore=PR01
     """
 
     def __init__(
-        self, files: _core.Dataset | _Unopened, client: Client | _pickles.Identity, unsigned: bool
+        self, files: _core.Dataset | _Unopened | _Pickled, client: Client, unsigned: bool
     ) -> None:
         self._files = files
-        # After unpickling, this is only the cluster's identity. The files can outlive the cluster,
-        # so we don't open a client until `restore` needs one.
         self._client = client
         self._unsigned = unsigned
 
@@ -95,12 +103,26 @@ class Snapshot:  # numpydoc ignore=PR01
         return str(self._files.path)
 
     @property
+    def mid_step(self) -> bool:
+        """Whether a scratch cluster took this snapshot at its job's exit.
+
+        The job might have been killed in the middle of a step, with only some of that step's writes
+        done. A snapshot that a program took with `mcomp.snapshot` has False.
+        """
+        return self._dataset.mid_step
+
+    @property
     def _dataset(self) -> _core.Dataset:
         files = self._files
-        if isinstance(files, _Unopened):
+        if isinstance(files, (_Unopened, _Pickled)):
             files = files.open()
             self._files = files
         return files
+
+    @property
+    def _fingerprint(self) -> str:
+        files = self._files
+        return files.fingerprint if isinstance(files, _Pickled) else self._dataset.fingerprint
 
     def __repr__(self) -> str:
         return f"<mcomp.Snapshot {self.path!r}>"
@@ -108,14 +130,12 @@ class Snapshot:  # numpydoc ignore=PR01
     def __reduce__(self) -> tuple[Any, ...]:
         if self._client is default_client:
             identity = None
-        elif isinstance(self._client, Client):
-            identity = _pickles.identity_of(self._client.core)
         else:
-            identity = self._client
-        return _unpickle, (self.path, self._dataset.fingerprint, identity, self._unsigned)
+            identity = _pickles.identity_of_client(self._client)
+        return _unpickle, (self.path, self._fingerprint, identity, self._unsigned)
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
-        return "mcomp.Snapshot", self._dataset.fingerprint
+        return "mcomp.Snapshot", self._fingerprint
 
     def ls(self, prefix: str = "") -> list[str]:
         """List the names in the snapshot.
@@ -238,11 +258,8 @@ class Snapshot:  # numpydoc ignore=PR01
         >>> mcomp.get("old/grid").tolist()
         [0, 1, 2]
         """
-        client = self._client
-        if not isinstance(client, Client):
-            client = _pickles.client_of(*client)
         dataset = self._dataset
-        core = client.core
+        core = self._client.core
         # The file might have been opened without a configuration, and so without a signature check.
         # Check it against this cluster's secret before writing anything.
         dataset.authenticate(core, self._unsigned)
@@ -280,16 +297,17 @@ def open_snapshot(client: Client, path: str | os.PathLike[str], unsigned: bool) 
     if os.path.isdir(path):
         raise make("bad_data", f"{os.fsdecode(path)} is a folder: pass one of the .mcs files in it")
     dataset = _core.Dataset(os.path.realpath(path))
-    return Snapshot(_accept(dataset, client.opened, unsigned), client, unsigned)
+    # The default client might have no configuration, which is fine for reading a file.
+    core = client.opened if client is default_client else client.core
+    return Snapshot(_accept(dataset, core, unsigned), client, unsigned)
 
 
 def _unpickle(
     path: str, fingerprint: str, identity: _pickles.Identity | None, unsigned: bool
 ) -> Snapshot:
     """Load a pickled `Snapshot`. Stored pickles refer to this function by module and name."""
-    return Snapshot(
-        _pickles.reopen_snapshot(path, fingerprint), identity or default_client, unsigned
-    )
+    client = default_client if identity is None else _pickles.PickledClient(identity)
+    return Snapshot(_Pickled(path, fingerprint), client, unsigned)
 
 
 def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) -> _core.Dataset:

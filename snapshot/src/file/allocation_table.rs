@@ -7,7 +7,8 @@
 //! length or count can't make us allocate much memory.
 //!
 //! Owners, leases and generations (allocation IDs) are not saved, because they don't survive a
-//! restore. We only record whether an allocation will be an orphan after the restore.
+//! restore. We only record whether an allocation will be an orphan after the restore, and
+//! whether it had a lease.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -32,6 +33,8 @@ const CRC_BYTES: usize = 4;
 const LABEL_HEAD_BYTES: usize = 4;
 /// Encoded size of one extent (address and length) of an allocation that is split across servers.
 const EXTENT_BYTES: usize = 16;
+/// The value of a record's `is_orphan` byte for an allocation that had a lease.
+const LEASED: u8 = 2;
 /// Maximum size of a record's variable-length part: the allocation's name, labels and extents.
 const REST_BYTES_MAX: usize = limits::MAX_NAME
     + limits::MAX_LABELS * LABEL_HEAD_BYTES
@@ -115,6 +118,8 @@ pub struct SavedAllocation {
     /// This is the case if it was leased, was meant to be freed with its client's session, or was
     /// already an orphan.
     pub is_orphan: bool,
+    /// Whether the allocation had a lease. This implies `is_orphan`.
+    pub is_leased: bool,
     /// If the allocation is split across servers, the address ranges that make it up, in logical
     /// order. Otherwise empty.
     pub extents: Vec<Extent>,
@@ -141,6 +146,7 @@ pub(super) struct AllocationTable {
 impl From<Allocation> for SavedAllocation {
     fn from(allocation: Allocation) -> SavedAllocation {
         let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
+        let is_leased = allocation.lease.is_some();
         let Allocation {
             addr,
             size,
@@ -159,6 +165,7 @@ impl From<Allocation> for SavedAllocation {
             name,
             labels,
             is_orphan,
+            is_leased,
             extents,
         }
     }
@@ -176,6 +183,7 @@ impl From<SavedAllocation> for Allocation {
             name,
             labels,
             is_orphan,
+            is_leased: _,
             extents,
         } = saved;
         let owner = if is_orphan {
@@ -398,7 +406,11 @@ impl SavedAllocation {
             created_ms: U64::new(self.created_ms),
             name_bytes: U16::new(name.len() as u16),
             labels: self.labels.len() as u8,
-            is_orphan: self.is_orphan.into(),
+            is_orphan: if self.is_leased {
+                LEASED
+            } else {
+                self.is_orphan.into()
+            },
             rest_bytes: U32::new(self.rest_bytes() as u32),
         };
         out.extend_from_slice(head.as_bytes());
@@ -429,7 +441,7 @@ impl SavedAllocation {
             labels.push((key, value));
         }
         let extents = <[[U64; 2]]>::ref_from_bytes(rest).ok()?;
-        if head.is_orphan > 1 {
+        if head.is_orphan > LEASED {
             return None;
         }
         Some(SavedAllocation {
@@ -439,7 +451,8 @@ impl SavedAllocation {
             created_ms: head.created_ms.get(),
             name: (!name.is_empty()).then_some(name),
             labels,
-            is_orphan: head.is_orphan == 1,
+            is_orphan: head.is_orphan != 0,
+            is_leased: head.is_orphan == LEASED,
             extents: extents
                 .iter()
                 .map(|[addr, size]| Extent {

@@ -16,6 +16,7 @@ fn allocation(addr: u64, size: u64) -> SavedAllocation {
         name: None,
         labels: Vec::new(),
         is_orphan: false,
+        is_leased: false,
         extents: Vec::new(),
     }
 }
@@ -43,6 +44,7 @@ fn table() -> Vec<SavedAllocation> {
     ];
     let orphan = SavedAllocation {
         is_orphan: true,
+        is_leased: false,
         ..allocation(16, 16)
     };
     vec![

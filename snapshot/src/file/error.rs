@@ -3,6 +3,7 @@
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
 //! - [`FileError::Unauthenticated`]: decide whether to trust the file.
+//! - [`FileError::Key`]: repair the key file.
 //! - [`FileError::Poisoned`]: use another snapshot, or accept stale bytes.
 //! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
@@ -54,6 +55,14 @@ pub enum FileError {
         /// Path of the file that we couldn't authenticate.
         path: PathBuf,
         /// Why we couldn't authenticate the file.
+        why: String,
+    },
+    /// The key that signs snapshots is missing or invalid, or another user could control it.
+    #[error("cannot use the snapshot key {path}: {why}")]
+    Key {
+        /// Path of the key file.
+        path: PathBuf,
+        /// What is wrong with the file, and how to fix it.
         why: String,
     },
     /// The snapshot contains poisoned blocks, whose saved bytes might be stale, and the destination

@@ -10,4 +10,5 @@ pub(super) mod mac;
 pub(super) mod meta;
 pub(super) mod name;
 pub(super) mod order;
+pub(super) mod pieces;
 pub(super) mod poison;

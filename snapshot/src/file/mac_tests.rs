@@ -9,10 +9,10 @@ const HEAD: usize = 512 + 2 * 32 + 4;
 const ENTRY: usize = 64;
 const TAIL: usize = 112;
 
-const OLD_KEY: &str = "1111111111111111111111111111111111111111111111111111111111111111";
+pub(super) const OLD_KEY: &str = "1111111111111111111111111111111111111111111111111111111111111111";
 const NEW_KEY: &str = "2222222222222222222222222222222222222222222222222222222222222222";
 
-fn keys(nodes: &[&str]) -> FileKeys {
+pub(super) fn keys(nodes: &[&str]) -> FileKeys {
     let lines: String = nodes.iter().map(|key| format!("node {key}\n")).collect();
     let other = "f".repeat(64);
     FileKeys::of(&Keyring::parse(&format!("client {other}\nserver {other}\n{lines}")).unwrap())

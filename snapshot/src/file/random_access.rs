@@ -1,32 +1,43 @@
 //! Random access to the memory in a snapshot.
 //!
-//! A read decodes only the chunks that it needs, but every byte that it returns is still verified:
+//! A read decodes only the pieces of chunks that it needs (see the module `pieces`), but every byte
+//! that it returns is still verified:
 //!
 //! - The chunk tables tell us which file in the chain provides a byte, or that the byte is zero.
 //!   They are covered by the hash in the trailer and thus by the MAC, and checking those requires
 //!   no chunks.
-//! - Every time that we read a chunk from disk, we verify all of it against its table entry.
+//! - Every time that we read a piece from disk, we verify it against its chunk's piece index, or
+//!   the whole chunk against its table entry.
 //! - Reading a poisoned block fails, because its saved bytes might be stale.
 //!
-//! Damage in other chunks goes unnoticed. Use [`Chain::verify`] to find it.
+//! Damage elsewhere goes unnoticed. Use [`Chain::verify`] to find it.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::ops::Range;
 
 use super::error::{FilePart, ensure};
 use super::format::chunk::{Codec, Decoded};
-use super::merge::MergePlan;
+use super::merge::{ChunkPart, MergePlan};
 use super::{Chain, FileError, SnapshotFile};
 
-/// Caches the most recently decoded chunk of each file in a snapshot chain. A cache must only be
-/// used with one chain.
+/// Maximum number of piece indexes in a [`ChunkCache`]. They cover 8 GiB of memory, and take at
+/// most 36 MiB. Reading a row without a cached index costs about twice as much.
+const MAX_INDEXES: usize = 8192;
+
+/// Caches piece indexes, and the most recently decoded memory of each file in a snapshot chain. A
+/// cache must only be used with one chain.
 #[derive(Debug, Default)]
-pub(crate) struct ChunkCache(Vec<CachedChunk>);
+pub(crate) struct ChunkCache {
+    recent: Vec<RecentMemory>,
+    /// Piece indexes, by the file's index in the chain and the chunk's index in that file.
+    indexes: HashMap<(usize, usize), Vec<u8>>,
+}
 
 #[derive(Debug, Default)]
-struct CachedChunk {
-    /// The cached chunk's index in the file's chunk table. `None` unless `decoded` contains a fully
-    /// verified chunk.
-    index: Option<usize>,
+struct RecentMemory {
+    /// The addresses of the memory in `decoded`. Empty unless that memory has been verified.
+    addresses: Range<u64>,
     decoded: Decoded,
 }
 
@@ -44,7 +55,7 @@ impl Chain {
     }
 
     /// Like [`Chain::read_at`], but with a cache of decoded chunks. Sequential reads that share a
-    /// `cache` decode each chunk only once.
+    /// `cache` decode each piece only once.
     pub(crate) fn read_cached(
         &self,
         address: u64,
@@ -54,18 +65,19 @@ impl Chain {
         let Range { start, end } = self.check_readable(address, into.len() as u64)?;
         let in_buffer = |address: u64| (address - start) as usize;
         let mut done = 0;
-        for part in MergePlan::within(self.files(), start..end) {
+        for mut part in MergePlan::within(self.files(), start..end) {
             let file = &self.files()[part.file];
             let entry = &file.chunks()[part.chunk];
             if entry.codec == Codec::Zero {
                 continue;
             }
-            let memory = cache.of_file(part.file).load(file, part.chunk)?;
-            let from = in_buffer(part.address);
-            let to = in_buffer(part.end);
-            into[done..from].fill(0);
-            into[from..to].copy_from_slice(&memory[part.within(entry)]);
-            done = to;
+            into[done..in_buffer(part.address)].fill(0);
+            while part.address < part.end {
+                let memory = cache.load(file, part)?;
+                into[in_buffer(part.address)..][..memory.len()].copy_from_slice(memory);
+                part.address += memory.len() as u64;
+            }
+            done = in_buffer(part.end);
         }
         into[done..].fill(0);
         Ok(())
@@ -86,24 +98,46 @@ impl Chain {
 }
 
 impl ChunkCache {
-    fn of_file(&mut self, file: usize) -> &mut CachedChunk {
-        if self.0.len() <= file {
-            self.0.resize_with(file + 1, CachedChunk::default);
+    /// Returns the memory of `part`, reading it from `file` unless it is already cached. If only
+    /// its start is cached, we return just that, so that a row across two pieces reads neither
+    /// twice.
+    fn load(&mut self, file: &SnapshotFile, part: ChunkPart) -> Result<&[u8], FileError> {
+        if self.recent.len() <= part.file {
+            self.recent
+                .resize_with(part.file + 1, RecentMemory::default);
         }
-        &mut self.0[file]
+        if !self.recent[part.file].addresses.contains(&part.address) {
+            self.recent[part.file].addresses = 0..0;
+            self.recent[part.file].addresses = self.read(file, part)?;
+        }
+        let RecentMemory { addresses, decoded } = &self.recent[part.file];
+        let skip = (part.address - addresses.start) as usize;
+        let end = (part.end.min(addresses.end) - addresses.start) as usize;
+        Ok(&decoded.memory()[skip..end])
     }
-}
 
-impl CachedChunk {
-    /// Returns the uncompressed memory of chunk `index`, reading it from `file` unless it is
-    /// already cached.
-    fn load(&mut self, file: &SnapshotFile, index: usize) -> Result<&[u8], FileError> {
-        if self.index != Some(index) {
-            self.index = None;
-            file.read_chunk(index, &mut self.decoded)?;
-            self.index = Some(index);
+    /// Decodes at least the memory of `part` into the file's buffer, and returns the addresses that
+    /// the buffer now contains.
+    fn read(&mut self, file: &SnapshotFile, part: ChunkPart) -> Result<Range<u64>, FileError> {
+        let entry = &file.chunks()[part.chunk];
+        let decoded = &mut self.recent[part.file].decoded;
+        // A remote file is read in whole chunks, because a request costs more than the extra bytes.
+        let Some(layout) = entry.pieces().filter(|_| !file.source.is_remote()) else {
+            file.read_chunk(part.chunk, decoded)?;
+            return Ok(entry.address..entry.end());
+        };
+        let key = (part.file, part.chunk);
+        if self.indexes.len() >= MAX_INDEXES && !self.indexes.contains_key(&key) {
+            self.indexes.clear();
         }
-        Ok(self.decoded.memory())
+        let index = match self.indexes.entry(key) {
+            Entry::Occupied(cached) => cached.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert(file.read_index(entry, layout)?),
+        };
+        let pieces = layout.covering(&part.within(entry));
+        let memory = layout.memory_of(&pieces);
+        file.read_pieces(entry, layout, index, pieces, decoded)?;
+        Ok(entry.address + memory.start as u64..entry.address + memory.end as u64)
     }
 }
 
@@ -111,10 +145,12 @@ impl CachedChunk {
 mod tests {
     use std::fs::OpenOptions;
     use std::os::unix::fs::FileExt;
+    use std::path::PathBuf;
 
     use super::*;
     use crate::file::fixture::{full, incremental, noise, write_chunks};
-    use crate::file::{Dir, SnapshotWriter};
+    use crate::file::mac_tests::{OLD_KEY, keys};
+    use crate::file::{Dir, EncodedChunk, SnapshotWriter};
 
     fn read(
         chain: &Chain,
@@ -163,6 +199,77 @@ mod tests {
             read(&chain, 0, 1, cache),
             Err(FileError::Bad { .. })
         ));
+    }
+
+    /// Writes a file with an uncompressed chunk at address 0 and a compressed chunk after it. Each
+    /// has three pieces, of which the last is shorter. Returns the file's path and memory.
+    fn file_with_pieces(dir: &Dir, is_signed: bool) -> (PathBuf, Vec<u8>) {
+        let raw = noise(1, 5 * 4096);
+        let text: Vec<u8> = (0..17 * 4096).map(|at| (at / 1000) as u8).collect();
+        let meta = full(1, 32);
+        let keys = is_signed.then(|| keys(&[OLD_KEY]));
+        let mut writer = SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), None).unwrap();
+        for (address, memory) in [(0, &raw), (raw.len() as u64, &text)] {
+            let chunk = EncodedChunk::encode(meta.cut, address, memory, 1).unwrap();
+            writer.append(&chunk).unwrap();
+        }
+        (writer.finish().unwrap().path, [raw, text].concat())
+    }
+
+    #[test]
+    fn a_damaged_byte_fails_the_verification_and_never_reaches_a_reader_of_pieces() {
+        for is_signed in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let (path, memory) = file_with_pieces(&Dir::open(folder.path()).unwrap(), is_signed);
+            let chain = Chain::open(&path).unwrap();
+            let original = std::fs::read(&path).unwrap();
+            let file = OpenOptions::new().write(true).open(&path).unwrap();
+            for (i, entry) in chain.newest().chunks().iter().enumerate() {
+                let layout = entry.pieces().unwrap();
+                let index_at = entry.offset + 28 + u64::from(entry.stored);
+                let data = (entry.offset + 28..index_at).step_by(entry.stored as usize / 20);
+                for at in data.chain(index_at..entry.offset + entry.file_bytes()) {
+                    file.write_all_at(&[original[at as usize] ^ 0x10], at)
+                        .unwrap();
+                    let whole = chain.newest().read_chunk(i, &mut Decoded::default());
+                    assert!(matches!(whole, Err(FileError::Bad { .. })), "byte {at}");
+                    let cache = &mut ChunkCache::default();
+                    let mut failed = 0;
+                    for piece in 0..3 {
+                        let range = layout.memory_of(&(piece..piece + 1));
+                        let address = entry.address + range.start as u64;
+                        match read(&chain, address, range.len(), cache) {
+                            Ok(bytes) => assert!(memory[address as usize..].starts_with(&bytes)),
+                            Err(FileError::Bad { .. }) => failed += 1,
+                            Err(error) => panic!("byte {at}: {error}"),
+                        }
+                    }
+                    // Damaged data affects only its own piece, but a damaged index can affect more.
+                    assert!(failed == 1 || (at >= index_at && failed > 1), "byte {at}");
+                    file.write_all_at(&[original[at as usize]], at).unwrap();
+                }
+            }
+            let cache = &mut ChunkCache::default();
+            assert!(read(&chain, 1, memory.len() - 1, cache).unwrap() == memory[1..]);
+        }
+    }
+
+    #[test]
+    fn a_piece_cannot_be_forged_together_with_its_hash() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, _) = file_with_pieces(&Dir::open(folder.path()).unwrap(), true);
+        let chain = Chain::open(&path).unwrap();
+        let entry = chain.newest().chunks()[0];
+        let forged = noise(2, entry.length as usize);
+        let index = entry.pieces().unwrap().build_index(&forged).unwrap();
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        file.write_all_at(&[forged, index].concat(), entry.offset + 28)
+            .unwrap();
+        let error = read(&chain, 0, 1, &mut ChunkCache::default()).unwrap_err();
+        assert!(
+            error.to_string().contains("hash in the chunk table"),
+            "{error}"
+        );
     }
 
     #[test]

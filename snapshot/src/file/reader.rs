@@ -6,6 +6,7 @@
 //!
 //! All reads use explicit offsets, so several threads can read the same file concurrently.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -16,10 +17,11 @@ use super::error::{FilePart, FormatError, ensure};
 use super::format::bytes::{
     CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, POISONED_RANGE_BYTES, entry_bytes,
 };
-use super::format::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
+use super::format::chunk::{Decoded, checksum, digest};
 use super::format::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
 use super::format::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
 use super::format::mac::Signature;
+use super::format::pieces::Pieces;
 use super::source::SnapshotSource;
 use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn};
 
@@ -183,23 +185,65 @@ impl SnapshotFile {
     pub fn read_chunk(&self, i: usize, decoded: &mut Decoded) -> Result<(), FileError> {
         let entry = &self.chunks()[i];
         let part = FilePart::Chunk(entry.address);
-        let Decoded { chunk, memory } = decoded;
-        let length = CHUNK_HEADER_BYTES + entry.stored as usize;
-        if chunk.capacity() < length {
-            *chunk = vec![0; length];
-        }
-        chunk.resize(length, 0);
+        let chunk = decoded.buffer(entry.file_bytes() as usize);
         self.source.read(part, entry.offset, chunk)?;
-        let stored = self
-            .check_chunk(entry, chunk)
+        self.check_chunk(entry, chunk)
             .map_err(|fault| fault.read_from(self.path()))?;
-        if entry.codec == Codec::Raw && entry.stored == entry.length {
-            *memory = None;
-            return Ok(());
-        }
-        let memory = memory.get_or_insert_default();
-        decode(entry.codec, stored, entry.length, memory)
+        decoded
+            .chunk
+            .truncate(CHUNK_HEADER_BYTES + entry.stored as usize);
+        decoded
+            .decode(entry.codec, entry.length)
             .map_err(|error| FormatError::new(part, error.to_string()).read_from(self.path()))
+    }
+
+    /// Reads the piece index of a chunk that has one. In a signed file, we verify it against the
+    /// hash in the chunk table. In an unsigned file, a damaged record shows when its piece is read.
+    pub(super) fn read_index(
+        &self,
+        entry: &ChunkEntry,
+        layout: Pieces,
+    ) -> Result<Vec<u8>, FileError> {
+        let mut index = vec![0; layout.index_bytes()];
+        let offset = entry.offset + CHUNK_HEADER_BYTES as u64 + u64::from(entry.stored);
+        self.source
+            .read(FilePart::Chunk(entry.address), offset, &mut index)?;
+        check_digest(entry, &index).map_err(|fault| fault.read_from(self.path()))?;
+        Ok(index)
+    }
+
+    /// Reads, verifies and decompresses consecutive `pieces` of a chunk into `decoded`. `index`
+    /// must come from [`SnapshotFile::read_index`].
+    pub(super) fn read_pieces(
+        &self,
+        entry: &ChunkEntry,
+        layout: Pieces,
+        index: &[u8],
+        pieces: Range<usize>,
+        decoded: &mut Decoded,
+    ) -> Result<(), FileError> {
+        let part = FilePart::Chunk(entry.address);
+        let damaged = |why: String| FormatError::new(part, why).read_from(self.path());
+        let memory = layout.memory_of(&pieces);
+        let range = layout.stored_range(index, &pieces);
+        if range.is_empty() || range.end > entry.stored as usize {
+            return Err(damaged(format!(
+                "its piece index places bytes {memory:?} at {range:?} of {} stored bytes",
+                entry.stored
+            )));
+        }
+        // `Decoded` expects the data after a chunk header, which we don't need to read.
+        let stored = &mut decoded.buffer(CHUNK_HEADER_BYTES + range.len())[CHUNK_HEADER_BYTES..];
+        let offset = entry.offset + (CHUNK_HEADER_BYTES + range.start) as u64;
+        self.source.read(part, offset, stored)?;
+        if !layout.are_intact(index, pieces, stored) {
+            return Err(damaged(format!(
+                "its bytes {memory:?} do not match the checksums in its piece index"
+            )));
+        }
+        decoded
+            .decode(entry.codec, memory.len() as u32)
+            .map_err(|error| damaged(error.to_string()))
     }
 
     /// Reads and verifies every chunk, using a few threads. Progress is measured against the file's
@@ -318,24 +362,13 @@ impl SnapshotFile {
         })
     }
 
-    /// Verifies a raw chunk against its chunk table entry: the header, the CRC, and in a signed
-    /// file the hash. Returns the encoded data after the header.
-    fn check_chunk<'a>(
-        &self,
-        entry: &ChunkEntry,
-        chunk: &'a [u8],
-    ) -> Result<&'a [u8], FormatError> {
-        let (header, stored) =
-            ChunkBytes::ref_from_prefix(chunk).expect("the chunk has its header");
-        let expected = chunk_bytes(
-            entry.address,
-            entry.length,
-            entry.stored,
-            entry.codec,
-            entry.crc,
-        );
+    /// Verifies a raw chunk against its chunk table entry: the header, the CRC, the piece index,
+    /// and in a signed file the hash.
+    fn check_chunk(&self, entry: &ChunkEntry, chunk: &[u8]) -> Result<(), FormatError> {
+        let (header, rest) = ChunkBytes::ref_from_prefix(chunk).expect("the chunk has its header");
+        let (stored, index) = rest.split_at(entry.stored as usize);
         let part = FilePart::Chunk(entry.address);
-        ensure(*header == expected, part, || {
+        ensure(*header == entry.header(), part, || {
             format!("at offset {} does not match the chunk table", entry.offset)
         })?;
         let crc = checksum(
@@ -351,12 +384,29 @@ impl SnapshotFile {
                 entry.crc
             )
         })?;
-        let found = entry.digest.map(|_| digest(header.as_bytes(), stored));
-        ensure(found == entry.digest, part, || {
-            "its bytes do not match the hash in the chunk table".into()
-        })?;
-        Ok(stored)
+        let Some(layout) = entry.pieces() else {
+            return check_digest(entry, stored);
+        };
+        check_digest(entry, index)?;
+        ensure(
+            layout.build_index(stored).as_deref() == Some(index),
+            part,
+            || "its bytes do not match the checksums in its piece index".into(),
+        )
     }
+}
+
+/// In a signed file, verifies a chunk's `contents` against the hash in its table entry; see
+/// [`digest`].
+fn check_digest(entry: &ChunkEntry, contents: &[u8]) -> Result<(), FormatError> {
+    let found = entry
+        .digest
+        .map(|_| digest(entry.header().as_bytes(), contents));
+    ensure(
+        found == entry.digest,
+        FilePart::Chunk(entry.address),
+        || "its bytes do not match the hash in the chunk table".into(),
+    )
 }
 
 /// State shared by the threads that verify a file. Relaxed ordering is enough, because the atomics

@@ -122,6 +122,11 @@ impl SnapshotSource {
         }
     }
 
+    /// Whether every read costs a request to an object store or to another snapshot process.
+    pub(super) fn is_remote(&self) -> bool {
+        !matches!(self.contents, Contents::File(_))
+    }
+
     pub(super) fn read_header_bytes(&self) -> Result<[u8; HEADER_BYTES], FileError> {
         let mut bytes = [0; HEADER_BYTES];
         self.read(FilePart::Header, 0, &mut bytes)?;

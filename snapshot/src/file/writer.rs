@@ -17,6 +17,7 @@ use super::format::chunk::{chunk_bytes, digest};
 use super::format::footer::{self, ChunkEntry, ChunkTable};
 use super::format::header::encode_head;
 use super::format::mac::Signer;
+use super::format::pieces::Pieces;
 use super::out::SnapshotOutput;
 use super::{
     Dir, EncodedChunk, FileError, FileKeys, Meta, PoisonedBlocks, SavedTable, SnapshotName,
@@ -176,20 +177,25 @@ impl SnapshotWriter {
         let codec = chunk.codec();
         let crc = chunk.crc();
         let header = chunk_bytes(address, length, stored.len() as u32, codec, crc);
+        let index = Pieces::of(chunk, self.signer.is_some()).build_index(stored);
         let entry = ChunkEntry {
             address,
             length,
             stored: stored.len() as u32,
             offset: out.position(),
             codec,
+            has_index: index.is_some(),
             crc,
             digest: self
                 .signer
                 .as_ref()
-                .map(|_| digest(header.as_bytes(), stored)),
+                .map(|_| digest(header.as_bytes(), index.as_deref().unwrap_or(stored))),
         };
         out.put(header.as_bytes())?;
         out.put(stored)?;
+        if let Some(index) = &index {
+            out.put(index)?;
+        }
         self.entries.push(entry);
         self.out = Some(out);
         Ok(())

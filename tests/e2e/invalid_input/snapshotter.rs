@@ -82,7 +82,7 @@ fn check_roles(cluster: &Cluster, open_peer: &dyn Fn(Role) -> Peer) {
         (
             Kind::SnapshotCreate,
             Role::Admin,
-            control::encode(&SnapshotCreate { incremental: false }),
+            control::encode(&SnapshotCreate::Full),
         ),
     ];
     for (kind, needed, whole) in requests {

@@ -103,7 +103,7 @@ messages! {
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
     "restore_poison" RestorePoison = RestorePoison { restore: ID, addr: 4096, len: 8192 },
     "restore_abort" RestoreAbort = RestoreAbort { restore: ID },
-    "snapshot_create" SnapshotCreate = SnapshotCreate { incremental: true },
+    "snapshot_create" SnapshotCreate = SnapshotCreate::Incremental,
     "snapshot_progress" SnapshotProgress = SnapshotProgress { done: 1 << 20, total: 1 << 30 },
     "snapshot_created" SnapshotCreated = a_snapshot(),
     "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1 },

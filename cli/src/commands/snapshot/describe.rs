@@ -259,6 +259,7 @@ fn meta_json(meta: &Meta) -> Value {
     json!({
         "full": meta.is_full(),
         "scheduled": meta.is_scheduled,
+        "mid_step": meta.is_mid_step,
         "created": meta.created().to_string(),
         "created_us": meta.created_us,
         "cluster": meta.cluster,
@@ -375,11 +376,13 @@ fn kind(meta: &Meta) -> &'static str {
     }
 }
 
-/// Says whether a snapshot was taken by the schedule or by a user's command. This matters because
-/// the schedule automatically prunes only its own snapshots.
+/// Says whether a snapshot was taken by the schedule, at a job's exit, or by a user's command. This
+/// matters because the schedule automatically prunes only its own snapshots.
 fn maker(meta: &Meta) -> &'static str {
     if meta.is_scheduled {
         "schedule"
+    } else if meta.is_mid_step {
+        "job exit (maybe mid-step)"
     } else {
         "command"
     }

@@ -2,9 +2,8 @@
 //! secret. This module decides which files a command accepts, and which warnings it prints.
 
 use mcomp_config::ConfigError;
-use mcomp_net::auth::SecretError;
 use mcomp_snapshot::file::{Chain, FileKeys, Mac, Unsigned};
-use mcomp_snapshot::{SnapshotError, file_keys};
+use mcomp_snapshot::file_keys;
 
 use crate::flags::UnsignedFlag;
 use crate::globals::Globals;
@@ -21,20 +20,16 @@ pub(super) fn keys(globals: &Globals) -> anyhow::Result<Option<FileKeys>> {
 }
 
 /// Like [`keys`], but never fails. Commands that only describe snapshots use this, and just print a
-/// note if the secret is unreadable.
+/// note if the secret or the key file is unreadable.
 pub(super) fn keys_if_any(globals: &Globals) -> Option<FileKeys> {
     match globals.config().map(|config| file_keys(&config)) {
         Ok(Ok(keys)) => keys,
-        Ok(Err(SnapshotError::Secret(error))) => {
-            note_no_secret(globals, &error);
+        Ok(Err(error)) => {
+            globals.note(format_args!("signatures are not checked: {error}"));
             None
         }
         _ => None,
     }
-}
-
-fn note_no_secret(globals: &Globals, error: &SecretError) {
-    globals.note(format_args!("signatures are not checked: {error}"));
 }
 
 /// Converts the `--unsigned` flag into the policy for files that aren't signed with a known key.

@@ -28,6 +28,8 @@ pub(crate) const FLAG_ALLOCATIONS: u32 = 2;
 /// Header flag: the snapshot was created on a schedule rather than by a user, so it can be pruned
 /// automatically.
 pub(crate) const FLAG_SCHEDULED: u32 = 4;
+/// Header flag: the snapshot was taken at a job's exit, possibly in the middle of a step.
+pub(crate) const FLAG_MID_STEP: u32 = 8;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 
@@ -126,7 +128,8 @@ pub(crate) struct EntryBytes {
     pub(crate) stored: U32,
     pub(crate) offset: U64,
     pub(crate) codec: u8,
-    pub(crate) reserved: [u8; 3],
+    pub(crate) has_index: u8,
+    pub(crate) reserved: [u8; 2],
     pub(crate) crc: U32,
 }
 

@@ -1,5 +1,5 @@
 //! Encodes and decodes *chunks*. A chunk is a contiguous range of up to 1 MiB of memory that is
-//! compressed and checksummed as a unit.
+//! compressed, sent and checksummed as a unit. The module `pieces` lets us read parts of a chunk.
 //!
 //! Encoding doesn't involve the file, so many threads or machines can compress in parallel while a
 //! single writer appends the results.
@@ -8,6 +8,8 @@
 //! data. We therefore detect a chunk that was copied from another snapshot or moved to another
 //! address. A chunk must decompress to exactly the length in the chunk table, which is at most 1
 //! MiB, so a decompression bomb is harmless.
+
+use std::io::Cursor;
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
@@ -19,13 +21,17 @@ use crate::file::{BLOCK_BYTES, FileError};
 /// Maximum uncompressed size of a chunk, in bytes.
 pub const MAX_CHUNK_BYTES: u32 = 1 << 20;
 
+/// The amount of memory in each zstd frame of a chunk. A small read has to decompress a whole
+/// frame, but smaller frames make compression slower and less effective.
+pub(crate) const FRAME_BYTES: usize = 32 << 10;
+
 /// How a chunk's memory is encoded in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Codec {
     /// The memory is stored uncompressed.
     Raw = 0,
-    /// The memory is stored as one zstd frame, which must be smaller than the uncompressed data.
+    /// The memory is stored as zstd frames, which together must be smaller than the memory.
     Zstd = 1,
     /// The memory is all zeros, so no data is stored.
     Zero = 2,
@@ -208,16 +214,18 @@ pub(crate) fn checksum(cut: Uuid, address: u64, length: u32, codec: Codec, store
     hasher.finalize()
 }
 
-/// Hashes a chunk's header and encoded data. A signed file stores this hash in its chunk table,
-/// because a CRC doesn't protect against tampering.
-pub(crate) fn digest(header: &[u8], stored: &[u8]) -> blake3::Hash {
+/// Hashes a chunk's header and `contents`: its piece index if it has one, and otherwise its encoded
+/// data. A signed file stores this hash in its chunk table, because a CRC doesn't protect against
+/// tampering.
+pub(crate) fn digest(header: &[u8], contents: &[u8]) -> blake3::Hash {
     blake3::Hasher::new()
         .update(header)
-        .update(stored)
+        .update(contents)
         .finalize()
 }
 
-/// Buffers for reading and decompressing one chunk. Reuse them across reads to avoid allocations.
+/// Buffers for reading and decompressing one chunk, or some of its pieces. Reuse them across reads
+/// to avoid allocations.
 #[derive(Debug, Default)]
 pub struct Decoded {
     /// The chunk's header and encoded data, as read from the file.
@@ -228,6 +236,25 @@ pub struct Decoded {
 }
 
 impl Decoded {
+    /// Decodes the verified data in `self.chunk`, which must yield `length` bytes of memory.
+    pub(crate) fn decode(&mut self, codec: Codec, length: u32) -> Result<(), DecodeError> {
+        let stored = &self.chunk[CHUNK_HEADER_BYTES..];
+        if codec == Codec::Raw && stored.len() == length as usize {
+            self.memory = None;
+            return Ok(());
+        }
+        decode(codec, stored, length, self.memory.get_or_insert_default())
+    }
+
+    /// Resizes `self.chunk` to `len` bytes with unspecified contents, and returns them.
+    pub(crate) fn buffer(&mut self, len: usize) -> &mut [u8] {
+        if self.chunk.capacity() < len {
+            self.chunk = vec![0; len];
+        }
+        self.chunk.resize(len, 0);
+        &mut self.chunk
+    }
+
     /// Returns the chunk's uncompressed memory, which is empty if no chunk has been read yet.
     pub fn memory(&self) -> &[u8] {
         match &self.memory {
@@ -248,7 +275,7 @@ pub(crate) enum DecodeError {
 
 /// Decodes a chunk's data, `stored`, into `memory`. Fails unless the result is exactly `length`
 /// bytes long. The caller must already have validated `length`, since we allocate that much.
-pub(crate) fn decode(
+fn decode(
     codec: Codec,
     stored: &[u8],
     length: u32,
@@ -299,7 +326,16 @@ fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
     if level == 0 {
         return Ok((Codec::Raw, memory.to_vec()));
     }
-    let compressed = zstd::bulk::compress(memory, level)?;
+    let mut compressor = zstd::bulk::Compressor::new(level)?;
+    let frames = memory.chunks(FRAME_BYTES);
+    let capacity = frames.len() * zstd::zstd_safe::compress_bound(FRAME_BYTES);
+    let mut output = Cursor::new(Vec::with_capacity(capacity));
+    for frame in frames {
+        // zstd writes at the cursor's position, but doesn't advance it.
+        output.set_position(output.get_ref().len() as u64);
+        compressor.compress_to_buffer(frame, &mut output)?;
+    }
+    let compressed = output.into_inner();
     if compressed.len() < memory.len() {
         Ok((Codec::Zstd, compressed))
     } else {

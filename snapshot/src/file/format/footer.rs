@@ -13,10 +13,11 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::bytes::{
-    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES,
+    CHUNK_HEADER_BYTES, ChunkBytes, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES,
     TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes, TrailerBytes, entry_bytes,
 };
-use super::chunk::{Codec, check_shape};
+use super::chunk::{Codec, check_shape, chunk_bytes};
+use super::pieces::Pieces;
 use crate::file::error::{FilePart, FormatError, ensure};
 
 /// Size of the fixed-size end of a snapshot file, which consists of the totals and the trailer.
@@ -30,15 +31,19 @@ pub struct ChunkEntry {
     pub address: u64,
     /// The chunk's uncompressed size in bytes.
     pub length: u32,
-    /// Size of the chunk's encoded data in bytes, excluding the chunk header.
+    /// Size of the chunk's encoded data in bytes, excluding the chunk header and the piece index.
     pub stored: u32,
     /// File offset of the chunk header.
     pub offset: u64,
     /// How the chunk's data is encoded.
     pub codec: Codec,
+    /// Whether the encoded data is followed by a piece index, with which a reader can verify parts
+    /// of the chunk.
+    pub has_index: bool,
     /// CRC-32 of the snapshot's ID and the chunk's address, length, codec and encoded data.
     pub crc: u32,
-    /// Hash of the chunk's header and encoded data. Only signed files have it.
+    /// Hash of the chunk's header and piece index, or without an index, its header and encoded
+    /// data. Only signed files have it.
     pub digest: Option<blake3::Hash>,
 }
 
@@ -48,9 +53,26 @@ impl ChunkEntry {
         self.address + u64::from(self.length)
     }
 
-    /// Returns the number of bytes that the chunk occupies in the file, including its header.
+    /// Returns the number of bytes that the chunk occupies in the file, including its header and
+    /// its piece index.
     pub(crate) fn file_bytes(&self) -> u64 {
-        CHUNK_HEADER_BYTES as u64 + u64::from(self.stored)
+        let index_bytes = self.pieces().map_or(0, Pieces::index_bytes);
+        (CHUNK_HEADER_BYTES + index_bytes) as u64 + u64::from(self.stored)
+    }
+
+    /// Returns the header that the chunk must have in the file.
+    pub(crate) fn header(&self) -> ChunkBytes {
+        chunk_bytes(self.address, self.length, self.stored, self.codec, self.crc)
+    }
+
+    /// Returns how the chunk is divided into pieces, or `None` if it has no piece index.
+    pub(crate) fn pieces(&self) -> Option<Pieces> {
+        self.has_index.then_some(Pieces {
+            codec: self.codec,
+            length: self.length,
+            crc: self.crc,
+            is_signed: self.digest.is_some(),
+        })
     }
 
     /// Encodes the entry in its on-disk format.
@@ -61,7 +83,8 @@ impl ChunkEntry {
             stored: U32::new(self.stored),
             offset: U64::new(self.offset),
             codec: self.codec as u8,
-            reserved: [0; 3],
+            has_index: self.has_index.into(),
+            reserved: [0; 2],
             crc: U32::new(self.crc),
         };
         let mut bytes = fixed.as_bytes().to_vec();
@@ -79,11 +102,12 @@ impl ChunkEntry {
             .map(blake3::Hash::from_bytes);
         let address = raw.address.get();
         let codec = match Codec::from_number(raw.codec) {
-            Some(codec) if raw.reserved == [0; 3] => codec,
+            Some(codec) if raw.has_index <= 1 && raw.reserved == [0; 2] => codec,
             _ => {
                 let why = format!(
                     "codec {} {:?} at {address:#x} is unknown",
-                    raw.codec, raw.reserved
+                    raw.codec,
+                    [raw.has_index, raw.reserved[0], raw.reserved[1]]
                 );
                 return Err(FormatError::new(FilePart::Table, why));
             }
@@ -91,15 +115,21 @@ impl ChunkEntry {
         let length = raw.length.get();
         let stored = raw.stored.get();
         check_shape(address, length, stored, codec)?;
-        Ok(ChunkEntry {
+        let entry = ChunkEntry {
             address,
             length,
             stored,
             offset: raw.offset.get(),
             codec,
+            has_index: raw.has_index == 1,
             crc: raw.crc.get(),
             digest,
-        })
+        };
+        let is_valid = entry.pieces().is_none_or(|pieces| pieces.count() > 1);
+        ensure(is_valid, FilePart::Table, || {
+            format!("the chunk at {address:#x} has a piece index, but only one piece")
+        })?;
+        Ok(entry)
     }
 }
 

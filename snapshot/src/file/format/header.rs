@@ -14,8 +14,8 @@ use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC,
-    PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_MID_STEP, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes,
+    KEY_ID_BYTES, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
 use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord};
@@ -101,6 +101,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         created_us: header.created_us.get(),
         number: header.number.get(),
         is_scheduled: flags & FLAG_SCHEDULED != 0,
+        is_mid_step: flags & FLAG_MID_STEP != 0,
         lineage: parse_lineage(header)?,
     };
     meta.validate()?;
@@ -163,6 +164,9 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     }
     if meta.is_scheduled {
         flags |= FLAG_SCHEDULED;
+    }
+    if meta.is_mid_step {
+        flags |= FLAG_MID_STEP;
     }
     header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
@@ -230,7 +234,7 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         )
     })?;
     let flags = header.flags.get();
-    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED;
+    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED | FLAG_MID_STEP;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

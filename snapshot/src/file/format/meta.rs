@@ -68,6 +68,9 @@ pub struct Meta {
     /// Whether the snapshot was created on a schedule, so that it can be pruned automatically.
     /// Other snapshots are kept until a user deletes them.
     pub is_scheduled: bool,
+    /// Whether this is an *exit snapshot*, which was taken after a job's processes had exited. They
+    /// may have been killed in the middle of a step, with only a part of its writes done.
+    pub is_mid_step: bool,
     /// Where the snapshot belongs in the cluster's history of snapshots and restores.
     pub lineage: Lineage,
 }

@@ -109,13 +109,46 @@ fn correct_chunk(
     let crc = hasher.finalize().to_le_bytes();
     put(file, entry + 28, &crc);
     put(file, offset, b"CHNK");
-    file.copy_within(entry + 24..entry + 28, offset + 4);
+    put(file, offset + 4, &[file[entry + 24], 0, 0, 0]);
     file.copy_within(entry..entry + 16, offset + 8);
     put(file, offset + 24, &crc);
-    if entry_bytes > ENTRY {
-        let digest = blake3::hash(&file[offset..end]);
+    let is_signed = entry_bytes > ENTRY;
+    let mut hashed = Some(from..end);
+    if file[entry + 25] == 1 {
+        hashed = correct_index(&mut file[..chunks.end], offset, end, is_signed);
+    }
+    if is_signed && let Some(hashed) = hashed {
+        let digest = blake3::hash(&[&file[offset..from], &file[hashed]].concat());
         put(file, entry + ENTRY, digest.as_bytes());
     }
+}
+
+/// Corrects the checksums in the piece index at `index`, which belongs to the chunk whose header is
+/// at `chunk`. Returns the range of the index, if it and its pieces are within the file.
+fn correct_index(
+    file: &mut [u8],
+    chunk: usize,
+    index: usize,
+    is_signed: bool,
+) -> Option<std::ops::Range<usize>> {
+    let piece_bytes = if file[chunk + 4] == 0 { 8192 } else { 32768 };
+    let record_bytes = 4 + if is_signed { DIGEST } else { 4 };
+    let mut record = index;
+    let mut start = chunk + 28;
+    for piece in 0..u32_at(file, chunk + 16).div_ceil(piece_bytes) {
+        let end = chunk + 28 + u32_at(file.get(record..record + record_bytes)?, 0) as usize;
+        let stored = file.get(start..end)?;
+        if is_signed {
+            let hash = blake3::hash(stored);
+            put(file, record + 4, hash.as_bytes());
+        } else {
+            let covered = [&file[chunk + 24..chunk + 28], &piece.to_le_bytes(), stored].concat();
+            put(file, record + 4, &crc32fast::hash(&covered).to_le_bytes());
+        }
+        start = end;
+        record += record_bytes;
+    }
+    Some(index..record)
 }
 
 fn correct_sums(file: &mut [u8], table: usize, tail: usize, entry_bytes: usize) {

@@ -1,0 +1,158 @@
+//! The *piece index* of a chunk, which lets a reader verify and decode a small part of the chunk.
+//!
+//! A *piece* is 8 KiB of an uncompressed chunk, or one zstd frame of a compressed chunk. The index
+//! follows the chunk's encoded data, and has a record for each piece: the offset at which the piece
+//! ends in that data, and its checksum. A chunk with a single piece needs no index.
+//!
+//! In a signed file the checksum is a BLAKE3 hash, and the chunk table has a hash of the index, so
+//! they form a Merkle tree. In an unsigned file it is a CRC-32 that includes the chunk's CRC and
+//! the piece's number, so a damaged or misplaced record matches no piece.
+//!
+//! Smaller chunks would serve the same purpose, but readers and the writer keep the whole chunk
+//! table in memory. An index is only read when it is needed.
+
+use std::ops::Range;
+
+use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
+
+use super::bytes::DIGEST_BYTES;
+use super::chunk::{Codec, EncodedChunk, FRAME_BYTES};
+
+/// Size of a piece of an uncompressed chunk. BLAKE3 needs 8 KiB to fill the lanes of AVX2, so
+/// smaller pieces would slow down the writer.
+const RAW_PIECE_BYTES: usize = 8 << 10;
+
+/// Size of the end offset at the start of each record.
+const END_BYTES: usize = size_of::<u32>();
+
+/// How a chunk is divided into pieces, and how they are checksummed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pieces {
+    pub(crate) codec: Codec,
+    /// The chunk's uncompressed size in bytes.
+    pub(crate) length: u32,
+    /// The chunk's CRC-32.
+    pub(crate) crc: u32,
+    pub(crate) is_signed: bool,
+}
+
+impl Pieces {
+    pub(crate) fn of(chunk: &EncodedChunk, is_signed: bool) -> Pieces {
+        Pieces {
+            codec: chunk.codec(),
+            length: chunk.length(),
+            crc: chunk.crc(),
+            is_signed,
+        }
+    }
+
+    /// Returns the number of pieces, which is at most 128.
+    pub(crate) fn count(self) -> usize {
+        (self.length as usize).div_ceil(self.piece_bytes())
+    }
+
+    /// Returns the size of the chunk's index, if it has one.
+    pub(crate) fn index_bytes(self) -> usize {
+        self.count() * self.record_bytes()
+    }
+
+    /// Returns the pieces that contain these offsets of the chunk's memory.
+    pub(crate) fn covering(self, memory: &Range<usize>) -> Range<usize> {
+        memory.start / self.piece_bytes()..memory.end.div_ceil(self.piece_bytes())
+    }
+
+    /// Returns the offsets of the chunk's memory that these pieces contain.
+    pub(crate) fn memory_of(self, pieces: &Range<usize>) -> Range<usize> {
+        let end = pieces.end * self.piece_bytes();
+        pieces.start * self.piece_bytes()..end.min(self.length as usize)
+    }
+
+    /// Builds the index of a chunk's encoded data, `stored`. Returns `None` if the chunk has a
+    /// single piece, or if its zstd frames don't have the size of a piece.
+    pub(crate) fn build_index(self, stored: &[u8]) -> Option<Vec<u8>> {
+        if self.count() == 1 {
+            return None;
+        }
+        let mut index = Vec::with_capacity(self.index_bytes());
+        let mut rest = stored;
+        for piece in 0..self.count() {
+            let memory_bytes = self.memory_of(&(piece..piece + 1)).len();
+            let mut stored_bytes = memory_bytes;
+            if self.codec == Codec::Zstd {
+                if get_frame_content_size(rest).ok()? != Some(memory_bytes as u64) {
+                    return None;
+                }
+                stored_bytes = find_frame_compressed_size(rest).ok()?;
+            }
+            let bytes = rest.split_off(..stored_bytes)?;
+            let end = (stored.len() - rest.len()) as u32;
+            index.extend_from_slice(&end.to_le_bytes());
+            index.extend_from_slice(&self.checksum(piece, bytes)[..self.checksum_bytes()]);
+        }
+        rest.is_empty().then_some(index)
+    }
+
+    /// Returns where `index` places these pieces in the chunk's encoded data. The caller must check
+    /// the range, since the index might be damaged.
+    pub(crate) fn stored_range(self, index: &[u8], pieces: &Range<usize>) -> Range<usize> {
+        let end_of = |piece: usize| {
+            let end = self.record(index, piece).first_chunk();
+            u32::from_le_bytes(*end.expect("a record starts with an offset")) as usize
+        };
+        pieces.start.checked_sub(1).map_or(0, end_of)..end_of(pieces.end - 1)
+    }
+
+    /// Whether `stored`, the bytes at [`Pieces::stored_range`], match the checksums of these
+    /// pieces.
+    pub(crate) fn are_intact(self, index: &[u8], pieces: Range<usize>, mut stored: &[u8]) -> bool {
+        for piece in pieces {
+            let stored_bytes = self.stored_range(index, &(piece..piece + 1)).len();
+            let Some(bytes) = stored.split_off(..stored_bytes) else {
+                return false;
+            };
+            let expected = &self.record(index, piece)[END_BYTES..];
+            if !self.checksum(piece, bytes).starts_with(expected) {
+                return false;
+            }
+        }
+        stored.is_empty()
+    }
+
+    fn piece_bytes(self) -> usize {
+        match self.codec {
+            Codec::Raw => RAW_PIECE_BYTES,
+            Codec::Zstd => FRAME_BYTES,
+            Codec::Zero => self.length as usize,
+        }
+    }
+
+    fn record(self, index: &[u8], piece: usize) -> &[u8] {
+        &index[piece * self.record_bytes()..][..self.record_bytes()]
+    }
+
+    fn record_bytes(self) -> usize {
+        END_BYTES + self.checksum_bytes()
+    }
+
+    fn checksum_bytes(self) -> usize {
+        if self.is_signed {
+            DIGEST_BYTES
+        } else {
+            size_of::<u32>()
+        }
+    }
+
+    /// Computes a piece's checksum. Only the first [`Pieces::checksum_bytes`] of the result count.
+    fn checksum(self, piece: usize, stored: &[u8]) -> [u8; DIGEST_BYTES] {
+        if self.is_signed {
+            return blake3::hash(stored).into();
+        }
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(&self.crc.to_le_bytes());
+        hasher.update(&(piece as u32).to_le_bytes());
+        hasher.update(stored);
+        let mut checksum = [0; DIGEST_BYTES];
+        checksum[..size_of::<u32>()].copy_from_slice(&hasher.finalize().to_le_bytes());
+        checksum
+    }
+}

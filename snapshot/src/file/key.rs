@@ -1,0 +1,158 @@
+//! Creates and loads a *snapshot key*, which signs snapshot files and grants no access to any
+//! cluster. It lets a later cluster, which has another secret, authenticate the files.
+//!
+//! The key often lies next to the snapshots, in a folder that other users might be able to write
+//! to. We therefore trust it only if it is a regular file that belongs to this user and that nobody
+//! else can access. We check this on the open file, and never follow a symlink to it.
+
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use mcomp_net::auth::{Key, Keyring};
+use mcomp_net::private::UnsafeFile;
+use mcomp_wire::Role;
+
+use super::dir::parent_of;
+use super::error::io_error;
+use super::temp::{Publish, TempFile};
+use super::{Dir, FileError, FileKeys, calls};
+
+/// The name of the snapshot key in a folder from which jobs resume.
+pub const SNAPSHOT_KEY_NAME: &str = "mcomp.snapshot-key";
+
+/// A key file has 64 hexadecimal digits and a newline. We read a little more, to notice other
+/// contents.
+const MAX_BYTES: u64 = 128;
+
+/// The key in a snapshot key file, stored as the node key of a keyring that has no other keys.
+#[derive(Debug)]
+pub(crate) struct SnapshotKey(Keyring);
+
+impl SnapshotKey {
+    pub(crate) fn load(path: &Path) -> Result<SnapshotKey, FileError> {
+        let untrusted = |why: String| FileError::Key {
+            path: path.to_owned(),
+            why,
+        };
+        let file = match Dir::open(parent_of(path))?.open_file(name_of(path)?) {
+            Ok(file) => file,
+            Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+                let why = "it does not exist: copy it from the folder in which the snapshots were \
+                           taken";
+                return Err(untrusted(why.to_owned()));
+            }
+            Err(FileError::Bad { .. }) => return Err(untrusted(UnsafeFile::NotAFile.to_string())),
+            Err(error) => return Err(error),
+        };
+        let metadata = file.metadata().map_err(io_error("stat", path))?;
+        let owner = metadata.uid();
+        let ours = rustix::process::geteuid().as_raw();
+        let mode = metadata.mode() & 0o7777;
+        if !metadata.is_file() {
+            return Err(untrusted(UnsafeFile::NotAFile.to_string()));
+        }
+        if owner != ours {
+            return Err(untrusted(format!(
+                "it belongs to user {owner}, but this process runs as user {ours}: use a folder \
+                 of your own, and copy the snapshots and the key there if you trust that user"
+            )));
+        }
+        if mode & 0o077 != 0 {
+            return Err(untrusted(UnsafeFile::Exposed { mode }.to_string()));
+        }
+        let mut bytes = Vec::new();
+        let read = file.take(MAX_BYTES).read_to_end(&mut bytes);
+        read.map_err(io_error("read", path))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let digits = text.trim();
+        match Keyring::parse(&format!("node {digits}")) {
+            Ok(keyring) if digits.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                Ok(SnapshotKey(keyring))
+            }
+            _ => Err(untrusted(
+                "it does not consist of 64 hexadecimal digits: put the original file back"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    /// Loads the key, first creating it and its folder if necessary. If several processes race to
+    /// create it, they all get the key of the first one.
+    pub(crate) fn load_or_create(path: &Path) -> Result<SnapshotKey, FileError> {
+        let dir = Dir::open_or_create(parent_of(path))?;
+        if path.symlink_metadata().is_err() {
+            let key = Key::random().map_err(io_error("generate", path))?;
+            let temp = TempFile::create(&dir)?;
+            let line = format!("{}\n", key.to_hex());
+            calls::write_all_at(temp.file(), line.as_bytes(), 0)
+                .map_err(io_error("write", path))?;
+            match temp.publish(name_of(path)?, Publish::New) {
+                Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {}
+                published => published?,
+            }
+        }
+        SnapshotKey::load(path)
+    }
+
+    pub(crate) fn file_keys(&self) -> FileKeys {
+        FileKeys::of(&self.0)
+    }
+
+    /// Returns a short hash that identifies the key without revealing it.
+    pub(crate) fn fingerprint(&self) -> String {
+        self.0.of(Role::Node).map(Key::fingerprint).collect()
+    }
+}
+
+fn name_of(path: &Path) -> Result<&str, FileError> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.ok_or_else(|| io_error("open", path)(ErrorKind::InvalidFilename))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::sync::Barrier;
+
+    use super::*;
+    use crate::file::Folder;
+
+    #[test]
+    fn racing_creators_agree_on_one_key() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("new/key");
+        let start = Barrier::new(8);
+        let create = || {
+            start.wait();
+            SnapshotKey::load_or_create(&path).unwrap().fingerprint()
+        };
+        let fingerprints: Vec<String> = std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..8).map(|_| scope.spawn(create)).collect();
+            let joined = threads.into_iter().map(|thread| thread.join().unwrap());
+            joined.collect()
+        });
+        let stored = SnapshotKey::load(&path).unwrap().fingerprint();
+        assert_eq!(fingerprints, vec![stored; 8]);
+        let folder = Folder::open(parent_of(&path)).unwrap();
+        assert_eq!(folder.dir().names().unwrap(), ["key"]);
+        assert_eq!(folder.list().unwrap(), []);
+    }
+
+    #[test]
+    fn an_unsafe_key_is_neither_used_nor_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("key");
+        let refusal = |path: &Path| SnapshotKey::load_or_create(path).unwrap_err().to_string();
+        SnapshotKey::load_or_create(&path).unwrap();
+        let link = folder.path().join("link");
+        symlink(&path, &link).unwrap();
+        assert!(refusal(&link).contains("not a regular file"));
+        assert!(refusal(folder.path()).contains("not a regular file"));
+        fs::write(&path, "").unwrap();
+        assert!(refusal(&path).contains("64 hexadecimal digits"));
+        fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
+        assert!(refusal(&path).contains("mode 0640"));
+    }
+}

@@ -1,0 +1,172 @@
+//! Plans where a snapshot's named allocations go in an empty cluster of another size.
+//!
+//! We choose every server ourselves instead of leaving that to the allocator, so that we know the
+//! required size before the cluster starts. The allocator fills an empty server without gaps, so
+//! counting blocks is exact.
+//!
+//! 1. Each split allocation is divided evenly among all servers, as if it were created anew.
+//! 2. Raw memory of several blocks must stay contiguous, because programs can access it at
+//!    `address + offset`. Each such allocation goes to the emptiest server, largest first.
+//! 3. The others follow, largest first. Each returns to its old server (modulo the number of
+//!    servers) if that has room, and otherwise goes to the emptiest one. If no single server has
+//!    room, it is split across the emptiest ones.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use mcomp_client::{Space, split_rows};
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::meta::Allocation;
+use serde_json::Value;
+
+/// The server ID and size in bytes of each part of an allocation, in the order of its contents.
+pub(super) type Parts = Vec<(u32, u64)>;
+
+/// One allocation that isn't split, or several small ones that share a block.
+struct Unit {
+    /// Indices into the list of allocations.
+    members: Vec<usize>,
+    blocks: u64,
+}
+
+/// Returns the smallest number of bytes per server for which [`place`] finds room.
+pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 {
+    let used = blocks_by_server(&place_inflexible(allocations, servers), servers);
+    let others: u64 = units(allocations).iter().map(|unit| unit.blocks).sum();
+    let average = (used.iter().sum::<u64>() + others).div_ceil(servers.into());
+    used.into_iter().fold(average, u64::max).max(1) * BLOCK_SIZE
+}
+
+/// Returns the parts of each allocation. `saved_k` is the size of a server in the snapshot, and `k`
+/// must be at least [`min_server_bytes`].
+pub(super) fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Vec<Parts> {
+    let mut placed = place_inflexible(allocations, servers);
+    let mut free: Vec<u64> = blocks_by_server(&placed, servers)
+        .into_iter()
+        .map(|used| k / BLOCK_SIZE - used)
+        .collect();
+    for Unit { members, blocks } in units(allocations) {
+        let first = &allocations[members[0]];
+        let mut server = (first.addr / saved_k % u64::from(servers)) as usize;
+        if free[server] < blocks {
+            server = emptiest(&free);
+        }
+        if free[server] < blocks {
+            // Only a unit of several blocks can get here, and that has a single member.
+            placed[members[0]] = spread(first.size, &mut free);
+            continue;
+        }
+        free[server] -= blocks;
+        for member in members {
+            placed[member] = vec![(server as u32, allocations[member].size)];
+        }
+    }
+    placed
+}
+
+/// Places the split allocations and those that must stay contiguous, which doesn't depend on the
+/// servers' size. Returns an empty list for each other allocation.
+fn place_inflexible(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
+    let mut placed = place_split(allocations, servers);
+    let mut used = blocks_by_server(&placed, servers);
+    let mut contiguous: Vec<usize> = (0..allocations.len())
+        .filter(|index| must_stay_contiguous(&allocations[*index]))
+        .collect();
+    contiguous.sort_by_key(|index| Reverse(allocations[*index].size));
+    for index in contiguous {
+        let size = allocations[index].size;
+        let server = (0..servers).min_by_key(|server| used[*server as usize]);
+        let server = server.expect("a cluster has a server");
+        used[server as usize] += size.div_ceil(BLOCK_SIZE);
+        placed[index] = vec![(server, size)];
+    }
+    placed
+}
+
+/// Arrays and objects are accessed through handles, which work with any extents.
+fn must_stay_contiguous(allocation: &Allocation) -> bool {
+    let mut keys = allocation.labels.iter().map(|(key, _)| key);
+    let is_value = keys.any(|key| key == "array" || key == "object");
+    !is_value && !allocation.is_split() && allocation.size > BLOCK_SIZE
+}
+
+/// Returns the parts of each split allocation, and an empty list for each other one.
+fn place_split(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
+    let space = Space::new(BLOCK_SIZE, servers).expect("a valid number of servers");
+    let parts_of = |allocation: &Allocation| {
+        if !allocation.is_split() {
+            return Vec::new();
+        }
+        if servers == 1 {
+            // Keep the extents, so that a later resume on more servers spreads it again.
+            return allocation.ranges().map(|(_, size)| (0, size)).collect();
+        }
+        let rows = rows_of(allocation).unwrap_or(allocation.size);
+        split_rows(space, rows, allocation.size / rows, &[]).expect("the size fits into 64 bits")
+    };
+    allocations.iter().map(parts_of).collect()
+}
+
+/// Returns the number of rows if the allocation is an array that can have been split by rows. The
+/// label's format is defined in `python/python/mcomp/_array/_label.py`.
+fn rows_of(allocation: &Allocation) -> Option<u64> {
+    let (_, text) = allocation.labels.iter().find(|(key, _)| key == "array")?;
+    let label: Value = serde_json::from_str(text).ok()?;
+    let rows = label["shape"][0].as_u64()?;
+    let is_split_by_rows = label["order"] == "C"
+        && rows >= allocation.extents.len() as u64
+        && allocation.size.is_multiple_of(rows);
+    is_split_by_rows.then_some(rows)
+}
+
+/// Groups the freely placeable allocations into units of whole blocks, largest first. The
+/// allocator lets allocations that are smaller than a block share one, if their capacity is equal.
+fn units(allocations: &[Allocation]) -> Vec<Unit> {
+    let mut by_capacity = BTreeMap::<u64, Vec<usize>>::new();
+    for (index, allocation) in allocations.iter().enumerate() {
+        if !allocation.is_split() && !must_stay_contiguous(allocation) {
+            let equals = by_capacity.entry(allocation.capacity).or_default();
+            equals.push(index);
+        }
+    }
+    let mut units = Vec::new();
+    for (capacity, indices) in by_capacity.into_iter().rev() {
+        let per_unit = (BLOCK_SIZE / capacity).max(1);
+        for members in indices.chunks(per_unit as usize) {
+            units.push(Unit {
+                members: members.to_vec(),
+                blocks: capacity.div_ceil(BLOCK_SIZE),
+            });
+        }
+    }
+    units
+}
+
+fn blocks_by_server(placed: &[Parts], servers: u32) -> Vec<u64> {
+    let mut blocks = vec![0; servers as usize];
+    for (server, bytes) in placed.iter().flatten() {
+        blocks[*server as usize] += bytes.div_ceil(BLOCK_SIZE);
+    }
+    blocks
+}
+
+/// Takes `size` bytes from the servers with the most `free` blocks.
+fn spread(mut size: u64, free: &mut [u64]) -> Parts {
+    let mut parts = Vec::new();
+    while size > 0 {
+        let server = emptiest(free);
+        let bytes = size.min(free[server] * BLOCK_SIZE);
+        assert!(bytes > 0, "the servers have the minimum size");
+        free[server] -= bytes.div_ceil(BLOCK_SIZE);
+        size -= bytes;
+        parts.push((server as u32, bytes));
+    }
+    parts
+}
+
+fn emptiest(free: &[u64]) -> usize {
+    let servers = 0..free.len();
+    servers
+        .min_by_key(|server| Reverse(free[*server]))
+        .expect("a cluster has a server")
+}

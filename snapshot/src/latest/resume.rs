@@ -1,0 +1,395 @@
+//! Loads the snapshot of an earlier job into a new, empty cluster, which can have another name,
+//! secret and size.
+//!
+//! There are two ways to load it:
+//!
+//! - **By name.** We allocate each name anew, so that split arrays use all of the new servers.
+//! - **By address**, which is an ordinary restore. We do this if the cluster has the snapshot's
+//!   size, if the names don't describe all of the data, or if it is the only way that fits.
+//!
+//! Either way, allocations that would have ended with their program (leased and ephemeral ones) are
+//! gone afterwards. All others belong to the cluster. That includes the orphans of a killed
+//! program, because otherwise their survival would depend on whether its session had already
+//! expired when the snapshot was taken.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use mcomp_client::{Cancellation, Cluster, Options, RenewedSession};
+use mcomp_config::Config;
+use mcomp_wire::meta::{Allocation, is_ephemeral};
+use mcomp_wire::{BLOCK_SIZE, Role, limits};
+
+use super::placement;
+use crate::SnapshotError;
+use crate::dataset::Dataset;
+use crate::file::{
+    Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SavedAllocation, SnapshotKey, Unsigned,
+};
+use crate::prefix_restore::PrefixRestore;
+use crate::restore::{Restore, RestoreOptions};
+
+const USE_ANOTHER: &str = "resume from another file, which `mcomp snapshot ls` lists";
+
+/// An authenticated snapshot from which a job can resume.
+#[derive(Debug)]
+pub struct Resume {
+    path: PathBuf,
+    meta: Meta,
+    /// Identifies the files that we authenticated, so that [`Resume::run`] notices a replacement.
+    fingerprint: String,
+    newer_exit_snapshot: Option<PathBuf>,
+    /// The allocations that outlive their program, in address order.
+    kept: Vec<Allocation>,
+    /// Whether only a restore by address can reproduce the memory.
+    needs_addresses: bool,
+    /// The size of the address space that a restore by address needs.
+    address_end: u64,
+}
+
+impl Resume {
+    /// Opens the snapshot file at `path`, or chooses one from the folder at `path`: the newest that
+    /// a program took, or failing that the newest exit snapshot. Returns `None` if the folder has
+    /// no snapshot or doesn't exist.
+    ///
+    /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chosen file is damaged, isn't signed with that key, or lacks an allocation, and
+    /// if we can't tell which file is the newest. We never fall back to an older snapshot.
+    pub fn find(path: &Path) -> Result<Option<Resume>, SnapshotError> {
+        let unreadable = |source| FileError::Io {
+            doing: "open",
+            path: path.to_owned(),
+            source,
+        };
+        let path = std::path::absolute(path).map_err(unreadable)?;
+        // A dangling symlink does exist. It might lead to a file system that isn't mounted.
+        let is_absent = path
+            .symlink_metadata()
+            .is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        if is_absent && path.extension().is_none_or(|suffix| suffix != "mcs") {
+            return Ok(None);
+        }
+        if !path.metadata().map_err(unreadable)?.is_dir() {
+            return Resume::open(path, None).map(Some);
+        }
+        let Some((chosen, newer_exit_snapshot)) = choose(&path)? else {
+            return Ok(None);
+        };
+        Resume::open(chosen, newer_exit_snapshot).map(Some)
+    }
+
+    fn open(path: PathBuf, newer_exit_snapshot: Option<PathBuf>) -> Result<Resume, SnapshotError> {
+        let chain = Chain::open(&path).map_err(|error| with_remedy(&path, error.into()))?;
+        let key_path = path.with_file_name(SNAPSHOT_KEY_NAME);
+        let keys = SnapshotKey::load(&key_path)?.file_keys();
+        match chain.authenticate(Some(&keys), Unsigned::Reject) {
+            Err(FileError::Unauthenticated { path, .. }) => {
+                let reason = format!(
+                    "it is not signed with the key {}: put back the key of the job that took it, \
+                     or move the file out of the folder",
+                    key_path.display()
+                );
+                return Err(SnapshotError::CannotResume { path, reason });
+            }
+            Err(error) => return Err(with_remedy(&path, error.into())),
+            Ok(_) => {}
+        }
+        let newest = chain.newest();
+        let Some(table) = newest.allocation_table()? else {
+            return Err(SnapshotError::NoTable { path });
+        };
+        // The job would take a missing allocation for one that it has yet to create.
+        if let Some(missing) = newest.missing().first() {
+            let name = missing.to_string();
+            return Err(SnapshotError::Changed { path, name });
+        }
+        let kept: Vec<Allocation> = table
+            .into_iter()
+            .filter(|saved| !ends_with_program(saved))
+            .map(Allocation::from)
+            .collect();
+        let data_end = chain.non_zero_end()?.max(chain.poisoned_blocks().end());
+        let uses_raw_addresses = kept.is_empty() && data_end > 0;
+        let has_unnamed = kept.iter().any(|allocation| allocation.name.is_none());
+        // Only a restore by address can poison blocks.
+        let needs_addresses = uses_raw_addresses || has_unnamed || has_poison(&chain, &kept);
+        Ok(Resume {
+            meta: chain.meta().clone(),
+            fingerprint: chain.fingerprint(),
+            address_end: data_end.max(newest.allocations_end()),
+            path,
+            newer_exit_snapshot,
+            kept,
+            needs_addresses,
+        })
+    }
+
+    /// Returns the absolute path of the snapshot file.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether this is an exit snapshot, which might have been taken in the middle of a step.
+    pub fn is_mid_step(&self) -> bool {
+        self.meta.is_mid_step
+    }
+
+    /// Returns the newest exit snapshot, if we passed it over in favor of an older snapshot that a
+    /// program took. It has not been authenticated.
+    pub fn newer_exit_snapshot(&self) -> Option<&Path> {
+        self.newer_exit_snapshot.as_deref()
+    }
+
+    /// Returns the bytes per server of the cluster that the snapshot was taken from.
+    pub fn server_bytes(&self) -> u64 {
+        self.meta.k_bytes
+    }
+
+    /// Returns the smallest `cluster.k` with which [`Resume::run`] succeeds on this many servers.
+    /// Every larger one works too.
+    pub fn min_server_bytes(&self, servers: u32) -> u64 {
+        let servers = servers.clamp(1, limits::MAX_SERVERS);
+        let blocks = self.address_end.div_ceil(BLOCK_SIZE);
+        let by_address = blocks.div_ceil(servers.into()).max(1) * BLOCK_SIZE;
+        if self.needs_addresses {
+            return by_address;
+        }
+        by_address.min(placement::min_server_bytes(&self.kept, servers))
+    }
+
+    /// Loads the snapshot into the cluster that `config` describes, which must be new and idle.
+    /// Clients that were already connected have to reconnect afterwards.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::TooSmall`] if the snapshot doesn't fit. After any other error, the cluster
+    /// might hold a part of the snapshot and must be discarded.
+    pub fn run(&self, config: &Config, cancellation: &Cancellation) -> Result<(), SnapshotError> {
+        let needed = self.min_server_bytes(config.n());
+        if config.k() < needed {
+            return Err(SnapshotError::TooSmall {
+                path: self.path.clone(),
+                servers: config.n(),
+                needed,
+                k: config.k(),
+            });
+        }
+        let chain = Chain::open(&self.path)?;
+        if chain.fingerprint() != self.fingerprint {
+            return Err(SnapshotError::CannotResume {
+                path: self.path.clone(),
+                reason: "it was replaced while the cluster started: try again".to_owned(),
+            });
+        }
+        let cluster = Cluster::with_options(Options {
+            role: Role::Admin,
+            cancellation: cancellation.clone(),
+            ..Options::from_config(config)
+        })?;
+        let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
+        let names_fit = config.k() >= placement::min_server_bytes(&self.kept, config.n());
+        let loaded = if is_same_size || self.needs_addresses || !names_fit {
+            self.load_by_address(chain, config, &cluster, cancellation)
+        } else {
+            self.load_by_name(chain, config, &cluster, cancellation)
+        };
+        loaded.map_err(|error| with_remedy(&self.path, error))
+    }
+
+    fn load_by_address(
+        &self,
+        chain: Chain,
+        config: &Config,
+        cluster: &Cluster,
+        cancellation: &Cancellation,
+    ) -> Result<(), SnapshotError> {
+        let mut table = chain.newest().allocation_table()?.unwrap_or_default();
+        for saved in &mut table {
+            saved.is_orphan = ends_with_program(saved);
+        }
+        let options = RestoreOptions {
+            // `find` has authenticated the files, and this cluster might sign with another key.
+            unsigned: Unsigned::Accept,
+            // Poison in memory that nobody will read again must not stop a replicated cluster.
+            accepts_loss: !self.kept.is_empty() && !has_poison(&chain, &self.kept),
+        };
+        // We skip the separate pass that verifies the chunks. Each is verified as it is read, and
+        // the cluster has no memory that a failure could spoil.
+        Restore::of_verified(config, chain, options, |_| None)?.run_with(table, cancellation)?;
+        let session = cluster.session()?;
+        session.free_orphans()?;
+        Ok(session.close()?)
+    }
+
+    fn load_by_name(
+        &self,
+        chain: Chain,
+        config: &Config,
+        cluster: &Cluster,
+        cancellation: &Cancellation,
+    ) -> Result<(), SnapshotError> {
+        let dataset = Dataset::of(chain)?;
+        let placed = placement::place(&self.kept, self.meta.k_bytes, config.n(), config.k());
+        let session = RenewedSession::new(cluster.clone());
+        for batch in PrefixRestore::batches(&dataset, self.kept.iter().zip(placed)) {
+            batch.run(cluster, &session, cancellation, &mut |_, _| {})?;
+        }
+        Ok(session.close()?)
+    }
+}
+
+/// Chooses a snapshot from a folder by the headers of its files. Also returns the newest exit
+/// snapshot if that is newer.
+fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotError> {
+    let mut oldest_first = Vec::new();
+    for entry in Folder::open(folder)?.list()? {
+        let Some(meta) = entry.meta else {
+            let problem = match Chain::open(&entry.path) {
+                Err(error) => error.to_string(),
+                Ok(_) => format!("{} could not be read", entry.name),
+            };
+            return Err(SnapshotError::CannotResume {
+                path: folder.to_owned(),
+                reason: format!(
+                    "{problem}. It might be the newest snapshot: move it out of the folder, or \
+                     name the file to resume from"
+                ),
+            });
+        };
+        oldest_first.push((entry.path, meta));
+    }
+    let Some(newest) = oldest_first.last() else {
+        return Ok(None);
+    };
+    let by_program = oldest_first.iter().rfind(|(_, meta)| !meta.is_mid_step);
+    let (path, chosen) = by_program.unwrap_or(newest);
+    // Numbers repeat if two jobs saved at the same time, or if files were copied between folders.
+    let is_tied = |meta: &Meta| {
+        meta.number == chosen.number
+            && meta.is_mid_step == chosen.is_mid_step
+            && meta.cut != chosen.cut
+    };
+    if let Some((other, _)) = oldest_first.iter().find(|(_, meta)| is_tied(meta)) {
+        return Err(SnapshotError::CannotResume {
+            path: folder.to_owned(),
+            reason: format!(
+                "{} and {} have the same number, so either might be the newest snapshot: move one \
+                 out of the folder, or name the file to resume from",
+                path.display(),
+                other.display()
+            ),
+        });
+    }
+    let passed_over = (newest.1.number > chosen.number).then(|| newest.0.clone());
+    Ok(Some((path.clone(), passed_over)))
+}
+
+fn ends_with_program(saved: &SavedAllocation) -> bool {
+    saved.is_leased || (saved.is_orphan && is_ephemeral(&saved.labels))
+}
+
+fn has_poison(chain: &Chain, allocations: &[Allocation]) -> bool {
+    let poison = chain.poisoned_blocks();
+    let mut ranges = allocations.iter().flat_map(Allocation::ranges);
+    ranges.any(|(addr, size)| poison.within(addr..addr + size).count() > 0)
+}
+
+/// Rewords the errors whose usual advice is missing or refers to `mcomp restore`.
+fn with_remedy(path: &Path, error: SnapshotError) -> SnapshotError {
+    let reason = match error {
+        SnapshotError::File(FileError::Bad { part, why, .. }) => {
+            format!("it is damaged ({part}: {why}): {USE_ANOTHER}")
+        }
+        SnapshotError::File(FileError::Poisoned { blocks, .. }) => format!(
+            "{blocks} of its blocks were torn or lost, and replicated memory cannot mark them as \
+             unreadable: resume without replicas, or {USE_ANOTHER}"
+        ),
+        SnapshotError::LeftClosed { reason } => format!("{reason}; try again, or {USE_ANOTHER}"),
+        error => return error,
+    };
+    SnapshotError::CannotResume {
+        path: path.to_owned(),
+        reason,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::fixture::full;
+    use crate::file::{Dir, MissingAllocation, SavedTable, SnapshotWriter};
+
+    fn write(folder: &Path, meta: Meta, table: Option<&SavedTable>) -> PathBuf {
+        begin(folder, meta, table).finish().unwrap().path
+    }
+
+    fn begin(folder: &Path, meta: Meta, table: Option<&SavedTable>) -> SnapshotWriter {
+        let key = SnapshotKey::load_or_create(&folder.join(SNAPSHOT_KEY_NAME)).unwrap();
+        let dir = Dir::open(folder).unwrap();
+        SnapshotWriter::begin(&dir, meta, Some(&key.file_keys()), table).unwrap()
+    }
+
+    fn refusal(path: &Path) -> String {
+        Resume::find(path).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn numbers_decide_and_a_tie_is_an_error() {
+        let folder = tempfile::tempdir().unwrap();
+        let table = SavedTable::default();
+        // `full` derives the cut, the epoch and the time from its first argument.
+        let numbered = |cut, number| Meta {
+            number,
+            ..full(cut, 8)
+        };
+        write(folder.path(), numbered(9, 1), Some(&table));
+        let newest = write(folder.path(), numbered(3, 2), Some(&table));
+        std::fs::copy(&newest, folder.path().join("a-copy.mcs")).unwrap();
+        assert_eq!(Resume::find(folder.path()).unwrap().unwrap().path(), newest);
+        write(folder.path(), numbered(4, 2), Some(&table));
+        assert!(refusal(folder.path()).contains("have the same number"));
+    }
+
+    #[test]
+    fn a_snapshot_that_lacks_allocations_is_not_passed_over() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut table = SavedTable::default();
+        write(folder.path(), full(1, 8), Some(&table));
+        write(folder.path(), full(2, 8), None);
+        assert!(refusal(folder.path()).contains("has no names"));
+        table.missing.push(MissingAllocation::Named("grid".into()));
+        write(folder.path(), full(3, 8), Some(&table));
+        assert!(refusal(folder.path()).contains("\"grid\" was made, replaced or freed"));
+    }
+
+    #[test]
+    fn only_poison_in_a_kept_allocation_requires_the_old_addresses() {
+        let folder = tempfile::tempdir().unwrap();
+        let allocation = SavedAllocation {
+            addr: 7 * BLOCK_SIZE,
+            size: BLOCK_SIZE,
+            capacity: BLOCK_SIZE,
+            created_ms: 0,
+            name: Some("grid".to_owned()),
+            labels: Vec::new(),
+            is_orphan: false,
+            is_leased: false,
+            extents: Vec::new(),
+        };
+        let table = SavedTable {
+            allocations: vec![allocation],
+            missing: Vec::new(),
+        };
+        for (poisoned, needed) in [(6, 1), (7, 8)] {
+            let mut writer = begin(folder.path(), full(poisoned as u8, 8), Some(&table));
+            let range = poisoned * BLOCK_SIZE..(poisoned + 1) * BLOCK_SIZE;
+            writer.poison(&[range]);
+            let path = writer.finish().unwrap().path;
+            let resume = Resume::find(&path).unwrap().unwrap();
+            assert_eq!(resume.min_server_bytes(1), needed * BLOCK_SIZE);
+        }
+    }
+}

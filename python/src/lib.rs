@@ -16,6 +16,7 @@ mod buffer;
 mod cluster;
 mod dataset;
 mod error;
+mod resident;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
 mod subclass;
 
@@ -30,7 +31,7 @@ mod _core {
     #[pymodule_export]
     use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]
-    use super::cluster::{Allocation, Cluster, Lock};
+    use super::cluster::{Allocation, Cluster, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot};
     #[pymodule_export]

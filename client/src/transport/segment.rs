@@ -9,12 +9,14 @@
 //! A segment outlives its server. We could still read a dead server's memory here, although no
 //! other machine can. To behave the same everywhere, we watch the socket of a connection to the
 //! server, and detach soon after it closes.
+//!
+//! Pages that we have read count as our resident memory, so a [`BoundedReader`] drops them again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
-use mcomp_shm::{MoveStage, ReadError, SegmentReader};
+use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -43,7 +45,7 @@ pub(crate) struct SegmentOffer {
 /// The shared memory segment of a server on this machine, mapped for direct reads.
 #[derive(Debug)]
 pub(crate) struct LocalSegment {
-    reader: SegmentReader,
+    pages: BoundedReader,
     /// The cluster-wide address of the first byte of this server's memory.
     base: u64,
     /// The segment's incarnation number when we mapped it. If a server is later moved into this
@@ -99,7 +101,7 @@ impl LocalSegment {
         let base = u64::from(server) * k;
         let checked_at_ms = AtomicU64::new(now_ms());
         Some(LocalSegment {
-            reader,
+            pages: BoundedReader::new(reader),
             base,
             incarnation,
             restore_epoch,
@@ -116,18 +118,21 @@ impl LocalSegment {
         if self.is_server_gone() {
             return LocalRead::Detach;
         }
+        let reader = self.pages.reader();
         let span = addr
             .checked_sub(self.base)
-            .and_then(|offset| self.reader.span(offset, buffer.len() as u64));
+            .and_then(|offset| reader.span(offset, buffer.len() as u64));
         let Some(span) = span else {
             return LocalRead::AskServer;
         };
-        match self.reader.read_as_client(span, buffer, self.restore_epoch) {
-            Ok(_) if self.reader.incarnation() != self.incarnation => LocalRead::Detach,
+        let result = reader.read_as_client(span, buffer, self.restore_epoch);
+        self.pages.record_read(span);
+        match result {
+            Ok(_) if reader.incarnation() != self.incarnation => LocalRead::Detach,
             Ok(ended) => LocalRead::Done(ended),
             // The segment is closed because its server is being moved, not because of a restore.
             // The move might still be cancelled, so keep the segment mapped.
-            Err(ReadError::Restored) if self.reader.move_stage() == MoveStage::Closed => {
+            Err(ReadError::Restored) if reader.move_stage() == MoveStage::Closed => {
                 LocalRead::AskServer
             }
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,

@@ -10,6 +10,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -219,6 +220,27 @@ impl Map {
             self.regions.blocks()
         );
         block
+    }
+
+    /// Returns the virtual addresses that the mapping occupies.
+    pub(crate) fn addresses(&self) -> Range<usize> {
+        let start = self.base.addr().get();
+        start..start + self.regions.file_bytes as usize
+    }
+
+    /// Removes the pages at these page-aligned virtual addresses from our page tables, ignoring any
+    /// part outside the mapping. The next access maps them again.
+    pub(crate) fn drop_pages(&self, addresses: Range<usize>) {
+        let own = self.addresses();
+        let start = addresses.start.clamp(own.start, own.end);
+        let end = addresses.end.clamp(start, own.end);
+        // SAFETY: we clamped the range to the mapping. The mapping is shared, so its bytes stay in
+        // the file, and concurrent accesses merely fault them in again.
+        // The call fails if the program has locked its memory, and then the pages should stay.
+        let _ = unsafe {
+            let pages = self.base.as_ptr().add(start - own.start);
+            mm::madvise(pages.cast(), end - start, Advice::LinuxDontNeed)
+        };
     }
 
     /// Prefaults a range of already allocated pages, so that later writes cause no page faults.

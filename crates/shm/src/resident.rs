@@ -1,0 +1,216 @@
+//! Bounds how much of a segment counts as a client's resident memory (RSS).
+//!
+//! Every page that a client reads through its mapping stays in its page tables, and so in its RSS,
+//! although the page belongs to the server and costs no extra memory. Supervisors such as Dask
+//! pause or kill a process because of that figure. So we track which parts of the mapping we have
+//! touched, and drop them with `MADV_DONTNEED` when they exceed a budget.
+//!
+//! Dropping a page is nearly free if it is never read again, as in a scan. Reading it again costs a
+//! page fault, which makes a random row more than ten times slower. We therefore grow the budget
+//! with each *refault*, a read of something that we dropped earlier, much as the kernel detects its
+//! working set. [`set_resident_limit`] caps that growth.
+//!
+//! We don't use `pread` instead, although it needs no page tables: it was measured to be four to
+//! six times slower than a copy from mapped pages, both for rows and for large copies.
+//!
+//! There are no locks, so a thread can be stopped or forked at any point. The counts only steer
+//! when we drop pages and never affect the bytes that are read, so relaxed ordering is enough.
+
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+
+use crate::layout::BLOCK_BYTES;
+use crate::map::Map;
+use crate::reader::SegmentReader;
+use crate::span::Span;
+
+/// The unit that we track. A read fault maps the whole aligned *window* of this size around its
+/// address (the kernel's `fault_around_bytes`).
+const WINDOW_BYTES: usize = 64 << 10;
+
+/// The number of windows in one word of a bitmap.
+const WORD_WINDOWS: usize = u64::BITS as usize;
+
+/// The budget of a process that reads nothing twice. Its segments share it equally.
+const BASE_BYTES: u64 = 16 << 20;
+
+/// The smallest budget of a segment. It holds a few of the client's largest copies.
+const MIN_BYTES: u64 = 4 << 20;
+
+/// See [`set_resident_limit`].
+static LIMIT_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// The number of [`BoundedReader`]s in this process.
+static READERS: AtomicU64 = AtomicU64::new(0);
+
+/// Limits how many bytes of local servers' memory stay in the resident memory (RSS) of this process
+/// after it has read them. Each local server gets an equal share, but at least 4 MiB.
+///
+/// By default there is no limit: memory that is read once leaves about 16 MiB resident, and memory
+/// that is read repeatedly stays resident. Repeated reads of more than the limit are slower,
+/// because they cause page faults. The limit doesn't apply to memory that the program maps itself.
+pub fn set_resident_limit(bytes: u64) {
+    LIMIT_BYTES.store(bytes, Relaxed);
+}
+
+/// A [`SegmentReader`] that keeps only a bounded part of the segment in the page tables.
+pub struct BoundedReader {
+    reader: SegmentReader,
+    /// The window that contains the start of the mapping. Bit 0 of the bitmaps refers to it.
+    first_window: usize,
+    /// The windows that we have touched since we last dropped them.
+    resident: Box<[AtomicU64]>,
+    /// The windows of data that we have ever touched.
+    seen: Box<[AtomicU64]>,
+    /// The number of bits set in `resident`. It can briefly be negative, because a bit can be
+    /// cleared before the thread that set it has counted it.
+    resident_windows: AtomicI64,
+    refaults: AtomicU64,
+}
+
+impl std::fmt::Debug for BoundedReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.reader.fmt(f)
+    }
+}
+
+impl BoundedReader {
+    /// Starts tracking the pages of `reader`. Report each read to [`BoundedReader::record_read`].
+    pub fn new(reader: SegmentReader) -> BoundedReader {
+        let addresses = reader.map.addresses();
+        let first_window = addresses.start / WINDOW_BYTES;
+        let words = (addresses.end / WINDOW_BYTES - first_window) / WORD_WINDOWS + 1;
+        let bitmap = || (0..words).map(|_| AtomicU64::new(0)).collect();
+        READERS.fetch_add(1, Relaxed);
+        BoundedReader {
+            reader,
+            first_window,
+            resident: bitmap(),
+            seen: bitmap(),
+            resident_windows: AtomicI64::new(0),
+            refaults: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the reader whose pages we track.
+    #[inline]
+    pub fn reader(&self) -> &SegmentReader {
+        &self.reader
+    }
+
+    /// Accounts for the pages of `span`, and drops pages if the budget is exceeded. Call this after
+    /// the read rather than before it. Otherwise another thread could drop the window in between,
+    /// and the read would map it again without being counted.
+    #[inline]
+    pub fn record_read(&self, span: Span) {
+        if span.len_bytes() == 0 {
+            return;
+        }
+        let first_block = span.offset() / BLOCK_BYTES as u64;
+        let last_block = (span.offset() + span.len_bytes() as u64 - 1) / BLOCK_BYTES as u64;
+        let first = self.window_of(self.map().block(first_block).addr());
+        let (word, bit) = bit_of(&self.resident, first);
+        if first_block != last_block || word.load(Relaxed) & bit == 0 {
+            self.record_blocks(first_block..=last_block);
+        }
+    }
+
+    #[inline(never)]
+    fn record_blocks(&self, blocks: RangeInclusive<u64>) {
+        let data_window = |block: &u64| self.window_of(self.map().block(*block).addr());
+        let mut has_grown = false;
+        for window in data_window(blocks.start())..=data_window(blocks.end()) {
+            if self.mark_resident(window) {
+                has_grown = true;
+                if !set_bit(&self.seen, window) {
+                    self.refaults.fetch_add(1, Relaxed);
+                }
+            }
+        }
+        if !has_grown {
+            return;
+        }
+        // The read also touched the blocks' seqlocks. Their table is 1/64 of the size of the data,
+        // which is too much to ignore in a large segment. Later reads of these data windows skip
+        // this function, so we include the seqlocks of all blocks that can share a window.
+        let margin = (WINDOW_BYTES / BLOCK_BYTES) as u64;
+        let lowest = blocks.start().saturating_sub(margin);
+        let highest = (blocks.end() + margin).min(self.reader.blocks() - 1);
+        let table_window =
+            |block| self.window_of(std::ptr::from_ref(self.map().entry(block)).addr());
+        for window in table_window(lowest)..=table_window(highest) {
+            self.mark_resident(window);
+        }
+        if self.resident_windows.load(Relaxed) > self.budget_windows() {
+            self.drop_pages();
+        }
+    }
+
+    /// Counts a window as resident, and returns whether it wasn't counted yet.
+    fn mark_resident(&self, window: usize) -> bool {
+        let is_new = set_bit(&self.resident, window);
+        if is_new {
+            self.resident_windows.fetch_add(1, Relaxed);
+        }
+        is_new
+    }
+
+    fn budget_windows(&self) -> i64 {
+        let readers = READERS.load(Relaxed);
+        // A refaulted window needs room for its seqlocks too, so we grant slightly more than its
+        // size.
+        let grant = (WINDOW_BYTES + WINDOW_BYTES / 32) as u64;
+        let wanted = BASE_BYTES / readers + self.refaults.load(Relaxed).saturating_mul(grant);
+        let allowed = wanted.min(LIMIT_BYTES.load(Relaxed) / readers);
+        (allowed.max(MIN_BYTES) / WINDOW_BYTES as u64) as i64
+    }
+
+    /// Drops all resident windows from the page tables. We skip the untouched parts of the mapping,
+    /// where the kernel would walk through the empty page tables of earlier reads.
+    #[cold]
+    fn drop_pages(&self) {
+        for (index, word) in self.resident.iter().enumerate() {
+            if word.load(Relaxed) == 0 {
+                continue;
+            }
+            // Clear the bits first, so that a concurrent read which maps a window again counts it.
+            let bits = word.swap(0, Relaxed);
+            self.resident_windows
+                .fetch_sub(i64::from(bits.count_ones()), Relaxed);
+            let start = (self.first_window + index * WORD_WINDOWS) * WINDOW_BYTES;
+            self.map()
+                .drop_pages(start..start + WORD_WINDOWS * WINDOW_BYTES);
+        }
+    }
+
+    #[inline]
+    fn map(&self) -> &Map {
+        &self.reader.map
+    }
+
+    /// Returns the bitmap index of the window that contains a virtual address.
+    #[inline]
+    fn window_of(&self, address: usize) -> usize {
+        address / WINDOW_BYTES - self.first_window
+    }
+}
+
+impl Drop for BoundedReader {
+    fn drop(&mut self) {
+        READERS.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Returns the word of `bitmap` that contains a window's bit, and the mask of that bit.
+#[inline]
+fn bit_of(bitmap: &[AtomicU64], window: usize) -> (&AtomicU64, u64) {
+    (&bitmap[window / WORD_WINDOWS], 1 << (window % WORD_WINDOWS))
+}
+
+/// Sets a window's bit, and returns whether it was clear. We load the word first, so that threads
+/// which read resident windows don't contend for its cache line.
+fn set_bit(bitmap: &[AtomicU64], window: usize) -> bool {
+    let (word, bit) = bit_of(bitmap, window);
+    word.load(Relaxed) & bit == 0 && word.fetch_or(bit, Relaxed) & bit == 0
+}

@@ -6,6 +6,7 @@ data. Each case checks its results. A missed target is no failure of the run.
 """
 
 import contextlib
+import operator
 import socket
 import statistics
 import sys
@@ -357,6 +358,30 @@ def sum_with_dask(size_mib):
     ]
 
 
+def dask_submit(is_quick):
+    """Machine 2 submits tasks to a worker on machine 1. Their argument is an array on machine 0,
+    or a string. The tasks do not use it, so this is the cost of passing a handle.
+    """
+    size_mib = 8 if is_quick else 256
+    lab.start_cluster(f"{size_mib + 1}MiB")
+    others.start_dask(3, [1])
+    return [lab.on(2, submit_tasks, size_mib, 1 if is_quick else 15).result()]
+
+
+def submit_tasks(size_mib, count):
+    shared = mcomp.create("argument", size_mib * MIB, "u1")
+    with others.dask(3, 1) as client:
+
+        def submit_all(argument, number):
+            # Each task has a different second argument, or Dask would merge those with the string.
+            tasks = [client.submit(operator.is_, argument, (number, task)) for task in range(100)]
+            assert not any(client.gather(tasks))
+
+        ours = typical(lambda number: submit_all(shared, number), count)
+        theirs = typical(lambda number: submit_all("argument", number), count)
+    return compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
+
+
 def traffic():
     """Bytes on the whole network. Each of them crosses two links."""
     return sum(lab.link(machine)["bytes"] for machine in range(MACHINES)) / 2
@@ -468,7 +493,68 @@ def read_saved(size_mib):
     )
 
 
-CASES = [rows, many_indices, dataloader, sparse_sgd, model, dask_sum, stencil, dataset]
+def shuffled_raw(is_quick):
+    """Shuffled rows of an uncompressed snapshot beside uncompressed HDF5, in processor time.
+    Both files are in memory. mcomp verifies each row against the file's signature.
+    """
+    lab.start_cluster("257MiB", snapshot_level=0)
+    return lab.on(0, read_shuffled, is_quick, "level 0", 2).result()
+
+
+def shuffled_zstd(is_quick):
+    """The same with the default compression, where each row costs the decompression of a frame."""
+    lab.start_cluster("257MiB")
+    return lab.on(0, read_shuffled, is_quick, "level 1", None).result()
+
+
+def read_shuffled(is_quick, level, at_most):
+    import h5py
+
+    table = np.random.default_rng(0).random((1 << (13 if is_quick else 19), WIDTH), "f4")
+    mcomp.put("table", table)
+    saved = mcomp.snapshot()["table"]
+    with h5py.File(lab.FOLDER / "table.h5", "w") as file:
+        file["table"] = table
+    hdf5 = h5py.File(lab.FOLDER / "table.h5")["table"]
+
+    def from_hdf5(ids):
+        # h5py needs ascending indices. Sorting them is twice as fast as a call for each row.
+        order = np.argsort(ids)
+        rows = np.empty((len(ids), WIDTH), "f4")
+        rows[order] = hdf5[ids[order]]
+        return rows
+
+    def seconds_per_row(read, batches):
+        assert np.array_equal(read(batches[0]), table[batches[0]])
+        start = time.process_time()
+        for ids in batches[1:]:
+            read(ids)
+        return (time.process_time() - start) / batches[1:].size
+
+    shuffled = np.random.default_rng(1).permutation(len(table))[: 32 * BATCH]
+    results = []
+    for size in (64, BATCH):
+        ours = seconds_per_row(saved.read, shuffled.reshape(-1, size))
+        theirs = seconds_per_row(from_hdf5, shuffled.reshape(-1, size))
+        title = f"{size:,} shuffled rows of a snapshot, {level}: processor time / h5py"
+        details = f"each row: mcomp {ours * 1e6:.1f} us; h5py {theirs * 1e6:.1f} us"
+        results.append(Row(title, ours / theirs, details, at_most=at_most))
+    return results
+
+
+CASES = [
+    rows,
+    many_indices,
+    dataloader,
+    sparse_sgd,
+    model,
+    dask_sum,
+    dask_submit,
+    stencil,
+    dataset,
+    shuffled_raw,
+    shuffled_zstd,
+]
 
 if __name__ == "__main__":
     sys.exit(lab.main("Measure arrays between machines, beside other systems", CASES, MACHINES))

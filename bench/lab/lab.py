@@ -126,7 +126,7 @@ def wait_for(event):
         time.sleep(0.01)
 
 
-def start_cluster(k, *, servers=1, sections=""):
+def start_cluster(k, *, servers=1, snapshot_level=1, sections=""):
     """Starts a server with `k` of memory on each of the first machines. Later calls use that
     cluster, which has a secret.
     """
@@ -134,7 +134,8 @@ def start_cluster(k, *, servers=1, sections=""):
     for machine in range(servers):
         address = socket.gethostbyname(f"m{machine}")
         lines += ["[[server]]", f'address = "{address}:7401"', f'snapshot = "{address}:7501"']
-    lines += ["[snapshot]", 'every = "off"', "[security]", 'secret_file = "mcomp.secret"', sections]
+    lines += ["[snapshot]", 'every = "off"', f"level = {snapshot_level}"]
+    lines += ["[security]", 'secret_file = "mcomp.secret"', sections]
     config = FOLDER / "mcomp.cfg"
     config.write_text("\n".join(lines))
     os.environ["MCOMP_CONFIG"] = str(config)

@@ -43,11 +43,11 @@ def program(code, *arguments, **options):
             process.kill()
 
 
-def wait_until(event):
+def wait_until(event, interval=0.01):
     deadline = time.monotonic() + TIMEOUT
     while not event():
         assert time.monotonic() < deadline, "the event did not happen"
-        time.sleep(0.01)
+        time.sleep(interval)
 
 
 def scratch(settings=""):

@@ -10,7 +10,6 @@ import joblib
 import mcomp
 import numpy as np
 import pytest
-from dask.base import tokenize
 from support import TIMEOUT, command, wait_until
 
 SIZE = 100_000
@@ -42,7 +41,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
             lambda: old.add(0, 1), lambda: old.compare_exchange(0, 7, 1),
             lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__,
             lambda: release.__exit__(None, None, None), lambda: batch.__exit__(None),
-            lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: tokenize(old),
+            lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: joblib.hash(old),
             lambda: mcomp.read(allocation), lambda: mcomp.read_into(allocation, np.ones(1)),
             lambda: mcomp.fill(allocation), lambda: mcomp.write((allocation, 8), b"\1"),
             lambda: mcomp.add(allocation, 1), lambda: held.add(allocation, 1),
@@ -103,11 +102,11 @@ def test_names_work_after_a_reconnect(name):
         assert (client.attach(name)[0], client.read(name, 1)) == (1, b"\1")
 
 
-@pytest.mark.parametrize("token", [tokenize, joblib.hash])
-def test_a_token_changes_with_the_contents(name, token):
+def test_the_hash_of_joblib_changes_with_the_contents(name):
+    token = joblib.hash
     array = mcomp.put(name, np.array([1, 2]))
     tokens = [token(array)]
-    assert token(mcomp.attach(name)) == tokens[0]
+    assert token(mcomp.attach(name)) == token(pickle.loads(pickle.dumps(array))) == tokens[0]
     array[0] = 3
     tokens.append(token(array))
     with array.map() as memory:
@@ -121,12 +120,12 @@ def test_a_token_changes_with_the_contents(name, token):
 def test_a_pickle_is_small_and_ends_with_its_array(name, protocol):
     array = mcomp.put(name, np.zeros((100, 100)))
     pickled = pickle.dumps(array, protocol)
-    assert len(pickled) < 200 + len(name) + len(mcomp._default.config)
+    assert len(pickled) < 260 + len(name) + len(mcomp._default.config)
     pickle.loads(pickled)[1, 1] = 5
     assert array[1, 1] == 5
     mcomp.put(name, array, replace=True)
     with pytest.raises(FileNotFoundError, match="replaced"):
-        pickle.loads(pickled)
+        pickle.loads(pickled)[0]
 
 
 def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
@@ -141,7 +140,7 @@ def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
             == 1
         )
     with pytest.raises(ValueError, match="belongs to cluster"):
-        pickle.loads(inner)
+        pickle.loads(inner)[0]
 
     # The receiver does not have the sender's file.
     config = shutil.copy(cluster.config, tmp_path / "sender.cfg")

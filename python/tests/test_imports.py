@@ -19,8 +19,7 @@ ALLOWED_FOR_TYPES = {("mcomp._shards", "mcomp._array")}
 PICKLED = [
     "mcomp._array._unpickle",
     "mcomp._cluster._unpickle",
-    "mcomp._dask._Anchor",
-    "mcomp._dask._Chunk",
+    "mcomp._dask.ChunkSource",
     "mcomp._display.Status",
     "mcomp._errors.Error",
     "mcomp._mapped._map_again",

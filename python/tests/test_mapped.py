@@ -104,7 +104,7 @@ def test_a_pickle_keeps_the_mode_and_the_generation(array):
     data = pickle.dumps(array.mapped("r"))
     mcomp.put(array.name, np.zeros((6, 400)), replace=True)
     with pytest.raises(FileNotFoundError):
-        pickle.loads(data)
+        pickle.loads(data)[0]
 
 
 def test_other_processes_store_to_views(array):

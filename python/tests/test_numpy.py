@@ -211,7 +211,7 @@ def test_put_rejects_values_that_would_change(name):
     masked = np.ma.array([1, 2], mask=[0, 1])
     for value in [
         masked, [masked], np.zeros(2).view(Metres), [np.zeros(2).view(Metres)], np.array([None]),
-        [np.array([None])], pd.Series([1, None], dtype="Int64"),
+        [np.array([None])], pd.array([1, None], dtype="Int64"),
         pd.date_range("2020", periods=2, tz="UTC"), dask.array.from_array(masked),
     ]:  # fmt: skip
         with pytest.raises(TypeError):

@@ -6,7 +6,6 @@ programs that only use raw bytes do not need NumPy.
 
 from __future__ import annotations
 
-import functools
 import operator
 import os
 import time
@@ -98,15 +97,21 @@ class Cluster:
 
     def __repr__(self) -> str:
         if self._client.opened is None:
-            return "<mcomp.Cluster, not used yet>"
+            name = "" if self._client is default_client else f" {self.name!r}"
+            return f"<mcomp.Cluster{name}, not used yet>"
         return f"<mcomp.Cluster {self.name!r} of {self.config}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, _pickles.identity_of(self._core)
+        return _unpickle, (*_pickles.identity_of_client(self._client), *_pickles.token_nonce())
+
+    def __dask_tokenize__(self) -> bytes:
+        return _pickles.new_token()
 
     @property
     def name(self) -> str:
         """The name of the cluster."""
+        if isinstance(self._client, _pickles.PickledClient):
+            return self._client.identity[0]
         return self._core.name
 
     @property
@@ -561,10 +566,12 @@ class Cluster:
             `Array.read` never returns a half-written row. Requires order "C" and rows of at most 4
             KiB.
         server : int, optional
-            ID of the server that must hold the whole array. By default, the cluster chooses.
+            ID of the server that must hold the whole array. By default, the cluster chooses, and
+            splits the array if no single free range is large enough.
         split : bool or iterable of int, default False
-            Divide axis 0 evenly among all servers (True), or among the listed server IDs. Requires
-            order "C", and cannot be combined with `server`. See `Array.shards`.
+            Divide axis 0 evenly among all servers (True), or among the listed server IDs. With
+            True, other servers take what a full server has no room for. Requires order "C", and
+            cannot be combined with `server`. See `Array.shards`.
 
         Returns
         -------
@@ -576,8 +583,8 @@ class Cluster:
         FileExistsError
             If the name is taken.
         MemoryError
-            If there is not enough free memory. `server` and `split` are requirements rather than
-            hints, so this includes a requested server being full. The message names that server.
+            If there is not enough free memory. `server` and a list in `split` are requirements, so
+            this includes one of those servers being full. The message names that server.
         TypeError
             If the dtype cannot be shared.
         ValueError
@@ -644,8 +651,8 @@ class Cluster:
         name : str
             The name by which other processes find the value.
         value : object
-            An ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a JSON or NumPy scalar, or
-            nested dicts, lists and tuples of these.
+            An ndarray, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
+            scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
@@ -690,7 +697,8 @@ class Cluster:
         """Load the value stored under a name.
 
         If the name is replaced concurrently, the result is either the old or the new value, never a
-        mixture of the two.
+        mixture of the two. The call finishes however often the name is replaced: the cluster
+        keeps one version for it, unless a writer needs that memory.
 
         All of a user's processes on one machine share a single copy of an immutable object. The
         arrays and tables in the result are read-only views of that copy, and tensors are
@@ -716,6 +724,8 @@ class Cluster:
         ------
         FileNotFoundError
             If the name does not exist after `wait` seconds.
+        MemoryError
+            If the value keeps being replaced, and the cluster has no room to keep an old version.
         ValueError
             If the value is damaged, or if it is a pickle and `allow_pickle` is false.
 
@@ -1025,13 +1035,6 @@ default_cluster = Cluster._from_client(default_client)
 """The cluster whose methods are the module-level functions of `mcomp`."""
 
 
-def _unpickle(name: str, config: str) -> Cluster:
+def _unpickle(name: str, config: str, _nonce: object = None) -> Cluster:
     """Load a pickled `Cluster`. Stored pickles refer to this function by module and name."""
-    client = _pickles.client_of(name, config)
-    return default_cluster if client is default_client else _shared_cluster(client)
-
-
-@functools.lru_cache(16)
-def _shared_cluster(client: Client) -> Cluster:
-    """Wrap a client. The cache makes all pickles of one cluster load as the same object."""
-    return Cluster._from_client(client)
+    return Cluster._from_client(_pickles.PickledClient((name, config)))

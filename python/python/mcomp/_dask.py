@@ -1,17 +1,15 @@
 """Dask arrays whose chunks are read on the machines that hold them.
 
-Dask's graph optimization drops placement annotations, but its scheduler prefers to run a task where
-the task's input is. So with a `distributed.Client`, each chunk depends on an *anchor*: a small
-future, placed on the shard's machine, that contains the pickled array.
-
-Every chunk needs its own anchor, because Dask treats many tasks with one shared input as root
-tasks, and hands those to any worker. An anchor's placement is only a preference, so a computation
-survives the loss of a machine's workers.
+Dask's graph optimization drops placement annotations, and fuses and renames tasks. So with a
+`distributed.Client`, each task that reads a chunk contains a `ChunkSource` with the chunk's
+machine, and a scheduler plugin (`_dask_plugin`) finds it in the optimized graph. The graph itself
+needs no state in Dask's cluster, so it survives a restart, and any scheduler can run it.
 """
 
 from __future__ import annotations
 
 import bisect
+import contextlib
 import functools
 import itertools
 import math
@@ -24,7 +22,8 @@ from typing import Any, Protocol
 
 import dask.array
 import numpy as np
-from dask.array.core import normalize_chunks, slices_from_chunks
+from dask.array.core import getter, normalize_chunks, slices_from_chunks
+from dask.task_spec import DataNode, Task
 from numpy.typing import NDArray
 
 
@@ -52,120 +51,129 @@ class Shard(Protocol):
 def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.Array:
     """Implement `Array.to_dask`."""
     lengths = _chunk_lengths(array, shards, chunks)
-    indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
     # Use a random name, since a hash of the contents would not reflect later writes.
     name = f"mcomp-{os.urandom(16).hex()}"
-    keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
-    tasks: list[tuple[Any, ...]]
-    client = _current_client()
+    # A snapshot's array has no shards, and all workers read it equally fast.
+    client = _current_client() if shards else None
+    lazy: dask.array.Array
     if client is None:
-        tasks = [(_Chunk(index, array),) for index in indices]
-    else:
-        anchors = _anchors(client, array, shards, indices)
-        tasks = [(_Chunk(index), anchor) for index, anchor in zip(indices, anchors, strict=True)]
-    return dask.array.Array(dict(zip(keys, tasks, strict=True)), name, lengths, array.dtype)  # type: ignore[no-untyped-call]
+        lazy = dask.array.from_array(array, lengths, name=name)  # type: ignore[no-untyped-call]
+        return lazy
 
-
-def without_shards(array: Array, chunks: Any) -> dask.array.Array:
-    """Wrap a snapshot's array, which all workers read equally fast, without placing its tasks."""
-    lazy: dask.array.Array = dask.array.from_array(array, _chunk_lengths(array, (), chunks))  # type: ignore[no-untyped-call]
-    return lazy
+    _register_plugin(client)
+    dask_hosts = _dask_hosts(client, {shard.host for shard in shards})
+    hosts_of_shards = [dask_hosts[shard.host] for shard in shards]
+    pickled = pickle.dumps(array)
+    tasks = {}
+    keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
+    indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
+    for key, index in zip(keys, indices, strict=True):
+        nbytes = array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
+        source = ChunkSource(pickled, nbytes, hosts_of_shards[_shard_of(index, shards)])
+        # Dask merges a later slice into the read only if the task calls its own `getter`.
+        tasks[key] = Task(key, getter, DataNode(None, source), index)
+    return dask.array.Array(tasks, name, lengths, array.dtype)  # type: ignore[no-untyped-call]
 
 
 @dataclass
-class _Anchor:
-    """The input of one chunk's task, which ties that task to a machine.
-
-    It claims to be as large as the chunk, because running the task elsewhere would move that many
-    bytes. The scheduler weighs this size before it lets an idle worker steal the task. The inflated
-    size can also make a worker spill anchors to disk, but that is cheap.
-    """
+class ChunkSource:
+    """The array that one task reads its chunk from, and what the scheduler needs to place it."""
 
     pickled: bytes
     chunk_bytes: int
+    hosts: frozenset[str]
+    """The addresses by which Dask might know the chunk's machine."""
 
-    def __sizeof__(self) -> int:
-        return self.chunk_bytes
-
-
-class _Chunk:
-    """The task that reads one chunk, either from the given array or from the one in its anchor."""
-
-    def __init__(self, index: tuple[slice, ...], array: Array | None = None) -> None:
-        self._index = index
-        self._array = array
-
-    def __call__(self, anchor: _Anchor | None = None) -> NDArray[Any]:
-        array = self._array if anchor is None else _load(anchor.pickled)
-        assert array is not None
-        return array.read(self._index)
+    def __getitem__(self, index: Any) -> NDArray[Any]:
+        return _load(self.pickled).read(index)
 
 
 @functools.lru_cache(16)
 def _load(pickled: bytes) -> Array:
-    """Unpickle an array. We cache the result, because unpickling sends a request to the cluster."""
+    """Unpickle an array. We cache the result, because its first use costs an extra request."""
     return pickle.loads(pickled)
+
+
+def _shard_of(index: tuple[slice, ...], shards: tuple[Shard, ...]) -> int:
+    """Return the position of the shard with a chunk's middle row, as a chunk can span shards."""
+    middle = (index[0].start + index[0].stop) // 2 if index else 0
+    return bisect.bisect(shards, middle, key=lambda shard: shard.rows.start) - 1
 
 
 def _chunk_lengths(
     array: Array, shards: tuple[Shard, ...], chunks: Any
 ) -> tuple[tuple[int, ...], ...]:
-    """Return Dask's chunk lengths for each axis, with an extra cut at every shard boundary."""
-    if not array.shape or 0 in array.shape:
-        return tuple((length,) for length in array.shape)
+    """Return Dask's chunk lengths for each axis. Automatic chunks end at every shard boundary."""
+    if not array.shape:
+        return ()
+    lengths: tuple[tuple[int, ...], ...]
+    if 0 in array.shape:
+        lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype)  # type: ignore[no-untyped-call]
+        return lengths
     # Dask scales automatic chunks up from this shape. Starting from a whole row (or column, in
     # order "F") favors chunks that are contiguous in memory.
     seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)
-    rows, *others = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
+    lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
+    if not _are_rows_automatic(chunks):
+        return lengths
+    rows, *others = lengths
     borders = sorted({0, *itertools.accumulate(rows), *(shard.rows.stop for shard in shards)})
     return tuple(stop - start for start, stop in itertools.pairwise(borders)), *others
 
 
+def _are_rows_automatic(chunks: Any) -> bool:
+    """Return whether `chunks` lets Dask choose for axis 0, with "auto" or a size such as "1MB"."""
+    if isinstance(chunks, dict):
+        return isinstance(chunks.get(0), str)
+    if isinstance(chunks, (tuple, list)):
+        return isinstance(chunks[0], str)
+    return isinstance(chunks, str)
+
+
 def _current_client() -> Any:
     """Return the `distributed.Client` that `compute()` would use, or None."""
-    if "distributed" not in sys.modules:
+    distributed = sys.modules.get("distributed")
+    if distributed is None:
         return None
-    client = getattr(dask.base.get_scheduler(), "__self__", None)  # type: ignore[no-untyped-call]
-    return client if isinstance(client, sys.modules["distributed"].Client) else None
+    try:
+        get = dask.base.get_scheduler()  # type: ignore[no-untyped-call]
+    except RuntimeError:
+        # Dask refuses to return an asynchronous client, whose users call `client.compute` instead.
+        with contextlib.suppress(ValueError):
+            return distributed.default_client()
+        return None
+    client = getattr(get, "__self__", None)
+    return client if isinstance(client, distributed.Client) else None
 
 
-def _anchors(
-    client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]
-) -> list[Any]:
-    """Submit one `_Anchor` per chunk, preferably to a worker on the machine with that chunk."""
-    pickled = pickle.dumps(array)
-    starts = [shard.rows.start for shard in shards]
-    hosts = [shard.host for shard in shards]
-    workers = _workers_on(client, set(hosts))
+def _register_plugin(client: Any) -> None:
+    """Make the scheduler place our tasks. The plugin stays registered across `client.restart()`."""
+    from mcomp._dask_plugin import ChunkPlacement
 
-    def shard_of(index: tuple[slice, ...]) -> int:
-        return bisect.bisect(starts, index[0].start) - 1 if index else 0
-
-    anchors = []
-    for shard, group in itertools.groupby(indices, shard_of):
-        sizes = [
-            array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
-            for index in group
-        ]
-        placement = {"workers": workers[hosts[shard]], "allow_other_workers": True}
-        anchors += client.map(_Anchor, [pickled] * len(sizes), sizes, pure=False, **placement)
-    return anchors
+    plugin = ChunkPlacement(ChunkSource)
+    if client.asynchronous:
+        client.loop.add_callback(client.register_plugin, plugin)
+    else:
+        client.register_plugin(plugin)
 
 
-def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
-    """Map each server's IP address to the names by which Dask knows the workers on that machine.
+def _dask_hosts(client: Any, hosts: set[str]) -> dict[str, frozenset[str]]:
+    """Map each server's IP address to the addresses by which Dask might know that machine.
 
     Dask might use a different network than mcomp, so we ask the workers which addresses are theirs.
+    We keep only their hosts, because a worker gets a new port when it restarts.
     """
-    workers = {host: [host] for host in hosts}
+    from distributed.comm.addressing import get_address_host
+
+    found = {host: frozenset([host]) for host in hosts}
     if client.asynchronous:
-        return workers
+        return found
     # As a side effect, this call makes the workers import this package. Otherwise that import would
-    # delay the anchor tasks, and idle workers on other machines would steal them.
+    # delay the first tasks, and idle workers on other machines would steal them.
     for worker, own in client.run(_own_addresses, hosts, on_error="ignore").items():
         for host in own:
-            workers[host].append(worker)
-    return workers
+            found[host] |= {get_address_host(worker)}
+    return found
 
 
 def _own_addresses(hosts: set[str]) -> list[str]:

@@ -4,20 +4,25 @@ Its views are pickled as references to the shared memory, whereas copies and com
 be plain ndarrays. NumPy passes a subclass on to every array derived from it, so the hooks below
 convert any result outside the mapping back to a plain ndarray. A copy that slips past them is still
 pickled by value, because `_place` looks at the array's address rather than its class.
+
+An ndarray needs its memory from the start, so a view cannot connect lazily as an `Array` does. If
+unpickling cannot map it, the result is an `UnmappedView` instead of an exception.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import sys
+import traceback
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, SupportsIndex
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core
-from mcomp._errors import Error
+from mcomp import _core, _pickles
+from mcomp._errors import Error, make
 
 if TYPE_CHECKING:
     _PlainCopies = np.ndarray[Any, Any]
@@ -34,10 +39,23 @@ _COPYING_METHODS = (
 )  # fmt: skip
 """The ndarray methods that return a new array (or `self`), which we wrap to return plain copies."""
 
+_BINARY_OPERATORS = (
+    "add", "and", "divmod", "floordiv", "lshift", "matmul", "mod", "mul", "or", "pow", "rshift",
+    "sub", "truediv", "xor",
+)  # fmt: skip
+_OTHER_SPECIAL_METHODS = (
+    "abs", "array", "array_function", "array_ufunc", "bool", "complex", "contains", "copy",
+    "deepcopy", "dlpack", "dlpack_device", "eq", "float", "ge", "getitem", "gt", "index", "int",
+    "invert", "iter", "le", "len", "lt", "ne", "neg", "pos", "setitem",
+)  # fmt: skip
+"""The special methods that an `UnmappedView` rejects. Python bypasses `__getattr__` for them."""
+
 
 class Source(Protocol):
     """The `mcomp.Array` that was mapped. It is pickled by reference."""
 
+    @property
+    def name(self) -> str: ...
     def mapped(self, mode: str = ...) -> NDArray[Any]: ...
     def read(self) -> NDArray[Any]: ...
 
@@ -123,6 +141,47 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         return _plain_if_copy(super().ravel(*arguments, **keywords))
 
 
+class UnmappedView:
+    """A placeholder for a pickled view that this process did not map.
+
+    It knows its shape and dtype, and pickles like the view, so another process can still map it.
+    Any other use raises the error that prevented the mapping.
+    """
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __init__(self, place: _Place, error_kind: str, reason: str) -> None:
+        self._place = place
+        self._error_kind = error_kind
+        self._reason = reason
+        self.dtype = place.dtype
+        self.shape = place.shape
+        self.ndim = len(place.shape)
+        self.size = math.prod(place.shape)
+        self.nbytes = self.size * place.dtype.itemsize
+
+    def __repr__(self) -> str:
+        return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
+
+    def __reduce__(self) -> Any:
+        return _map_again, tuple(self._place)
+
+    def __dask_tokenize__(self) -> bytes:
+        return _pickles.new_token()
+
+    def __getattr__(self, name: str) -> NoReturn:
+        # Libraries probe arbitrary objects with `hasattr`, which must not count as a use.
+        if name.startswith("_") or not hasattr(np.ndarray, name):
+            raise AttributeError(f"an unmapped view has no attribute {name!r}")
+        self._fail()
+
+    def _fail(self, *_arguments: Any, **_keywords: Any) -> NoReturn:
+        raise make(
+            self._error_kind,
+            f"a view of {self._place.source.name!r} was unpickled, but not mapped: {self._reason}",
+        )
+
+
 def new(
     source: Source,
     memory: NDArray[np.uint8],
@@ -163,11 +222,32 @@ def _map_again(
     shape: tuple[int, ...],
     strides: tuple[int, ...],
     offset: int,
-) -> MappedArray:
+) -> MappedArray | UnmappedView:
     """Load a pickled view. Stored pickles refer to this function by module and name."""
-    whole = source.mapped(mode)
+    place = _Place(source, mode, dtype, shape, strides, offset)
+    if _is_dask_scheduler():
+        return UnmappedView(place, "map", "this is Dask's scheduler: use the view in a task")
+    try:
+        whole = source.mapped(mode)
+    except Exception as error:
+        # Even an unexpected exception belongs to the task that uses the view, not to its worker.
+        return UnmappedView(place, error.kind if isinstance(error, Error) else "map", str(error))
     assert isinstance(whole, MappedArray)
     return new(source, whole._origin[1], dtype, shape, strides, offset)
+
+
+def _is_dask_scheduler() -> bool:
+    """Return whether our caller is a Dask scheduler that will only pickle the view again.
+
+    Waiting for an unreachable cluster would block the scheduler's event loop. If its process also
+    contains a client or a worker, though, it might pass objects on to them without pickling.
+    """
+    distributed = sys.modules.get("distributed")
+    for kind in ("Client", "Worker"):
+        if getattr(getattr(distributed, kind, None), "_instances", True):
+            return False
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+    return "distributed.scheduler" in callers
 
 
 def _place(array: MappedArray) -> _Place | None:
@@ -209,11 +289,9 @@ def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _dask_token(array: MappedArray) -> Any:
-    place = _place(array)
-    # Identify the underlying `mcomp.Array` by its pickle arguments. Its own Dask token would
-    # checksum the whole array, even for a small view.
-    position = None if place is None else (repr(place.source.__reduce__()[1]), repr(place[1:]))
-    return position, sys.modules["dask.base"].normalize_token(np.asarray(array))
+    if _place(array) is None:
+        return sys.modules["dask.base"].normalize_token(np.asarray(array))
+    return _pickles.new_token()
 
 
 def _leave_to_pickle(_array: MappedArray) -> Any:
@@ -223,6 +301,13 @@ def _leave_to_pickle(_array: MappedArray) -> Any:
 
 for _name in _COPYING_METHODS:
     setattr(MappedArray, _name, _on_plain_view(getattr(np.ndarray, _name)))
+
+for _name in _BINARY_OPERATORS:
+    setattr(UnmappedView, f"__{_name}__", UnmappedView._fail)
+    setattr(UnmappedView, f"__r{_name}__", UnmappedView._fail)
+
+for _name in _OTHER_SPECIAL_METHODS:
+    setattr(UnmappedView, f"__{_name}__", UnmappedView._fail)
 
 _dask_rules.update({
     ("dask.base", "normalize_token"): _dask_token,

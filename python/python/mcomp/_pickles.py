@@ -4,6 +4,10 @@ Arrays, snapshots and clusters are pickled by reference, so the receiver must fi
 or file again. Such pickles can be stored in a cluster or on disk, and they name the function or
 class that loads them. These loaders must therefore keep their module and name;
 tests/test_imports.py lists them.
+
+A loader only stores the reference, and the object connects at its first use. Dask unpickles a
+task's arguments outside of the task, where an exception ends the worker, and also in its scheduler,
+which might have no access to the cluster.
 """
 
 from __future__ import annotations
@@ -12,8 +16,10 @@ import contextlib
 import functools
 import os
 import stat
+import sys
 import weakref
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from mcomp import _core
 from mcomp._client import Client, open_core
@@ -30,8 +36,74 @@ _open_snapshots: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = (
 )
 """The open snapshots that this process trusts, by path and fingerprint.
 
-This lets us unpickle a snapshot even after its files have been deleted from the disk.
+This lets us use a pickled snapshot even after its files have been deleted from the disk.
 """
+
+
+_tokenize_call: tuple[object, bytes] = (None, b"")
+"""An object that identifies the latest call of `dask.base.tokenize`, and that call's nonce."""
+
+
+class Reference(NamedTuple):
+    """What an unpickled array knows about itself before it has connected."""
+
+    location: tuple[Any, ...]
+    """The cluster and allocation of a live array, or the path and fingerprint of a snapshot."""
+
+    label: str | None
+    """The JSON text with the dtype and shape. Pickles from earlier builds lack it."""
+
+
+class PickledClient(Client):
+    """The client of an unpickled `Cluster` or `Snapshot`, which finds its cluster at first use."""
+
+    def __init__(self, identity: Identity) -> None:
+        super().__init__()
+        self.identity = identity
+
+    @property
+    def core(self) -> _core.Cluster:
+        """The native client. If the cluster is not found, the next access searches again."""
+        opened = self.opened
+        if opened is None:
+            opened = client_of(*self.identity).core
+            self.opened = opened
+        return opened
+
+
+def new_token() -> bytes:
+    """Return a Dask token for shared mutable state.
+
+    Dask runs tasks with equal tokens only once. That would drop their writes or return stale reads,
+    so no two tokens are equal.
+    """
+    return os.urandom(16)
+
+
+def token_nonce() -> tuple[bytes, ...]:
+    """Return a nonce to append to a pickle's arguments if Dask is tokenizing, and otherwise ().
+
+    Dask tokenizes a closure or a user's object by hashing its pickle, without calling the
+    `__dask_tokenize__` of a handle inside. It pickles twice and expects equal bytes, so the nonce
+    must only change between calls of `tokenize`. Each such call holds `tokenize_lock`, and creates
+    its own `_SEEN`.
+    """
+    global _tokenize_call
+    module = sys.modules.get("dask.tokenize")
+    call = getattr(module, "_SEEN", None)
+    lock = getattr(module, "tokenize_lock", None)
+    if call is None or lock is None or not lock._is_owned():
+        return ()
+    if _tokenize_call[0] is not call:
+        _tokenize_call = call, new_token()
+    return (_tokenize_call[1],)
+
+
+def identity_of_client(client: Client) -> Identity:
+    """Like `identity_of`, but does not connect a client that came from a pickle."""
+    if isinstance(client, PickledClient) and client.opened is None:
+        return client.identity
+    return identity_of(client.core)
 
 
 def identity_of(core: _core.Cluster) -> Identity:
@@ -64,7 +136,7 @@ def client_of(name: str, config: str) -> Client:
         if default_name == name:
             return default_client
         remedy = (
-            "load it while that cluster is running"
+            "use it while that cluster is running"
             if name.startswith("scratch-")
             else "set $MCOMP_CONFIG to its mcomp.cfg"
         )
@@ -123,7 +195,7 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
     except NotFoundError as error:
         raise make(
             "not_found",
-            f"{error}: to unpickle a snapshot, make its file available at the same path",
+            f"{error}: to use a pickled snapshot, make its file available at the same path",
         ) from error
     if dataset.fingerprint != fingerprint:
         raise make(

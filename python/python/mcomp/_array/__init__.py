@@ -5,6 +5,10 @@ which says where the elements lie within that allocation. We never look up the n
 attaching, because the servers reject a handle's requests once its allocation has been freed. The
 array for a shard (the rows on one server) uses the same handle, with a view of just those rows.
 
+An unpickled array starts with only a `_pickles.Reference`, and leaves the slots for its handle and
+view empty. Python calls `__getattr__` for an empty slot, which fills it. A connected array thus
+pays nothing for this laziness.
+
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`).
 """
@@ -13,8 +17,8 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Self, SupportsIndex
 
 import numpy as np
 
@@ -22,7 +26,7 @@ from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _value
 from mcomp._array import _accumulate, _assignment, _label, _signals, _transfer
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element
-from mcomp._errors import MapError, NotFoundError, make
+from mcomp._errors import Error, MapError, NotFoundError, make
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
@@ -53,8 +57,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     There are no operators: ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
     ``a[...]``, or on the shared memory itself with `map`.
 
-    A pickle contains a reference to the array, not its elements. Once the array has been removed or
-    replaced, every access raises `FileNotFoundError`.
+    A pickle contains a reference to the array, not its elements. Unpickling never fails, because
+    the result only connects at its first use. Once the array has been removed or replaced, every
+    access raises `FileNotFoundError`.
 
     Examples
     --------
@@ -64,7 +69,16 @@ class Array(Operators):  # numpydoc ignore=PR01
     [[1, 2], [0, 0], [1, 2]]
     """
 
-    __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_rows", "_whole")
+    __slots__ = (
+        "_allocation",
+        "_handle",
+        "_mode",
+        "_name",
+        "_order",
+        "_reference",
+        "_rows",
+        "_whole",
+    )
 
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation, mode: str) -> None:
         self._whole, self._order = _label.decode(allocation)
@@ -74,6 +88,82 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
         # If this array covers only some rows of the stored array (a shard), their start and end.
         self._rows: tuple[int, int] | None = None
+        # Only set from unpickling until the array has connected.
+        self._reference: _pickles.Reference | None = None
+
+    @classmethod
+    def _unconnected(
+        cls, reference: _pickles.Reference, name: str, mode: str, rows: tuple[int, int] | None
+    ) -> Self:
+        """Create an array that connects at its first use."""
+        array = cls.__new__(cls)
+        array._reference = reference
+        array._name = name
+        array._mode = mode
+        array._rows = rows
+        return array
+
+    if not TYPE_CHECKING:
+        # Hidden from type checkers, which would otherwise accept any attribute name.
+        def __getattr__(self, name: str) -> Any:
+            if name in ("_allocation", "_handle", "_order", "_whole"):
+                self._fill_slots(needs_connection=name in ("_allocation", "_handle"))
+                return object.__getattribute__(self, name)
+            return super().__getattr__(name)
+
+    def _fill_slots(self, needs_connection: bool) -> None:
+        """Compute the layout of an unpickled array, and connect it if necessary.
+
+        We take no lock, because a forked child could inherit it in the locked state. Threads that
+        race here store equivalent values. If we raise, the next use tries again.
+        """
+        reference = self._reference
+        if reference is None:
+            return
+        if reference.label is None or needs_connection:
+            self._connect(reference)
+            self._set_layout(*_label.decode(self._allocation))
+            self._reference = None
+        else:
+            self._set_layout(*_label.layout_of(self._name, reference.label))
+
+    def _set_layout(self, whole: View, order: str) -> None:
+        self._whole = whole if self._rows is None else _select_rows(whole, slice(*self._rows))
+        self._order = order
+
+    def _connect(self, reference: _pickles.Reference) -> None:
+        """Set `_allocation` and `_handle`.
+
+        We find the allocation by its address and generation (an ID that is never reused), because
+        its name might have changed or been reused.
+        """
+        identity, addr, generation = reference.location
+        core = _pickles.client_of(*identity).core
+        allocation = core.find_at(addr)
+        if (
+            allocation is None
+            or allocation.generation != generation
+            or reference.label not in (None, dict(allocation.labels).get(_values.ARRAY))
+        ):
+            raise make(
+                "not_found",
+                f"{self._name!r} was removed, replaced or restored after it was pickled: "
+                "attach it again",
+            )
+        self._handle = handle_of(core, allocation)
+        self._allocation = allocation
+
+    def _to_reference(self) -> _pickles.Reference:
+        """Return what a pickle needs to find this array again, without connecting."""
+        reference = self._reference
+        if reference is None:
+            label = dict(self._allocation.labels)[_values.ARRAY]
+            reference = _pickles.Reference(self._location(), label)
+        return reference
+
+    def _location(self) -> tuple[Any, ...]:
+        allocation = self._allocation
+        return _pickles.identity_of(self._handle), allocation.addr, allocation.generation
 
     def _with_rows(self, rows: slice) -> Array:
         """Return an array that shares our handle, but covers only these consecutive rows."""
@@ -84,8 +174,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             setattr(part, slot, getattr(self, slot))
         first = self._rows[0] if self._rows else 0
         part._rows = (first + rows.start, first + rows.stop)
-        whole = self._whole if self.shape else self._whole.select(np.newaxis)
-        part._whole = whole.select(rows)
+        part._whole = _select_rows(self._whole, rows)
         return part
 
     def _bytes(self) -> tuple[int, int]:
@@ -134,8 +223,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """The address of the first element in the cluster's address space.
 
         Raw reads and writes at this address don't check that the array still exists, so they keep
-        succeeding after it has been removed. An array that is split across servers has no address,
-        and raises `AttributeError`.
+        succeeding after it has been removed. A split array has no address, and raises
+        `AttributeError`. Without `server`, an array is also split if no free range fits it.
         """
         if self._allocation.is_split:
             # Python now falls back to `Operators.__getattr__`, which supplies the message.
@@ -175,13 +264,14 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Wrap this array in a Dask array, which reads the elements when it is computed.
 
         If a `distributed.Client` is active, each chunk is preferably read on the machine that holds
-        it, and only that client can compute the result. Every call creates new task keys, so Dask
-        never reuses stale results from an earlier call.
+        it. Any Dask scheduler can compute the result, and a slice of it reads only that slice.
+        Every call creates new task keys, so Dask never reuses stale results from an earlier call.
 
         Parameters
         ----------
         chunks : int, tuple or str, default "auto"
-            As in `dask.array.from_array`. Chunks are also cut at every shard boundary.
+            As in `dask.array.from_array`. If Dask chooses the chunks of the first axis, as with
+            "auto" or "64MiB", they are also cut at every shard boundary.
 
         Returns
         -------
@@ -214,42 +304,44 @@ class Array(Operators):  # numpydoc ignore=PR01
         facts["size"] = _display.size(self.nbytes)
         return facts
 
+    def _known_facts(self) -> dict[str, object]:
+        """Like `_facts`, but never connects or fails. Dask logs the arguments of failed tasks."""
+        reference = self._reference
+        if reference is None:
+            return self._facts()
+        facts: dict[str, object] = {}
+        if reference.label is not None:
+            # The dtype might come from a package that this process lacks.
+            with suppress(Error):
+                facts["shape"] = self.shape
+                facts["dtype"] = self.dtype
+        facts["connected"] = False
+        return facts
+
     def __repr__(self) -> str:
-        facts = " ".join(f"{key}={value}" for key, value in self._facts().items())
+        facts = " ".join(f"{key}={value}" for key, value in self._known_facts().items())
         return f"<mcomp.Array {self.name!r} {facts}>"
 
     def _repr_html_(self) -> str:
-        return _display.table(("mcomp.Array", self.name), *self._facts().items())
+        return _display.table(("mcomp.Array", self.name), *self._known_facts().items())
 
     # Pickling and cache keys
 
     def __reduce__(self) -> tuple[Any, ...]:
-        identity = _pickles.identity_of(self._handle)
-        allocation = self._allocation
-        return _unpickle, (
-            identity,
-            self.name,
-            allocation.addr,
-            allocation.generation,
-            self._mode,
-            self._rows,
-        )
+        return self._reduce(_pickles.token_nonce())
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        load, arguments = self.__reduce__()
         if protocol == _JOBLIB_PROTOCOL:
-            return load, (*arguments, self._checksum())
-        return load, arguments
+            return self._reduce(self._checksum())
+        return self.__reduce__()
 
-    def __dask_tokenize__(self) -> tuple[object, ...]:
-        return (
-            "mcomp.Array",
-            self._handle.name,
-            self._allocation.generation,
-            self._mode,
-            self._rows,
-            self._checksum(),
-        )
+    def _reduce(self, cache_key: object) -> tuple[Any, ...]:
+        (identity, addr, generation), label = self._to_reference()
+        place = identity, self._name, addr, generation
+        return _unpickle, (*place, self._mode, self._rows, cache_key, label)
+
+    def __dask_tokenize__(self) -> object:
+        return _pickles.new_token()
 
     def _checksum(self) -> int:
         start, end = self._bytes()
@@ -553,6 +645,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Export the mapped array through DLPack, or a private copy with ``copy=True``.
 
         Raises `BufferError` if the array cannot be mapped and no copy was requested.
+
+        Don't send the result of `torch.from_dlpack` to another process: `torch.multiprocessing`
+        silently moves it out of the cluster, also for the sender. Send the `Array` instead.
         """
         return _mapped.to_dlpack(
             self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device
@@ -926,10 +1021,12 @@ def create(
         view = view.with_aligned_rows(order)
     label = _label.encode(view, order)
     parts = placement.parts_of_array(core, view, order)
+    size = view.padded_bytes
+    flexible = placement.is_flexible
     if lifetime == "forever":
-        allocation = _values.store(core, name, None, view.padded_bytes, (label,), False, parts)
+        allocation = _values.store(core, name, None, size, (label,), False, parts, flexible)
     elif lifetime == "process":
-        allocation = core.allocate(max(view.padded_bytes, 1), name, [label], True, parts)
+        allocation = core.allocate(max(size, 1), name, [label], True, parts, flexible)
     else:
         raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
     return Array(core, allocation, "r+")
@@ -954,7 +1051,14 @@ def put(
     parts = placement.parts_of_array(core, view, order)
     memory = _transfer.padded(*view.in_memory_order(data, order))
     allocation = _values.store(
-        core, name, memory, view.padded_bytes, (label, *labels), replace, parts
+        core,
+        name,
+        memory,
+        view.padded_bytes,
+        (label, *labels),
+        replace,
+        parts,
+        placement.is_flexible,
     )
     return Array(core, allocation, "r+")
 
@@ -972,23 +1076,21 @@ def _unpickle(
     generation: int,
     mode: str,
     rows: tuple[int, int] | None,
-    _checksum: int | None = None,
+    _cache_key: object = None,
+    label: str | None = None,
 ) -> Array:
     """Load a pickled `Array`. Stored pickles refer to this function by module and name.
 
-    We find the allocation by its address and generation (an ID that is never reused), because its
-    name might have changed or been reused. The checksum is ignored: it only exists to make joblib's
-    hash depend on the contents.
+    The cache key is ignored: it only exists to change the hash that joblib or Dask computes from
+    the pickle.
     """
-    core = _pickles.client_of(*identity).core
-    allocation = core.find_at(addr)
-    if allocation is None or allocation.generation != generation:
-        raise make(
-            "not_found",
-            f"{name!r} was removed, replaced or restored after it was pickled: attach it again",
-        )
-    array = Array(core, allocation, mode)
-    return array if rows is None else array._with_rows(slice(*rows))
+    reference = _pickles.Reference((identity, addr, generation), label)
+    return Array._unconnected(reference, name, mode, rows)
+
+
+def _select_rows(view: View, rows: slice) -> View:
+    """Select consecutive rows. A 0-dimensional array counts as one row."""
+    return (view if view.shape else view.select(np.newaxis)).select(rows)
 
 
 def _check_mode(mode: str) -> None:

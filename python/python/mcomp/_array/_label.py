@@ -70,10 +70,7 @@ def decode(allocation: Allocation) -> tuple[View, str]:
         )
     if text is None:
         raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")
-    try:
-        view, order = parse(text)
-    except _MALFORMED as error:
-        raise make("usage", f"{allocation.name!r} has an invalid array label: {error}") from error
+    view, order = layout_of(allocation.name, text)
     if view.padded_bytes > allocation.size:
         problem = (
             f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
@@ -83,6 +80,14 @@ def decode(allocation: Allocation) -> tuple[View, str]:
             f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()",
         )
     return view, order
+
+
+def layout_of(name: str | None, text: str) -> tuple[View, str]:
+    """Like `parse`, but reports an invalid label as an error about the array `name`."""
+    try:
+        return parse(text)
+    except _MALFORMED as error:
+        raise make("usage", f"{name!r} has an invalid array label: {error}") from error
 
 
 def parse(text: str) -> tuple[View, str]:

@@ -1,0 +1,148 @@
+"""An unpickled handle needs nothing until its first use, and then connects or raises."""
+
+import copy
+import os
+import pickle
+import shutil
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import mcomp
+import mcomp.zarr
+import numpy as np
+import pytest
+from support import TIMEOUT, run
+
+DATA = np.arange(6 * 1024).reshape(6, 1024)
+
+
+@pytest.fixture
+def array(name):
+    return mcomp.put(name, DATA, split=True)
+
+
+def copy_by_pickle(value):
+    return pickle.loads(pickle.dumps(value))
+
+
+WITHOUT_ACCESS = """
+import pickle, sys, mcomp, mcomp.zarr
+from dask.base import tokenize
+from dask.sizeof import sizeof
+
+# Any attempt to open a cluster or a snapshot now raises AttributeError.
+del mcomp._core.Cluster, mcomp._core.Dataset
+handles = pickle.loads(bytes.fromhex(sys.argv[1]))
+for handle in handles.values():
+    assert repr(handle) and sizeof(handle) and tokenize(handle, ensure_deterministic=True)
+for array in handles["array"], handles["saved array"]:
+    assert (array.shape, array.dtype, array.nbytes, len(array)) == ((6, 1024), "i8", 49152, 6)
+    assert array.name in repr(array) and array.name in array._repr_html_()
+assert handles["shard"].array.shape == handles["view"].shape == (2, 1024)
+assert handles["cluster"].name in repr(handles["cluster"])
+print(pickle.dumps(handles).hex())
+"""
+
+
+def test_a_process_without_access_passes_handles_on(array, name):
+    with mcomp.connect() as cluster:
+        saved = cluster.snapshot()
+        handles = {
+            "array": array,
+            "shard": array.shards[1],
+            "view": array.mapped()[::3],
+            "cluster": cluster,
+            "snapshot": saved,
+            "saved array": saved[name],
+            "store": mcomp.zarr.Store(name),
+        }
+        output = run(sys.executable, "-c", WITHOUT_ACCESS, pickle.dumps(handles).hex())
+    back = pickle.loads(bytes.fromhex(output))
+    for whole in back["array"], back["cluster"].attach(name), back["snapshot"][name]:
+        assert np.array_equal(whole[...], DATA)
+    assert np.array_equal(back["saved array"][1], DATA[1])
+    assert np.array_equal(back["shard"].array[...], DATA[2:4])
+    assert np.shares_memory(back["view"], handles["view"])
+    assert back["store"].get_sync("missing") is None
+
+
+def test_a_failed_connection_is_retried_at_the_next_use(tmp_path):
+    with mcomp.scratch(1, "1MiB") as inner:
+        mcomp.put("array", DATA)
+        config = shutil.copy(inner.config, tmp_path / "mcomp.cfg")
+        for other in os.scandir(os.path.dirname(inner.config)):
+            if other.name == "mcomp.secret":
+                shutil.copy(other, tmp_path)
+        cluster = mcomp.connect(config)
+        file = shutil.copy(cluster.snapshot().path, tmp_path / "copy.mcs")
+        saved = cluster.open_snapshot(file)
+        pickled = pickle.dumps([cluster.attach("array"), cluster, saved["array"], saved])
+        del saved
+        # Hide the files, and change the default cluster so that it is no fallback.
+        with mcomp.scratch(1, "1MiB"):
+            hidden = tmp_path.rename(f"{tmp_path}-hidden")
+            array, cluster, saved_array, saved = pickle.loads(pickled)
+            uses = [array.read, lambda: cluster.get("array")]
+            uses += [saved_array.read, lambda: saved.get("array")]
+            for use in uses:
+                with pytest.raises(mcomp.Error, match=r"belongs to cluster|at the same path"):
+                    use()
+            hidden.rename(tmp_path)
+            for use in uses:
+                assert np.array_equal(use(), DATA)
+
+
+def test_threads_can_share_the_first_use(array):
+    start = threading.Barrier(8)
+    handles = [copy_by_pickle(array.shards[1].array) for _ in range(20)]
+
+    def use_all(thread):
+        for handle in handles:
+            start.wait(TIMEOUT)
+            if thread % 2:
+                assert copy_by_pickle(handle).shape == handle.shape == (2, 1024)
+            handle.add((0, 0), 1)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(use_all, range(8)))
+    assert array[2, 0] == DATA[2, 0] + 8 * 20
+
+
+def test_an_unconnected_handle_never_reaches_the_next_owner_of_its_memory():
+    with mcomp.scratch(1, "64KiB"):
+        old = mcomp.put("array", DATA)
+        handle = copy_by_pickle(old)
+        mcomp.remove("array")
+        new = mcomp.put("array", DATA)
+        assert new.addr == old.addr
+        for use in handle.read, handle.mapped, lambda: handle.add((0, 0), 1), lambda: handle.shards:
+            with pytest.raises(FileNotFoundError, match="removed, replaced or restored"):
+                use()
+        assert np.array_equal(new[...], DATA)
+
+
+def test_pickles_without_a_layout_still_load(array, name):
+    for handle, expected in (array.shards[1].array, DATA[2:4]), (mcomp.snapshot()[name], DATA):
+        load, arguments = handle.__reduce__()
+        old = load(*arguments[:-1])
+        assert name in repr(old)
+        assert copy_by_pickle(old).shape == expected.shape
+        assert np.array_equal(old[...], expected)
+
+
+def test_a_view_that_cannot_be_mapped_raises_at_each_use(array, name):
+    pickled = pickle.dumps(array.mapped()[1:3])
+    mcomp.remove(name)
+    view = pickle.loads(pickled)
+    assert (view.shape, view.dtype, copy_by_pickle(view).shape) == ((2, 1024), "i8", (2, 1024))
+    assert not hasattr(view, "dask")
+    uses = [
+        np.asarray, np.sum, np.sin, np.from_dlpack, list, bool, copy.copy, copy.deepcopy,
+        lambda v: v[0], lambda v: v.__setitem__(0, 1), lambda v: v.sum(), lambda v: v == 0,
+        lambda v: 1 + v, lambda v: DATA[:2] * v, lambda v: np.copyto(v, 1),
+        lambda v: np.add(1, 1, out=v), lambda v: np.array([v]),
+    ]  # fmt: skip
+    for use in uses:
+        with pytest.raises(FileNotFoundError, match="not mapped"):
+            use(view)

@@ -7,6 +7,7 @@ import collections
 import datetime
 import decimal
 import enum
+import io
 import json
 import random
 import struct
@@ -105,6 +106,7 @@ def test_values_return_exactly(name):
         "\ud83d" + "\ude00",
         keys,
         ordered,
+        collections.Counter({30: 2, 10: 0}),
         {"all": (SCALARS, ARRAYS)},
     ]:
         assert_same(returned(name, value), value)
@@ -224,32 +226,119 @@ def test_tables_return_without_a_copy(name):
     assert not found["n"].chunk(0).buffers()[1].is_mutable
 
 
-def test_data_frames_return_exactly_or_are_rejected(name):
+def assert_same_frame(found, frame):
+    assert type(found) is type(frame)
+    if frame.ndim == 1:
+        pd.testing.assert_series_equal(found, frame, check_exact=True, check_index_type=True)
+    else:
+        pd.testing.assert_frame_equal(
+            found, frame, check_exact=True, check_index_type=True, check_column_type=True
+        )
+    # The assertions of pandas ignore attrs, unused levels, and the types of labels and cells.
+    assert repr(found.attrs) == repr(frame.attrs)
+    assert repr(found.to_numpy(object).tolist()) == repr(frame.to_numpy(object).tolist())
+    for found_axis, axis in zip(found.axes, frame.axes, strict=True):
+        assert repr(found_axis) == repr(axis)
+        assert repr(getattr(found_axis, "levels", None)) == repr(getattr(axis, "levels", None))
+
+
+def test_each_dtype_returns_as_a_column_a_series_and_an_axis():
     days = pd.date_range("2020", periods=2, tz="Europe/Berlin", name="day")
-    columns = {
-        "id": [2**53 + 1, 0], "x": [0.5, np.nan], "s": ["a", None],
-        "c": pd.Categorical(["b", "a"], ordered=True), "n": pd.array([1, None]), "when": days,
-        "lists": [[1], []], "arrays": [np.ones(2), np.ones(1)],
-        "date": [datetime.date(2020, 1, 1), None], "price": [decimal.Decimal("1.5"), None],
-    }  # fmt: skip
-    for frame in [
-        pd.DataFrame(columns, days), pd.DataFrame(np.eye(2)),
-        pd.DataFrame({"a": [2**60 + 1, None], "b": "x"}, dtype=object),
-        pd.DataFrame(columns).set_index(["id", "c"]), pd.DataFrame(columns)[["c"]][:0],
-        pd.DataFrame(), pd.DataFrame({"a": [1, 2]}, pd.period_range("2020", periods=2, freq="M")),
-        pd.DataFrame({"a": [[1], None]}, [7, 7]),
+    cells = [
+        [2**60 + 1, None], ["a", "b"], [1, "b"], [2.5, True], [b"a", "b"], [(1, 2), (3, 4)],
+        [np.float32(1), np.float32(2)], [np.str_("a"), "b"], ["\ud83d", "a"], [2**70, 1],
+        [datetime.date(2020, 1, 1), None], [decimal.Decimal("1.5"), None],
+    ]  # fmt: skip
+    for values in [
+        [2**53 + 1, 0], [-0.0, np.nan], [1j, 2], [True, False], ["a", None], range(4, 0, -2),
+        days, days.tz_localize(None).as_unit("s"), days.tz_convert("+05:30"), days - days[0],
+        pd.bdate_range("2020", periods=2, freq="C"), pd.period_range("2020", periods=2, freq="M"),
+        pd.interval_range(0, 2, closed="left"), pd.cut([1, 5], 3), pd.Categorical(days),
+        pd.Categorical(["b", None], ["z", "b"], ordered=True), pd.array([1, None]),
+        pd.array([0.5, None]), pd.array([True, None]), pd.array(["a", None], "string[python]"),
+        pd.array(["a", None], "string[pyarrow]"), pd.array(["a", None], pd.ArrowDtype(pa.string())),
+        pd.arrays.ArrowExtensionArray(pa.array([0.5, None])),
+        *(pd.Index(each, object, tupleize_cols=False) for each in cells),
     ]:  # fmt: skip
-        pd.testing.assert_frame_equal(returned(name, frame), frame, check_exact=True)
+        axis = values if isinstance(values, pd.Index) else pd.Index(values, name=(1, "a"))
+        frame = pd.DataFrame({0: pd.Series(axis), 1: 7})
+        for value in frame, frame[:0], frame[0], pd.DataFrame(np.eye(2), axis, axis):
+            assert_same_frame(_codec.decode(b"".join(_codec.encode(value, False)), False), value)
+
+
+def test_ordinary_data_frames_return_exactly(name):
+    text = "name,age,day,member\nAda,36,2020-01-01,True\nBob,,2020-01-03,\nAda,7,2020-01-04,False\n"
+
+    def read(**options):
+        return pd.read_csv(io.StringIO(text), parse_dates=["day"], **options)
+
+    people = read()
+    labelled = people.set_flags(allows_duplicate_labels=False)
+    labelled.attrs = {"unit": "m", "channels": {1: ("red", np.float32(2))}}
+    nested = {"lists": [[1], []], "dicts": [{"x": 1}, {"y": 2}], "rows": [np.ones(2), np.ones(1)]}
     for frame in [
-        pd.DataFrame({"a": [1, "b"]}), pd.DataFrame([[1, 2]], columns=["a", "a"]),
-        pd.DataFrame({"a": [1j]}), pd.DataFrame({"a": [{"x": 1}, {"y": 2}]}),
-        pd.DataFrame({"a": [(1, 2)]}), pd.DataFrame({"a": [b"a", "b"]}),
-        pd.DataFrame({"a": [1], 2: [3]}), pd.DataFrame({"a": [2.5, True]}),
-        pd.DataFrame({"a": [decimal.Decimal("NaN")]}),
+        people, labelled, labelled["age"], people[["age"]].T, read(dtype_backend="pyarrow"),
+        read(dtype_backend="pyarrow", index_col=[0, 1]), read(dtype_backend="numpy_nullable"),
+        people.set_index(["name", "day"])[1:2], people.groupby("name").agg({"age": ["min", "max"]}),
+        people.resample("D", on="day")["age"].sum(), people.value_counts("name"),
+        people[["name", "age"]].iloc[0], people.describe(include="number"),
+        pd.crosstab(people["name"], people["age"], margins=True), pd.DataFrame(nested, [7, 7]),
+        pd.DataFrame(), pd.DataFrame(index=["a"]), pd.DataFrame([[1, 2]], columns=["a", "a"]),
     ]:  # fmt: skip
-        with pytest.raises(TypeError, match="allow_pickle"):
-            mcomp.put(name, frame, replace=True)
-        pd.testing.assert_frame_equal(returned(name, frame, allow_pickle=True), frame)
+        assert_same_frame(returned(name, frame), frame)
+
+
+def test_the_columns_of_a_data_frame_are_stored_once_and_not_copied(name):
+    frame = pd.DataFrame({"a": np.arange(100_000)})
+    first, second = returned(name, [frame, frame])
+    assert np.shares_memory(first["a"].to_numpy(), second["a"].to_numpy())
+    assert len(mcomp.read(name)) < 1.1 * frame["a"].nbytes
+
+
+def test_a_frequency_that_would_change_is_rejected(name):
+    for frequency in [
+        pd.offsets.CustomBusinessDay(holidays=["2024-12-25"]),
+        pd.offsets.CustomBusinessDay(weekmask="Mon Tue"),
+        pd.offsets.CustomBusinessDay(calendar=np.busdaycalendar("1111110")),
+        pd.offsets.CustomBusinessMonthEnd(holidays=["2030-12-31"]),
+        pd.offsets.BusinessHour(end="18:00"),
+        pd.offsets.MonthEnd(normalize=True),
+        pd.DateOffset(months=1),
+    ]:
+        days = pd.date_range("2024-12-23", periods=2, freq=frequency)
+        for path, frame in [
+            ("index", pd.Series(1, days)),
+            ("columns", pd.DataFrame(columns=days)),
+            ("index", pd.Series(1, pd.MultiIndex([days, ["a"]], [[0, 1], [0, 0]]))),
+        ]:
+            with pytest.raises(TypeError, match=rf"value\.{path}: the frequency .* freq to None"):
+                mcomp.put(name, frame)
+
+
+def test_other_data_frames_are_rejected_with_the_name_of_the_part(name):
+    class Survey(pd.DataFrame):
+        pass
+
+    noon = datetime.datetime(2020, 1, 1, 12, tzinfo=datetime.UTC)
+    # This zone has no daylight saving time, unlike the one that its name stands for.
+    winter = datetime.timezone(datetime.timedelta(hours=1), "CET")
+    for values in [
+        pd.arrays.SparseArray([0, 1]),
+        pd.DatetimeIndex([noon]).tz_convert(winter),
+        pd.Series([noon, noon.astimezone(winter)], dtype=object),
+        pd.Series([pd.Timestamp(noon)], dtype=object),
+        [decimal.Decimal("NaN")],
+        [{1}],
+    ]:
+        frame = pd.DataFrame({"a": values})
+        with pytest.raises(TypeError, match=r"value\[0\]\['a'\]: .*allow_pickle"):
+            mcomp.put(name, [frame], replace=True)
+        assert_same_frame(returned(name, frame, allow_pickle=True), frame)
+    labelled = pd.Series([1])
+    labelled.attrs["when"] = noon
+    for value, words in (labelled, r"value\.attrs: .*datetime"), (Survey(), "Survey"):
+        with pytest.raises(TypeError, match=words):
+            mcomp.put(name, value, replace=True)
 
 
 def test_each_missing_value_of_a_data_frame_keeps_its_kind(name):
@@ -262,13 +351,10 @@ def test_each_missing_value_of_a_data_frame_keeps_its_kind(name):
     assert repr(returned(name, frame).to_numpy().tolist()) == repr(frame.to_numpy().tolist())
 
 
-def test_the_attrs_of_a_data_frame_return_or_are_rejected(name):
-    frame = pd.DataFrame({"a": [1]})
-    frame.attrs["unit"] = "m"
-    assert returned(name, frame).attrs == {"unit": "m"}
-    frame.attrs["channels"] = {1: "red"}
-    with pytest.raises(TypeError, match="attrs"):
-        mcomp.put(name, frame, replace=True)
+def test_an_error_names_the_path_of_the_rejected_value(name):
+    value = {"runs": [0, collections.OrderedDict({7: (1j,)})]}
+    with pytest.raises(TypeError, match=r"^value\['runs'\]\[1\]\[7\]\[0\]: .* complex"):
+        mcomp.put(name, value)
 
 
 def test_a_pickle_has_the_elements_of_a_mapped_array(name):
@@ -351,6 +437,9 @@ def test_a_forged_tree_is_rejected():
         [],
         ["float", "00"],
         ["pickle", 0],
+        ["frame"],
+        ["series", ["dict"], True, ["list", "range", None, 0, 2, 1], None, ["list", "arrow", 1]],
+        ["frame", ["dict"], True, *[["list", "range", None, 0, 2, 1]] * 2],
     ]
     for memory in [
         b"", b"mcomp.o1" + bytes([255] * 8), b"mcomp.o1" + struct.pack("<Q", 10**5) + b"[" * 10**5,
@@ -365,11 +454,10 @@ def test_a_forged_tree_is_rejected():
 
 
 def test_a_forged_table_is_rejected():
-    stored = b"".join(
-        _codec.encode(pd.DataFrame({"s": ["abc", "de"], "t": np.zeros(2, "M8[ms]")}), False)
-    )
+    frame = pd.DataFrame({"s": ["abc", "de"], "t": pd.interval_range(0, 2)})
+    stored = b"".join(_codec.encode(frame, False))
     offsets = struct.pack("<3q", 0, 3, 5), struct.pack("<3q", 0, 1 << 30, 5)
-    for old, new in offsets, (b'"datetime64[ms]"', b'"M8[s/0]"       '):
+    for old, new in offsets, (b'"interval[int64, right]"', b'"interval[M8[s/0]]"     '):
         assert old in stored
         with pytest.raises(mcomp.UsageError):
             _codec.decode(stored.replace(old, new), False)

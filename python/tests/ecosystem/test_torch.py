@@ -1,6 +1,9 @@
 """Tensors of PyTorch in objects."""
 
+import argparse
 import json
+import multiprocessing
+import random
 import struct
 
 import mcomp
@@ -8,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from mcomp._objects import _codec
+from torch.optim import lr_scheduler
 
 pytestmark = pytest.mark.filterwarnings("error", "ignore:.*nested tensors")
 
@@ -38,6 +42,96 @@ def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
     other = tied_model()
     other.load_state_dict(weights, assign=True)
     assert torch.equal(other(words), model(words))
+
+
+SCHEDULERS = {
+    "steps": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [2, 5, 5]),
+    "cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10),
+    "plateau": lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, patience=0),
+    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step),
+    "sequence": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.MultiStepLR(optimizer, [3])], [2]
+    ),
+}
+
+
+class Training:
+    """A training loop whose result depends on each part of its checkpoint."""
+
+    def __init__(self, optimizer, scheduler):
+        self.model = torch.nn.Sequential(
+            torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4), torch.nn.Dropout()
+        )
+        self.optimizer = optimizer(self.model.parameters(), lr=0.1)
+        self.scheduler = scheduler(self.optimizer)
+        self.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+
+    def run(self, steps):
+        for _ in range(steps):
+            batch = torch.rand(8, 3) + random.random()
+            loss = (self.model(batch) - np.random.random()).square().mean()
+            self.optimizer.zero_grad()
+            self.scaler.scale(loss).backward()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+            if isinstance(self.scheduler, lr_scheduler.ReduceLROnPlateau):
+                self.scheduler.step(loss.item())
+            else:
+                self.scheduler.step()
+        return [weight.tolist() for weight in self.model.state_dict().values()]
+
+    def save(self):
+        states = {key: part.state_dict() for key, part in vars(self).items()}
+        return states | {
+            "random": (torch.get_rng_state(), np.random.get_state(), random.getstate())
+        }
+
+    def load(self, checkpoint):
+        for key, part in vars(self).items():
+            part.load_state_dict(checkpoint[key])
+        torch.set_rng_state(checkpoint["random"][0])
+        np.random.set_state(checkpoint["random"][1])
+        random.setstate(checkpoint["random"][2])
+
+
+@pytest.mark.parametrize("scheduler", SCHEDULERS.values(), ids=SCHEDULERS)
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
+def test_training_continues_identically_from_a_checkpoint(name, optimizer, scheduler):
+    original = Training(optimizer, scheduler)
+    original.run(3)
+    mcomp.put(name, original.save())
+    expected = original.run(4), original.scaler.get_scale()
+    # The optimizer updates the loaded tensors in place, which must not affect the second `get`.
+    for _ in range(2):
+        resumed = Training(optimizer, scheduler)
+        resumed.load(mcomp.get(name))
+        assert (resumed.run(4), resumed.scaler.get_scale()) == expected
+
+
+def test_the_small_values_of_a_checkpoint_keep_their_types(name):
+    values = [torch.__version__, torch.Size([2, 3]), torch.bfloat16, torch.device("cuda", 1)]
+    found = returned(name, values)
+    assert [(type(each), each) for each in found] == [(type(each), each) for each in values]
+
+
+def test_a_rejected_checkpoint_names_the_key(name):
+    with pytest.raises(TypeError, match=r"value\['run'\]\['args'\]: .*argparse.Namespace"):
+        mcomp.put(name, {"run": {"epoch": 1, "args": argparse.Namespace()}})
+    with pytest.raises(TypeError, match=r"value\['model'\]\['weight'\]: .* on meta"):
+        mcomp.put(name, {"model": torch.nn.Linear(1, 1, device="meta").state_dict()})
+
+
+def test_torch_multiprocessing_moves_a_tensor_out_of_the_cluster(name):
+    """docs/python.md warns of this. PyTorch installs its picklers in the standard module too."""
+    array = mcomp.create(name, 2, "i8")
+    tensor = torch.from_dlpack(array)
+    tensor[0] = 1
+    queue = multiprocessing.SimpleQueue()
+    queue.put(tensor)
+    received = queue.get()
+    queue.close()
+    tensor[1] = 2
+    assert (received.tolist(), array[:].tolist()) == ([1, 2], [1, 0])
 
 
 def test_types_and_views_return_exactly(name):

@@ -15,7 +15,15 @@ _ALIGNMENT = 64
 
 
 class UnsupportedError(TypeError):
-    """The value cannot be stored exactly in our format, so it needs a pickle."""
+    """The value cannot be stored exactly in our format, so it needs a pickle.
+
+    `path` locates the offending value within the object in Python's syntax, such as "['a'][0]".
+    Each container prepends its own key as the error propagates.
+    """
+
+    def __init__(self, message: str, path: str = "") -> None:
+        super().__init__(message)
+        self.path = path
 
 
 def aligned(offset: int) -> int:

@@ -16,15 +16,19 @@ The tree is {"buffers": [SIZE, ...], "leaves": [LEAF, ...], "value": NODE}, and 
     ["tuple", NODE, ...]
     ["dict", KEY, NODE, ...]
     ["ordered", DICT, DICT]             an OrderedDict's items, and its `_metadata` attribute
+    ["counter", DICT, DICT]             the same for a Counter, which MultiStepLR saves
+    ["torch", KIND, CONTENT]            a "size", "dtype", "device" or "version" of PyTorch
+    ["frame", NODE, ...]                a DataFrame's attrs, flag, index, labels and columns
+    ["series", NODE, ...]               a Series's attrs, flag, index, name and values
     ["leaf", INDEX]                     several nodes can refer to the same leaf
     ["pickle", BUFFER, BUFFER, ...]     a pickle and its out-of-band buffers; only as the root
 
 A *leaf* describes a value whose bytes are in a buffer. It has a "kind" and the index of its
-"buffer". Only tensors can share a buffer.
+"buffer". Only tensors can share a buffer. `_frames` describes the nodes within a frame or series.
 
 Any client can write an object, so `decode` treats it as untrusted input. Apart from a pickle,
-nothing in the tree can name code to run. We import NumPy, PyTorch and Arrow only when we meet a
-leaf that needs them.
+nothing in the tree can name code to run. We import NumPy, PyTorch, Arrow and pandas only when we
+meet a value that needs them.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ import math
 import pickle
 import struct
 import sys
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from typing import Any
 
 from mcomp._errors import Error, make
@@ -67,7 +71,10 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
         return encoder.pieces(encoder.node(value, 0))
     except UnsupportedError as error:
         if not allow_pickle:
-            raise TypeError(f"{error}; or pass allow_pickle=True to put() and get()") from None
+            place = f"value{error.path:.200}: " if error.path else ""
+            raise TypeError(
+                f"{place}{error}; or pass allow_pickle=True to put() and get()"
+            ) from None
     encoder = _Encoder()
     return encoder.pieces(encoder.pickled(value))
 
@@ -110,6 +117,8 @@ class _Encoder:
         # Maps the `id()` of a value to its leaf index. We keep the value alive too, since Python
         # could otherwise reuse its ID for a different one.
         self._seen: dict[int, tuple[int, Any]] = {}
+        # The same for the nodes of DataFrames and Series, so that we store their columns only once.
+        self._frames: dict[int, tuple[Any, Any]] = {}
 
     def node(self, value: Any, depth: int) -> Any:
         """Encode a value as a node of the JSON tree.
@@ -123,25 +132,53 @@ class _Encoder:
             return value if abs(value) <= 2**53 else ["int", f"{value:x}"]
         if kind is float:
             return value if math.isfinite(value) else ["float", _FLOAT.pack(value).hex()]
-        if kind not in (list, tuple, dict, OrderedDict):
-            return ["leaf", self.leaf(value)]
+        is_container = kind in (list, tuple, dict, OrderedDict, Counter)
+        if not is_container and not _is_frame(value):
+            return _tensors.node_of(value) or ["leaf", self.leaf(value)]
         if depth >= _MAX_DEPTH:
             raise UnsupportedError(
                 f"a {kind.__name__} contains itself or is nested more than {_MAX_DEPTH} levels "
                 "deep: flatten it"
             )
-        if kind is OrderedDict:
-            return self._ordered(value, depth)
-        items = [part for item in value.items() for part in item] if kind is dict else value
-        return [kind.__name__, *[self.node(item, depth + 1) for item in items]]
+        if not is_container:
+            return self._frame(value, depth)
+        if kind in (OrderedDict, Counter):
+            return self._dict_subclass(value, depth)
+        node = [kind.__name__]
+        for key, item in value.items() if kind is dict else enumerate(value):
+            try:
+                if kind is dict:
+                    node.append(self.node(key, depth + 1))
+                node.append(self.node(item, depth + 1))
+            except UnsupportedError as error:
+                error.path = f"[{key!r}]{error.path}"
+                raise
+        return node
 
-    def _ordered(self, value: OrderedDict[Any, Any], depth: int) -> Any:
+    def _dict_subclass(self, value: dict[Any, Any], depth: int) -> Any:
         others = vars(value).keys() - {"_metadata"}
         if others:
             raise UnsupportedError(
-                f"the attributes {sorted(others)} of an OrderedDict cannot be stored: delete them"
+                f"the attributes {sorted(others)} of this {type(value).__name__} cannot be stored: "
+                "delete them"
             )
-        return ["ordered", self.node(dict(value), depth), self.node(vars(value), depth)]
+        tag = "counter" if type(value) is Counter else "ordered"
+        return [tag, self.node(dict(value), depth), self.node(vars(value), depth)]
+
+    def _frame(self, frame: Any, depth: int) -> Any:
+        from mcomp._objects import _frames
+
+        if id(frame) not in self._frames:
+            node = ["series" if frame.ndim == 1 else "frame"]
+            for suffix, part in _frames.split(frame):
+                try:
+                    node.append(self.node(part, depth + 1))
+                except UnsupportedError as error:
+                    # The path within a part would mean nothing to the caller.
+                    error.path = suffix
+                    raise
+            self._frames[id(frame)] = node, frame
+        return self._frames[id(frame)][0]
 
     def leaf(self, value: Any) -> int:
         """Return the index of a value's leaf, adding the leaf the first time we see the value."""
@@ -162,15 +199,13 @@ class _Encoder:
             self._tensors.append((leaf, value))
             return leaf
         if _is_instance(value, "pyarrow", "Table"):
-            return _tables.describe_table(value, self._buffers)
-        if _is_instance(value, "pandas", "DataFrame"):
-            return _tables.describe_frame(value, self._buffers)
+            return _tables.describe(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
         remedy = (
             "convert it with np.asarray()"
             if hasattr(kind, "__array__")
-            else "use an array or a dict"
+            else "convert it to a dict, a string or another plain value"
         )
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
@@ -245,6 +280,10 @@ def _is_instance(value: Any, package: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(package), name, ()))
 
 
+def _is_frame(value: Any) -> bool:
+    return _is_instance(value, "pandas", "DataFrame") or _is_instance(value, "pandas", "Series")
+
+
 def _split(memory: memoryview) -> tuple[Any, Buffers]:
     """Parse an object's header, and return its tree and its buffers."""
     magic, length = _HEAD.unpack_from(memory)
@@ -265,7 +304,7 @@ def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
             return _ndarrays.load(leaf, buffers)
         case "tensor":
             return _tensors.load(leaf, buffers)
-        case "table" | "frame":
+        case "table":
             return _tables.load(leaf, buffers)
     raise ValueError(f"unknown leaf kind {leaf['kind']!r}")
 
@@ -286,11 +325,18 @@ def _value_of(node: Any, leaves: list[Any]) -> Any:
                 return dict(zip(items[::2], items[1::2], strict=True))
             return items if kind == "list" else tuple(items)
         case [
-            "ordered",
+            "ordered" | "counter" as kind,
             ["dict", *_] as entries,
             ["dict"] | ["dict", "_metadata", _] as attributes,
         ]:
-            ordered = OrderedDict(_value_of(entries, leaves))
-            vars(ordered).update(_value_of(attributes, leaves))
-            return ordered
+            subclass = Counter if kind == "counter" else OrderedDict
+            mapping = subclass(_value_of(entries, leaves))
+            vars(mapping).update(_value_of(attributes, leaves))
+            return mapping
+        case ["torch", str(kind), content]:
+            return _tensors.value_of(kind, content)
+        case ["frame" | "series" as kind, *nodes]:
+            from mcomp._objects import _frames
+
+            return _frames.join(kind, [_value_of(each, leaves) for each in nodes])
     raise ValueError(f"invalid node {node!r:.80}")

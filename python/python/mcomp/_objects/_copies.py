@@ -73,7 +73,7 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
             f"{allocation.name!r} was copied privately into this process, "
             f"because {FOLDER} cannot hold a shared copy: {error}"
         )
-        warnings.warn(_core.printable(text), CopyWarning, stacklevel=4)
+        warnings.warn(_core.printable(text), CopyWarning, stacklevel=6)
     return _private(handle, allocation)
 
 

@@ -135,14 +135,55 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
         span.leaf.update(buffer=index, offset=offset, strides=list(span.tensor.stride()))
 
 
+def node_of(value: Any) -> list[Any] | None:
+    """Return the JSON node for a size, dtype, device or version of PyTorch, or else None."""
+    torch = sys.modules.get("torch")
+    if torch is None:
+        return None
+    if type(value) is torch.Size:
+        return ["torch", "size", list(value)]
+    if type(value) is torch.dtype:
+        return ["torch", "dtype", str(value).removeprefix("torch.")]
+    if type(value) is torch.device:
+        return ["torch", "device", str(value)]
+    if type(value) is torch.torch_version.TorchVersion:
+        return ["torch", "version", str(value)]
+    return None
+
+
+def value_of(kind: str, content: Any) -> Any:
+    """Decode an untrusted node that `node_of` has returned."""
+    import torch
+
+    match kind, content:
+        case "size", list():
+            return torch.Size(content)
+        case "dtype", str():
+            return _dtype_of(content)
+        case "device", str():
+            return torch.device(content)
+        case "version", str():
+            return torch.torch_version.TorchVersion(content)
+    raise ValueError(f"invalid PyTorch value {kind!r} with content {content!r:.80}")
+
+
+def _dtype_of(name: str) -> Any:
+    import torch
+
+    # Avoid `getattr`, which would let an untrusted name trigger the import of a torch submodule.
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"PyTorch {torch.__version__} has no dtype {name!r}")
+    return dtype
+
+
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the tensor that `leaf` describes, after validating its untrusted dtype and layout."""
     import torch
 
-    # Avoid `getattr`, which would let an untrusted name trigger the import of a torch submodule.
-    dtype = vars(torch).get(leaf["dtype"])
-    if not isinstance(dtype, torch.dtype) or leaf["dtype"].startswith("q"):
-        raise ValueError(f"PyTorch {torch.__version__} has no dense type {leaf['dtype']!r}")
+    dtype = _dtype_of(leaf["dtype"])
+    if leaf["dtype"].startswith("q"):
+        raise ValueError(f"a dense tensor cannot have the quantized dtype {dtype}")
     storage = buffers.share(leaf["buffer"], _storage_of)
     offset = leaf["offset"]
     shape = leaf["shape"]

@@ -1,0 +1,260 @@
+"""Splitting a pandas DataFrame or Series into values that an object stores exactly.
+
+We don't use Arrow's conversion of whole frames, because it silently changes labels, dtypes and
+missing values. Instead each column and each axis becomes a *part*, a list of ndarrays, Arrow tables
+and plain values. We rebuild every part before we store it, and reject the frame if the result
+differs. So a feature of pandas that we don't know causes an error instead of a changed frame.
+
+The part of a column is one of the following. Each TABLE has a single column.
+
+    ["numpy", NDARRAY]
+    ["arrow", TABLE]                            an `ArrowDtype`
+    ["string", STORAGE, USES_NAN, TABLE]        a `StringDtype`
+    ["extension", DTYPE, TABLE]                 nullable types, time zones, periods and intervals
+    ["categorical", CODES, AXIS, ORDERED]
+    ["objects", HAS_NDARRAYS, GAPS, TABLE]      Python objects that Arrow returns unchanged
+    ["list", CELLS]                             other Python objects
+
+Arrow has only one missing value, so GAPS maps "nan", "<NA>" and "NaT" to the rows that held them.
+The part of an axis is one of:
+
+    ["range", NAME, START, STOP, STEP]
+    ["multi", NAMES, [AXIS, ...], [CODES, ...], SORTORDER]
+    ["index", NAME, COLUMN, FREQUENCY]
+"""
+
+from __future__ import annotations
+
+import decimal
+import math
+import re
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from mcomp._objects._buffers import UnsupportedError
+from mcomp._objects._tables import import_arrow
+
+_DIVIDED_UNIT = re.compile(r"/\W*\d")
+"""Matches a time unit with a divisor. NumPy crashes the process on a dtype such as "M8[s/0]"."""
+
+_MISSING = {str(value): value for value in (math.nan, pd.NA, pd.NaT)}
+
+_CONVERSION_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, NotImplementedError)
+"""What pandas and Arrow raise for a value that they cannot convert."""
+
+
+def split(frame: Any) -> list[tuple[str, Any]]:
+    """Return the parts of a DataFrame or Series, each with the suffix that selects it in Python."""
+    if type(frame) not in (pd.DataFrame, pd.Series):
+        base = "Series" if isinstance(frame, pd.Series) else "DataFrame"
+        raise UnsupportedError(
+            f"a {type(frame).__name__} might hold more than its values: "
+            f"convert it with pandas.{base}()"
+        )
+    parts = [
+        (".attrs", frame.attrs),
+        (".flags", frame.flags.allows_duplicate_labels),
+        _checked(".index", frame.index, _split_axis, _join_axis),
+    ]
+    if type(frame) is pd.Series:
+        parts.append((".name", frame.name))
+        parts.append(_checked(".values", _values_of(frame), _split_column, _join_column))
+        return parts
+    parts.append(_checked(".columns", frame.columns, _split_axis, _join_axis))
+    for label, column in frame.items():
+        parts.append(_checked(f"[{label!r}]", _values_of(column), _split_column, _join_column))
+    return parts
+
+
+def join(kind: str, parts: list[Any]) -> Any:
+    """Rebuild a "frame" or a "series" from untrusted parts, without copying NumPy columns."""
+    attrs, allows_duplicate_labels, axis, labels, *columns = parts
+    try:
+        index = _join_axis(axis)
+        # We attach the real index last, so that pandas doesn't align the columns by their labels.
+        rows = pd.RangeIndex(len(index))
+        series = [
+            pd.Series(values, rows, values.dtype, copy=False)
+            for values in map(_join_column, columns)
+        ]
+        if kind == "series":
+            [frame] = series
+            frame.name = labels
+        else:
+            frame = pd.DataFrame(dict(enumerate(series)), rows, copy=False)
+            frame.columns = _join_axis(labels)
+        frame.index = index
+    except (AttributeError, AssertionError, OSError, SyntaxError) as error:
+        raise ValueError(str(error)) from error
+    frame.attrs = attrs
+    frame.flags.allows_duplicate_labels = allows_duplicate_labels
+    return frame
+
+
+def _checked(
+    suffix: str, value: Any, to_part: Callable[[Any], Any], from_part: Callable[[Any], Any]
+) -> tuple[str, Any]:
+    """Convert a column or an axis to its part, and verify that the part converts back."""
+    try:
+        part = to_part(value)
+        if _is_same(value, from_part(part)):
+            return suffix, part
+        message = f"this {type(value).__name__} of {value.dtype} would change: convert it"
+    except UnsupportedError as error:
+        message = str(error)
+    except ImportError as error:
+        message = f"dtype {value.dtype} cannot be stored without Arrow ({error}): install pyarrow"
+    except _CONVERSION_ERRORS as error:
+        message = f"dtype {value.dtype} cannot be stored ({error}): convert it with astype()"
+    raise UnsupportedError(message, suffix)
+
+
+def _values_of(holder: Any) -> Any:
+    """Return the ndarray or the extension array behind a Series or an Index."""
+    return np.asarray(holder) if isinstance(holder.dtype, np.dtype) else holder.array
+
+
+def _split_axis(axis: Any) -> list[Any]:
+    if isinstance(axis, pd.RangeIndex):
+        return ["range", axis.name, axis.start, axis.stop, axis.step]
+    if isinstance(axis, pd.MultiIndex):
+        levels = [_split_axis(level) for level in axis.levels]
+        return ["multi", list(axis.names), levels, list(axis.codes), axis.sortorder]
+    return ["index", axis.name, _split_column(_values_of(axis)), _frequency_of(axis)]
+
+
+def _frequency_of(axis: Any) -> str | None:
+    """Return the alias of an axis's frequency, or raise if the alias doesn't fully describe it."""
+    if not isinstance(axis, (pd.DatetimeIndex, pd.TimedeltaIndex)) or axis.freq is None:
+        return None
+    try:
+        kept = pd.tseries.frequencies.to_offset(axis.freqstr)
+    except ValueError:
+        kept = None
+    if not _is_same(axis.freq, kept):
+        raise UnsupportedError(
+            f"the frequency {axis.freq!r} has settings that would be lost, such as holidays: "
+            "set freq to None"
+        )
+    return str(axis.freqstr)
+
+
+def _join_axis(part: Any) -> Any:
+    match part:
+        case ["range", name, start, stop, step]:
+            return pd.RangeIndex(start, stop, step, name=name)
+        case ["multi", names, levels, codes, sortorder]:
+            return pd.MultiIndex([_join_axis(level) for level in levels], codes, sortorder, names)
+        case ["index", name, column, frequency]:
+            values = _join_column(column)
+            axis = pd.Index(values, values.dtype, copy=False, name=name, tupleize_cols=False)
+            if frequency is not None:
+                axis.freq = frequency
+            return axis
+    raise ValueError(f"invalid axis {part!r:.80}")
+
+
+def _split_column(values: Any) -> list[Any]:
+    dtype = values.dtype
+    if isinstance(dtype, np.dtype):
+        return _split_objects(values) if dtype.kind == "O" else ["numpy", values]
+    if isinstance(dtype, pd.CategoricalDtype):
+        return ["categorical", values.codes, _split_axis(dtype.categories), dtype.ordered]
+    arrow = import_arrow()
+    table = arrow.table({"": arrow.array(values)})
+    if isinstance(dtype, pd.ArrowDtype):
+        return ["arrow", table]
+    if isinstance(dtype, pd.StringDtype):
+        return ["string", dtype.storage, dtype.na_value is not pd.NA, table]
+    return ["extension", str(dtype), table]
+
+
+def _split_objects(cells: Any) -> list[Any]:
+    """Return the part for Python objects. We try Arrow first, which is more compact than a list."""
+    gaps: dict[str, list[int]] = {}
+    try:
+        for row in pd.isna(cells).nonzero()[0].tolist():
+            if cells[row] is not None:
+                gaps.setdefault(str(cells[row]), []).append(row)
+        arrow = import_arrow()
+        table = arrow.table({"": arrow.array(cells, from_pandas=True)})
+        part = ["objects", np.ndarray in map(type, cells), gaps, table]
+        if _is_same(cells, _join_column(part)):
+            return part
+    except (ImportError, *_CONVERSION_ERRORS):
+        pass
+    return ["list", cells.tolist()]
+
+
+def _join_column(part: Any) -> Any:
+    match part:
+        case ["numpy", np.ndarray() as values]:
+            return values
+        case ["arrow", table]:
+            return pd.arrays.ArrowExtensionArray(table.column(0))
+        case ["string", storage, uses_nan, table]:
+            dtype = pd.StringDtype(storage, math.nan) if uses_nan else pd.StringDtype(storage)
+            return dtype.__from_arrow__(table.column(0))
+        case ["extension", str(name), table] if not _DIVIDED_UNIT.search(name):
+            dtype = pd.api.types.pandas_dtype(name)
+            return dtype.__from_arrow__(table.column(0))
+        case ["categorical", codes, categories, ordered]:
+            return pd.Categorical.from_codes(codes, _join_axis(categories), ordered)
+        case ["objects", has_ndarrays, gaps, table]:
+            # Arrow's conversion to NumPy would turn lists into ndarrays, and integers next to a
+            # missing value into floats, so we only use it for cells that were ndarrays.
+            column = table.column(0)
+            cells = np.fromiter(column.to_numpy() if has_ndarrays else column.to_pylist(), object)
+            for text, rows in gaps.items():
+                cells[rows] = _MISSING[text]
+            return cells
+        case ["list", list(cells)]:
+            return np.fromiter(cells, object)
+    raise ValueError(f"invalid column {part!r:.80}")
+
+
+def _is_same(value: Any, kept: Any) -> bool:
+    """Compare an axis, a column or a cell with its rebuilt copy.
+
+    This is stricter than `equals` in pandas, which takes 1, 1.0 and True for the same value, and
+    ignores the dtype of an axis and the time zone of a cell.
+    """
+    if value is kept:
+        return True
+    if type(value) is not type(kept):
+        return False
+    if isinstance(value, (str, bytes, int, decimal.Decimal)):
+        return bool(value == kept)
+    if isinstance(value, (list, tuple)):
+        return len(value) == len(kept) and all(map(_is_same, value, kept))
+    if isinstance(value, dict):
+        return _is_same(list(value.items()), list(kept.items()))
+    if isinstance(value, np.ndarray):
+        if value.dtype != kept.dtype or value.shape != kept.shape:
+            return False
+        if value.dtype == object:
+            return all(map(_is_same, value.flat, kept.flat))
+        return value.tobytes() == kept.tobytes()
+    if isinstance(value, pd.RangeIndex):
+        return bool(value.equals(kept))
+    if isinstance(value, pd.MultiIndex):
+        return _is_same([*value.levels, *value.codes], [*kept.levels, *kept.codes])
+    if isinstance(value, pd.Index):
+        return _is_same(_values_of(value), _values_of(kept))
+    if isinstance(value, pd.Categorical):
+        return _is_same([value.categories, value.codes], [kept.categories, kept.codes])
+    if isinstance(value, pd.arrays.ArrowExtensionArray):
+        # Arrow's own comparison would report each NaN as a change. The values can't have changed,
+        # since they never left Arrow.
+        return bool(value.dtype == kept.dtype)
+    if isinstance(value, pd.api.extensions.ExtensionArray):
+        return bool(value.dtype == kept.dtype and value.equals(kept))
+    if isinstance(value, pd.offsets.BaseOffset):
+        # Offsets compare equal even if their NumPy calendars have different working days.
+        if getattr(value, "calendar", None) is None:
+            return bool(value == kept)
+        return bool(value == kept) and _is_same(value.calendar.weekmask, kept.calendar.weekmask)
+    return repr(value) == repr(kept)

@@ -36,7 +36,7 @@ use steps::DemoSteps;
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     if let Some(program) = args.program {
         if let Some(parent) = args.parent.die_with {
-            exit_with_parent(parent)?;
+            exit_with_parent(parent, rustix::process::Signal::TERM)?;
         }
         return programs::run_one(&globals.config()?, program.into());
     }

@@ -10,6 +10,9 @@
 //! 3. The node daemon creates a private folder for the cluster, and reserves ports.
 //! 4. The controller sends mcomp.cfg, and the node daemon starts its servers.
 //!
+//! With `--resume`, the controller then loads a snapshot. If the cluster has a snapshot folder, the
+//! controller saves an *exit snapshot* there after the job has ended.
+//!
 //! The controller's own machine always gets a node daemon, even if it runs no server, because
 //! programs there need the configuration and secret in the folder.
 //!
@@ -18,11 +21,16 @@
 //! nothing behind, and its error names the machine. The secret appears only in the launch spec and
 //! in the private folders.
 //!
-//! A scratch cluster cannot grow, and node daemons are not restarted. docs/jobs.md is the user's
-//! guide.
+//! A batch system sends SIGTERM to some or all processes of a job before it kills them. The
+//! cluster's processes ignore that signal, so that the job can still save its work (`batch.rs`).
+//!
+//! A scratch cluster gets no new servers, and node daemons are not restarted. Workers that arrive
+//! later join as clients (`client_node.rs`). docs/jobs.md is the user's guide.
 
 mod addresses;
+mod batch;
 mod channel;
+mod client_node;
 mod controller;
 mod job;
 mod launch_spec;
@@ -30,6 +38,7 @@ mod launcher;
 mod node_daemon;
 mod owner;
 mod plan;
+mod snapshots;
 
 use std::sync::mpsc::channel;
 
@@ -38,13 +47,14 @@ use crate::flags::ScratchArgs;
 use crate::globals::Globals;
 use controller::Controller;
 use plan::ScratchPlan;
+use snapshots::Snapshots;
 
 pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit> {
     if args.node_daemon {
         return node_daemon::run(globals, args.host.as_deref());
     }
     let machines = launcher::machines(args)?;
-    let plan = ScratchPlan::new(args, machines.len())?;
+    let plan = ScratchPlan::new(args, machines.len(), Snapshots::find(args)?)?;
     let (sender, events) = channel();
     job::catch_signals(sender.clone())
         .map_err(|error| CliError::io("listen for signals", &error))?;

@@ -9,6 +9,10 @@
 //! `guards`. The kernel releases that lock even after SIGKILL, so a folder in which nobody
 //! holds it is dead and can be removed. A second, exclusive lock on the folder itself stops a node
 //! daemon from joining while the folder is being removed.
+//!
+//! With `RemoveIPC=yes`, systemd-logind deletes a user's files in /dev/shm when the user's last
+//! login session ends, even if a batch job is still running. The servers keep their open segments,
+//! and the node daemons write the folder again.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -22,6 +26,8 @@ use mcomp_net::own_user;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
+use crate::exit::CliError;
+use crate::report;
 use crate::secret_file;
 
 const SHM: &str = "/dev/shm";
@@ -42,6 +48,11 @@ const PAGERS: &str = "pagers";
 /// go to disk instead of /dev/shm.
 const SNAPSHOTS: &str = "snapshots";
 
+/// The subfolder in which the servers store their metadata.
+const METADATA: &str = "metadata";
+
+/// How often a node daemon should call [`Presence::repair`].
+pub(crate) const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for acquiring the folder lock, and for killed pager processes to exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -59,6 +70,16 @@ pub(crate) struct ScratchFolder {
 pub(crate) struct Presence {
     folder: ScratchFolder,
     node_daemons: File,
+    /// Every `pagers` file that the folder has had. A pager keeps its lock on the old file when the
+    /// folder is deleted and written again.
+    pagers: Vec<File>,
+    /// The temporary snapshot folder, if this node daemon has created one.
+    snapshots: Option<PathBuf>,
+    /// The IDs of the servers that this node daemon runs.
+    servers: Vec<u32>,
+    spares_pagers: bool,
+    /// Whether the latest repair has failed, which we report only once.
+    is_broken: bool,
 }
 
 impl ScratchFolder {
@@ -78,6 +99,12 @@ impl ScratchFolder {
             cluster: cluster.to_owned(),
             path,
         })
+    }
+
+    /// Like [`ScratchFolder::of`], for a name that must belong to a scratch cluster.
+    pub(crate) fn named(cluster: &str) -> Result<ScratchFolder, CliError> {
+        ScratchFolder::of(cluster)
+            .ok_or_else(|| CliError::usage(format!("{cluster:?} is not a valid cluster name")))
     }
 
     pub(crate) fn cluster(&self) -> &str {
@@ -105,13 +132,26 @@ impl ScratchFolder {
 
     /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
     /// another of this user's node daemons already has.
-    pub(crate) fn enter(&self) -> io::Result<Presence> {
+    pub(crate) fn enter(&self) -> Result<Presence, CliError> {
+        let (node_daemons, pagers) = self.create().map_err(|error| {
+            CliError::io(format_args!("create {}", self.path.display()), &error)
+        })?;
+        Ok(Presence {
+            folder: self.clone(),
+            node_daemons,
+            pagers: vec![pagers],
+            snapshots: None,
+            servers: Vec::new(),
+            spares_pagers: false,
+            is_broken: false,
+        })
+    }
+
+    /// Creates the folder if necessary, and returns its node daemons' file, with a shared lock, and
+    /// its pagers' file.
+    fn create(&self) -> io::Result<(File, File)> {
         loop {
-            if let Err(error) = DirBuilder::new().mode(0o700).create(&self.path)
-                && error.kind() != io::ErrorKind::AlreadyExists
-            {
-                return Err(error);
-            }
+            ignore_existing(DirBuilder::new().mode(0o700).create(&self.path))?;
             // Until we hold the lock, the new folder looks abandoned, and another cluster's node
             // daemon may clean it up. If that happens, create it again.
             let Some(_folder_lock) = self.lock(TIMEOUT)? else {
@@ -119,10 +159,7 @@ impl ScratchFolder {
             };
             let node_daemons = self.open(NODE_DAEMONS)?;
             node_daemons.lock_shared()?;
-            return Ok(Presence {
-                folder: self.clone(),
-                node_daemons,
-            });
+            return Ok((node_daemons, self.open(PAGERS)?));
         }
     }
 
@@ -139,7 +176,7 @@ impl ScratchFolder {
     /// Errors are ignored, because the next node daemon to start on this machine retries the
     /// cleanup.
     pub(crate) fn remove_if_dead(&self) {
-        let _ = self.try_remove(TIMEOUT);
+        let _ = self.try_remove(TIMEOUT, || kill_pagers(&self.open(PAGERS)?));
     }
 
     /// Removes all of this user's scratch clusters that no longer have a node daemon on this
@@ -148,41 +185,29 @@ impl ScratchFolder {
         for name in names_in_shm().unwrap_or_default() {
             if let Some(folder) = name.strip_prefix(FOLDER_PREFIX).and_then(ScratchFolder::of) {
                 // A failure to clean up some other cluster should not stop ours from starting.
-                let _ = folder.try_remove(Duration::ZERO);
+                let _ = folder.try_remove(Duration::ZERO, || kill_pagers(&folder.open(PAGERS)?));
             }
         }
     }
 
-    /// Removes the cluster's pagers, memory, snapshots and folder, or fails if a node daemon still
-    /// uses it. The folder goes last, so that if we are interrupted, a later cleanup can still find
-    /// the cluster.
-    fn try_remove(&self, timeout: Duration) -> io::Result<()> {
+    /// Calls `stop_pagers`, and removes the cluster's memory, snapshots and folder. Fails instead
+    /// if a node daemon still uses the folder. The folder goes last, so that if we are interrupted,
+    /// a later cleanup can still find the cluster.
+    fn try_remove(
+        &self,
+        timeout: Duration,
+        stop_pagers: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
         let Some(_folder_lock) = self.lock(timeout)? else {
             return Ok(());
         };
         self.open(NODE_DAEMONS)?.try_lock()?;
-        self.kill_pagers()?;
+        stop_pagers()?;
         self.remove_memory()?;
         if let Ok(snapshots) = fs::read_link(self.snapshots()) {
             ignore_missing(fs::remove_dir_all(snapshots))?;
         }
         fs::remove_dir_all(&self.path)
-    }
-
-    /// Kills the cluster's pager processes. They would otherwise keep waiting for the vanished
-    /// servers as long as any program that maps memory through them is running.
-    fn kill_pagers(&self) -> io::Result<()> {
-        let pagers = self.open(PAGERS)?;
-        let deadline = Instant::now() + TIMEOUT;
-        while let Some(pid) =
-            fcntl_getlk(&pagers, &FlockType::WriteLock.into())?.and_then(|lock| lock.pid)
-        {
-            if kill_process(pid, Signal::KILL).is_err() || Instant::now() >= deadline {
-                break;
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
     }
 
     /// Deletes the cluster's files in /dev/shm. Unlike `mcomp purge`, this includes files that
@@ -248,38 +273,120 @@ impl Presence {
         &self.folder
     }
 
-    /// Writes the secret and mcomp.cfg into the folder, unless another node daemon on this machine
-    /// already has.
+    /// Records which servers this node daemon runs, so that their segments are deleted when it
+    /// leaves, even if other node daemons stay on the machine.
+    pub(crate) fn set_servers(&mut self, ids: &[u32]) {
+        self.servers = ids.to_vec();
+    }
+
+    /// Lets the machine's pagers live on when we leave, because the cluster is still running. They
+    /// might have dirty pages to write back, and they exit by themselves once they are idle.
+    pub(crate) fn spare_pagers(&mut self) {
+        self.spares_pagers = true;
+    }
+
+    /// Writes the secret and mcomp.cfg into the folder, unless they are already there.
     pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
-        let _folder_lock = self.folder.lock(TIMEOUT)?;
-        if !self.folder.config().exists() {
+        let _folder_lock = self
+            .folder
+            .lock(TIMEOUT)?
+            .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
+        if !self.folder.secret().exists() {
             secret_file::write(keyring, &self.folder.secret(), true)?;
-            fs::write(self.folder.config(), config)?;
+        }
+        if !self.folder.config().exists() {
+            // Programs take no lock, so they must never see a partial file.
+            let partial = self.folder.config().with_extension("tmp");
+            fs::write(&partial, config)?;
+            fs::rename(partial, self.folder.config())?;
+        }
+        Ok(())
+    }
+
+    /// Writes the folder again if something has deleted it or its files. A failure is reported on
+    /// stderr, and the next call tries again.
+    pub(crate) fn repair(&mut self, keyring: &Keyring, config: &str) {
+        let repaired = self.try_repair(keyring, config);
+        if let Err(error) = &repaired
+            && !self.is_broken
+        {
+            report::line(&format!(
+                "cannot restore the deleted folder {}: {error}: new programs on this machine will \
+                 not find the cluster",
+                self.folder.path.display()
+            ));
+        }
+        self.is_broken = repaired.is_err();
+    }
+
+    fn try_repair(&mut self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
+        if self.node_daemons.metadata()?.nlink() == 0 {
+            let (node_daemons, pagers) = self.folder.create()?;
+            self.node_daemons = node_daemons;
+            self.pagers.push(pagers);
+        }
+        // This also checks that the folder is still ours, so it must precede the other changes.
+        self.configure(keyring, config)?;
+        if !self.servers.is_empty() {
+            let metadata = self.folder.path.join(METADATA);
+            ignore_existing(DirBuilder::new().mode(0o700).create(metadata))?;
+        }
+        if let Some(snapshots) = &self.snapshots {
+            ignore_existing(symlink(snapshots, self.folder.snapshots()))?;
         }
         Ok(())
     }
 
     /// Creates a temporary snapshot folder in `$TMPDIR`, and links to it from the cluster's folder
     /// so that the cleanup can find it.
-    pub(crate) fn create_snapshots(&self) -> io::Result<()> {
+    pub(crate) fn create_snapshots(&mut self) -> io::Result<()> {
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
         let path = Path::new("/").join(std::env::temp_dir()).join(name);
         DirBuilder::new().mode(0o700).create(&path)?;
-        let linked = symlink(&path, self.folder.snapshots());
-        if linked.is_err() {
-            let _ = fs::remove_dir(&path);
-        }
-        linked
+        symlink(self.snapshots.insert(path), self.folder.snapshots())
     }
 }
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        // Release our lock first, or the cluster would still look alive. If that fails, the lock
-        // goes away when we exit, and the next node daemon on this machine does the cleanup.
+        // We ignore errors, because the next node daemon on this machine retries the cleanup.
+        for id in &self.servers {
+            let segment = format!("mcomp.{}.{id}", self.folder.cluster);
+            let _ = fs::remove_file(Path::new(SHM).join(segment));
+        }
+        // Release our lock first, or the cluster would still look alive. If the folder was deleted
+        // since the last repair, we create it again so that the cleanup below runs.
+        drop(self.folder.create());
         let _ = self.node_daemons.unlock();
-        self.folder.remove_if_dead();
+        let _ = self.folder.try_remove(TIMEOUT, || {
+            if !self.spares_pagers {
+                for pagers in &self.pagers {
+                    kill_pagers(pagers)?;
+                }
+                kill_pagers(&self.folder.open(PAGERS)?)?;
+            }
+            Ok(())
+        });
+        if let Some(snapshots) = &self.snapshots {
+            let _ = fs::remove_dir_all(snapshots);
+        }
     }
+}
+
+/// Kills the pager processes that hold a lock on the file `pagers`. They would otherwise keep
+/// waiting for the vanished servers as long as any program that maps memory through them is
+/// running.
+fn kill_pagers(pagers: &File) -> io::Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while let Some(pid) =
+        fcntl_getlk(pagers, &FlockType::WriteLock.into())?.and_then(|lock| lock.pid)
+    {
+        if kill_process(pid, Signal::KILL).is_err() || Instant::now() >= deadline {
+            break;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn random_digits() -> io::Result<String> {
@@ -300,6 +407,13 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
+fn ignore_existing(created: io::Result<()>) -> io::Result<()> {
+    match created {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        result => result,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,8 +422,8 @@ mod tests {
     fn the_last_node_daemon_removes_the_cluster() {
         let folder = ScratchFolder::random().unwrap();
         let first = folder.enter().unwrap();
-        let second = folder.enter().unwrap();
-        first.create_snapshots().unwrap();
+        let mut second = folder.enter().unwrap();
+        second.create_snapshots().unwrap();
         let segment = Path::new(SHM).join(format!("mcomp.{}.0", folder.cluster()));
         fs::write(&segment, "").unwrap();
         let files = [

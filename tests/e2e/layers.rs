@@ -206,8 +206,8 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background copy error mutant sync | layout semaphore | file map span | change export \
          reader register segment shadow slot | accumulate applied_index block cut cut_read \
-         mapping progress recovery replica send staging | client_read gate written | lifecycle | \
-         moves",
+         mapping progress recovery replica send staging | client_read gate resident written | \
+         lifecycle | moves",
     ),
     (
         "crates/pager",
@@ -261,7 +261,7 @@ const MODULES: &[(&str, &str)] = &[
         "failure own_allocator settings views | real | children escapes filter link threads | \
          pages | heap shared | state | areas files malloc sync | fork | syscall | start | names",
     ),
-    ("python", "error subclass | buffer | cluster | dataset"),
+    ("python", "error resident subclass | buffer | cluster | dataset"),
     ("capi", "arguments label | failure | array placement signal"),
     (
         "bench",
@@ -334,12 +334,13 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "snapshot",
         "file",
         "error fault | calls format | dir | source | allocation_table receipts temp | out reader | \
-         copy merge writer | chain | entry export random_access | retention | folder",
+         copy key merge writer | chain | entry export random_access | retention | folder",
     ),
+    ("snapshot", "latest", "placement | resume"),
     (
         "snapshot",
         "file/format",
-        "chunker name | bytes meta | chunk mac order poison | footer header",
+        "chunker name | bytes meta | chunk mac order poison | pieces | footer header",
     ),
     (
         "cli",
@@ -801,6 +802,7 @@ fn snapshot_files_are_accessed_in_one_place() {
     const ALLOWED: &[&str] = &[
         "SnapshotFile::",
         "TempFile::",
+        "UnsafeFile::",
         "File::from(",
         "rustix::fs::fstat(",
     ];

@@ -32,7 +32,7 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
-    let mut signals = StopSignals::catch(ParentFlag { die_with: None })?;
+    let mut signals = StopSignals::catch(ParentFlag::default())?;
     signals.outlive_terminal();
     ignore_signals_of_programs(args)?;
     let pager = if args.on_demand {

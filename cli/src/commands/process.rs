@@ -12,7 +12,7 @@ use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::backend::SignalDelivery;
@@ -23,7 +23,7 @@ use crate::exit::CliError;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
 use crate::output;
-use crate::up::{exit_with_parent, stop_signals};
+use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 
 /// The reason why [`StopSignals::next`] woke up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +52,8 @@ pub(crate) struct StopSignals {
     /// Whether closing the terminal should stop the process. This is true if it was started on a
     /// terminal, without `nohup`.
     stops_with_terminal: bool,
+    /// Whether SIGINT and SIGTERM are meant for the batch job that we belong to, and not for us.
+    ignores_job_signals: bool,
 }
 
 /// Lets another thread wake the thread that is waiting in [`StopSignals::next`].
@@ -77,22 +79,28 @@ impl Waker {
 
 impl StopSignals {
     /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
-    /// to send us SIGTERM when our parent exits.
+    /// to send us a stop signal when our parent exits.
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
         let stops_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
+        let mut stop_signal = Signal::TERM;
+        let mut numbers = vec![SIGHUP, SIGINT, SIGTERM];
+        if parent.ignore_job_signals {
+            stop_signal = PRIVATE_STOP_SIGNAL;
+            numbers.push(stop_signal.as_raw());
+        }
         let caught = UnixStream::pair().and_then(|(read, write)| {
             let waker = Arc::new(Waker {
                 socket: write.try_clone()?,
                 is_woken: AtomicBool::new(false),
             });
             Ok((
-                SignalDelivery::with_pipe(read, write, SignalOnly, [SIGHUP, SIGINT, SIGTERM])?,
+                SignalDelivery::with_pipe(read, write, SignalOnly, numbers)?,
                 waker,
             ))
         });
         let (signals, waker) = caught.map_err(|error| CliError::io("catch signals", &error))?;
         if let Some(pid) = parent.die_with {
-            exit_with_parent(pid)?;
+            exit_with_parent(pid, stop_signal)?;
         }
         let is_supervised = parent.die_with.is_some();
         Ok(StopSignals {
@@ -101,6 +109,7 @@ impl StopSignals {
             wants_reload: false,
             is_supervised,
             stops_with_terminal,
+            ignores_job_signals: parent.ignore_job_signals,
         })
     }
 
@@ -150,6 +159,9 @@ impl StopSignals {
 
     fn pending_stop(&mut self) -> Option<Wakeup> {
         for signal in self.signals.pending() {
+            if self.ignores_job_signals && [SIGINT, SIGTERM].contains(&signal) {
+                continue;
+            }
             // SIGHUP normally requests a reload, but it is also sent when the terminal is closed.
             // We tell the two apart by checking whether the terminal is still there.
             if signal != SIGHUP || (self.stops_with_terminal && !has_terminal()) {

@@ -124,6 +124,7 @@ impl<'e> DemoContext<'e> {
                 .filter(is_hidden)
                 .collect(),
             messages: Messages::Stored(Arc::clone(&self.messages)),
+            ignores_job_signals: false,
         }
     }
 }

@@ -172,10 +172,14 @@ pub(crate) struct SnapshotterArgs {
 /// The hidden `--die-with` flag, which makes a child process exit together with the `mcomp` process
 /// that started it. A server with this flag also stops immediately on SIGTERM, even if other
 /// replicas still need it, because its parent decides the order in which processes stop.
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ParentFlag {
     /// Stop when the parent process with this PID exits; on SIGTERM, stop at once even if the
     /// cluster still needs this process
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with: Option<u32>,
+    /// Ignore SIGTERM and SIGINT, which a batch system sends to all processes of a job, and stop on
+    /// SIGPWR instead
+    #[arg(long, hide = true, requires = "die_with")]
+    pub(crate) ignore_job_signals: bool,
 }

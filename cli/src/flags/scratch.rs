@@ -20,30 +20,45 @@ The cluster needs neither root nor a configuration, and gets its own secret. It 
 if this process is killed or this machine fails. Its configuration file has the same path on all \
 machines.
 
---on slurm works inside sbatch or salloc. Other hosts must accept ssh without a prompt, and have \
-mcomp at the same path or on their PATH.
+--on slurm works inside sbatch or salloc. Other hosts must accept ssh without a prompt, or be \
+reachable through --launcher, and have mcomp at the same path or on their PATH.
+
+With --snapshots or --resume, a last snapshot is saved after COMMAND has exited, also if the job \
+was cancelled or preempted. If that fails although COMMAND succeeded, the exit code is not 0.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
   mcomp scratch --on slurm --size 8GiB -- srun ./simulate
-  mcomp scratch --on a,b,c --replicas 3 --snapshots saved -- ./job.sh")]
+  mcomp scratch --on slurm --interface ib0 --resume saved -- srun ./simulate
+  mcomp scratch --on a,b,c --launcher blaunch --replicas 3 -- ./job.sh")]
 pub(crate) struct ScratchArgs {
     /// `slurm` for the nodes of the current job, or a comma-separated list of ssh hosts [default:
     /// this machine]
     #[arg(long, value_name = "MACHINES", value_parser = machines)]
     pub(crate) on: Option<Machines>,
+    /// Reach the hosts with `COMMAND HOST /bin/sh` instead of ssh; `{host}` puts the host elsewhere
+    /// in COMMAND, which must forward its stdin
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) launcher: Option<String>,
+    /// Network interface for the servers, such as ib0 [default: the one that reaches the machine]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) interface: Option<String>,
     /// Number of servers [default: one per machine with --on, otherwise 3]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) servers: Option<u32>,
-    /// Memory per server
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = value::size)]
-    pub(crate) size: u64,
+    /// Memory per server [default: 64MiB; less if /dev/shm is small, more if --resume needs it]
+    #[arg(long, value_name = "SIZE", value_parser = value::size)]
+    pub(crate) size: Option<u64>,
     /// Copies of each block: 1, 3 or 5
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) replicas: u32,
     /// Keep snapshots in this folder, which outlives the cluster [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
+    /// Start from this snapshot file, or from a snapshot in this folder if it has any; sets
+    /// $MCOMP_RESUMED, and implies --snapshots for that folder
+    #[arg(long, value_name = "PATH")]
+    pub(crate) resume: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) encryption: EncryptionFlag,
     /// Command to run, with its arguments
@@ -62,6 +77,9 @@ pub(crate) struct ScratchArgs {
         conflicts_with = "on"
     )]
     pub(crate) machine: Vec<String>,
+    /// Avoid loopback addresses, because workers on other machines will join
+    #[arg(long, hide = true)]
+    pub(crate) remote_workers: bool,
     /// Append these sections to the configuration
     #[arg(long, value_name = "TOML", hide = true, default_value = "")]
     pub(crate) sections: String,

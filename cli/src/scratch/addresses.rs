@@ -3,18 +3,21 @@
 //! A machine can have many interfaces, and its host name may resolve to loopback, so we cannot be
 //! sure which address the controller can reach. The node daemon therefore listens on a few
 //! candidates, and the controller uses the first one that works. The best candidate is the address
-//! through which the launcher, such as ssh, reached this machine.
+//! through which the launcher, such as ssh, reached this machine. If the user has named an
+//! interface, we use only its addresses.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::os::fd::OwnedFd;
 
+use nix::ifaddrs::getifaddrs;
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt,
 };
 
-use super::launch_spec::Launcher;
+use super::launch_spec::{Launcher, Network};
 
 /// An address that is only reachable via the default route, which lets us find that route's local
 /// address. It is reserved for documentation (RFC 5737), and we never send anything to it.
@@ -22,7 +25,73 @@ const FAR_AWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
 
 /// Opens a listener on each address at which the controller might reach this machine, most
 /// promising first. `host` is this machine's name as the launcher knows it.
-pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<TcpListener>> {
+pub(super) fn listen(
+    launcher: Launcher,
+    network: &Network,
+    host: Option<&str>,
+) -> io::Result<Vec<TcpListener>> {
+    let candidates = match network {
+        Network::OfLauncher => guess(launcher, host),
+        Network::NotLoopback => {
+            let mut candidates = guess(launcher, host);
+            candidates.extend(route_to(FAR_AWAY));
+            candidates.extend(resolve(&host_name()));
+            // The sort is stable, so this only moves loopback addresses to the end.
+            candidates.sort_by_key(IpAddr::is_loopback);
+            candidates.dedup();
+            candidates
+        }
+        Network::Interface(name) => addresses_of(name)?,
+    };
+    let listeners: Vec<TcpListener> = candidates
+        .iter()
+        .filter_map(|ip| TcpListener::bind((*ip, 0)).ok())
+        .collect();
+    if listeners.is_empty() {
+        return Err(io::Error::other(format!(
+            "this machine has none of the addresses {candidates:?}"
+        )));
+    }
+    Ok(listeners)
+}
+
+/// Returns the addresses of the network interface `name`, IPv4 first. We skip link-local IPv6
+/// addresses, because a peer could only use them together with the name of its own interface.
+fn addresses_of(name: &str) -> io::Result<Vec<IpAddr>> {
+    let mut addresses = Vec::new();
+    let mut others = BTreeSet::new();
+    for entry in getifaddrs()? {
+        let Some(address) = entry.address else {
+            continue;
+        };
+        let ip = if let Some(v4) = address.as_sockaddr_in() {
+            IpAddr::V4(v4.ip())
+        } else if let Some(v6) = address.as_sockaddr_in6()
+            && !v6.ip().is_unicast_link_local()
+        {
+            IpAddr::V6(v6.ip())
+        } else {
+            continue;
+        };
+        if entry.interface_name == name {
+            addresses.push(ip);
+        } else {
+            others.insert(entry.interface_name);
+        }
+    }
+    if addresses.is_empty() {
+        return Err(io::Error::other(format!(
+            "this machine has no interface {name:?} with an IP address: pass one of {} as \
+             interface= (--interface)",
+            Vec::from_iter(others).join(", ")
+        )));
+    }
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    Ok(addresses)
+}
+
+/// Guesses this machine's addresses from the way in which the launcher reached it.
+fn guess(launcher: Launcher, host: Option<&str>) -> Vec<IpAddr> {
     let mut candidates = match launcher {
         // Pick a random loopback address, so that this cluster does not compete for ports with
         // other programs on 127.0.0.1.
@@ -39,31 +108,25 @@ pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<T
             .and_then(route_to)
             .into_iter()
             .collect(),
-        Launcher::Owner => host.map(resolve).unwrap_or_default(),
+        Launcher::Owner | Launcher::Custom => host.map(resolve).unwrap_or_default(),
     };
     candidates.retain(|ip| mcomp_net::is_local(SocketAddr::new(*ip, 0)));
-    // The address derived from ssh or Slurm can be wrong, because of a tunnel or a bad /etc/hosts,
-    // so we add the default route's address as a fallback.
-    let may_be_wrong = matches!(launcher, Launcher::Ssh | Launcher::Slurm);
+    // An address that doesn't come from Dask or Ray can be wrong, because of a tunnel or a bad
+    // /etc/hosts, so we add the default route's address as a fallback.
+    let may_be_wrong = matches!(launcher, Launcher::Ssh | Launcher::Slurm | Launcher::Custom);
     if candidates.is_empty() || may_be_wrong {
         candidates.extend(route_to(FAR_AWAY));
     }
     if may_be_wrong && candidates.iter().all(IpAddr::is_loopback) {
-        candidates.extend(resolve(
-            &rustix::system::uname().nodename().to_string_lossy(),
-        ));
+        candidates.extend(resolve(&host_name()));
     }
     candidates.dedup();
-    let listeners: Vec<TcpListener> = candidates
-        .iter()
-        .filter_map(|ip| TcpListener::bind((*ip, 0)).ok())
-        .collect();
-    if listeners.is_empty() {
-        return Err(io::Error::other(format!(
-            "this machine has none of the addresses {candidates:?}"
-        )));
-    }
-    Ok(listeners)
+    candidates
+}
+
+pub(super) fn host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
 }
 
 /// Parses an IP address from an environment variable that holds space-separated words. `word` is

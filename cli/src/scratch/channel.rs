@@ -5,17 +5,23 @@
 //! key. Each message is a line of JSON. The connection stays encrypted even if the cluster's data
 //! isn't, because its messages tell the node daemon what to run.
 //!
+//! Before the TLS handshake, the controller sends a *token* that is derived from the secret. The
+//! node daemon can check it without a thread or any cryptography, so other users can't keep the
+//! controller out by flooding the port, even from the controller's own IP address.
+//!
 //! We detect dead peers with TCP keepalive instead of heartbeats. The kernel answers the probes, so
 //! a crashed machine breaks the connection, but a merely suspended process does not.
 
+use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Cancellation, Stream};
 use mcomp_wire::Role;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{self, Timeout};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,6 +34,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
+/// How many connections can wait for their token. Beyond that we close the oldest one, and if that
+/// was the controller's, the controller connects again.
+const WAITING_MAX: usize = 256;
+/// The requested length of the kernel's accept queue. The kernel caps it at `somaxconn`.
+const BACKLOG: i32 = 4096;
+
+type Token = [u8; 32];
+
 /// A message from the controller to a node daemon.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ControllerMessage {
@@ -38,18 +52,40 @@ pub(super) enum ControllerMessage {
         ports: usize,
     },
     /// Write `config` to mcomp.cfg, and start the servers with these IDs.
-    Start { config: String, ids: Vec<u32> },
-    /// Kill process `pid` (the user's job) if the controller dies. Only sent to the node daemon on
-    /// the controller's own machine.
-    Watch { pid: i32 },
+    Start {
+        config: String,
+        ids: Vec<u32>,
+        /// If set, the snapshot master must find a signing key with this fingerprint in the
+        /// snapshot folder, which proves that it shares the folder with the controller.
+        shared_key: Option<String>,
+    },
+    /// Kill process `pid` (the user's job) when the connection closes. `None` cancels an earlier
+    /// request. Only sent to the node daemon on the controller's own machine.
+    Watch { pid: Option<i32> },
 }
 
-/// A node daemon's reply to the controller.
+/// A message from a node daemon to the controller.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum DaemonMessage {
-    Prepared { ports: Vec<u16> },
+    Prepared {
+        ports: Vec<u16>,
+        /// The tightest limit on the machine's shared memory, if there is any.
+        free_memory: Option<FreeMemory>,
+    },
     Started,
-    Failed { reason: String },
+    /// The node daemon has received SIGTERM and ignored it. This is not a reply to a request.
+    Terminated,
+    Failed {
+        reason: String,
+    },
+}
+
+/// How much memory is left for segments under one limit.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FreeMemory {
+    pub(super) bytes: u64,
+    /// The name of the limit, such as `/dev/shm` or a memory cgroup.
+    pub(super) limit: String,
 }
 
 /// The sending half of a connection.
@@ -61,7 +97,11 @@ pub(super) struct Outgoing(Stream);
 pub(super) struct Incoming(BufReader<Stream>);
 
 /// Performs the controller's handshake, and returns the two halves of the connection.
-pub(super) fn connect(socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgoing, Incoming)> {
+pub(super) fn connect(
+    mut socket: TcpStream,
+    keyring: &Keyring,
+) -> io::Result<(Outgoing, Incoming)> {
+    socket.write_all(&token(keyring))?;
     let mut stream = configure(socket)?;
     let tls = Tls::new(keyring, true);
     stream
@@ -70,8 +110,84 @@ pub(super) fn connect(socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgo
     split(stream)
 }
 
-/// Performs the node daemon's handshake, and returns the two halves of the connection.
-pub(super) fn accept(socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgoing, Incoming)> {
+fn token(keyring: &Keyring) -> Token {
+    let key = keyring.of(Role::Admin).next();
+    key.map_or(Token::default(), |key| {
+        key.derive("mcomp scratch token", &[])
+    })
+}
+
+/// A node daemon's listening sockets, and the connections that have yet to send the token.
+pub(super) struct Acceptor<'a> {
+    listeners: Vec<TcpListener>,
+    keyring: &'a Keyring,
+    token: Token,
+    /// Oldest first.
+    waiting: VecDeque<TcpStream>,
+}
+
+impl<'a> Acceptor<'a> {
+    pub(super) fn new(listeners: Vec<TcpListener>, keyring: &'a Keyring) -> io::Result<Self> {
+        for listener in &listeners {
+            listener.set_nonblocking(true)?;
+            rustix::net::listen(listener, BACKLOG)?;
+        }
+        Ok(Acceptor {
+            listeners,
+            keyring,
+            token: token(keyring),
+            waiting: VecDeque::new(),
+        })
+    }
+
+    /// Waits up to `timeout` for new connections, and returns the controller's connection if it has
+    /// authenticated by then.
+    pub(super) fn poll(&mut self, timeout: Duration) -> Option<(Outgoing, Incoming)> {
+        let mut sockets = Vec::new();
+        for listener in &self.listeners {
+            sockets.push(PollFd::new(listener, PollFlags::IN));
+        }
+        // An interrupted wait only makes the caller try again sooner.
+        let _ = poll(&mut sockets, Timespec::try_from(timeout).ok().as_ref());
+        for listener in &self.listeners {
+            for socket in listener
+                .incoming()
+                .map_while(Result::ok)
+                .take(WAITING_MAX / 4)
+            {
+                if socket.set_nonblocking(true).is_ok() {
+                    self.waiting.push_back(socket);
+                }
+            }
+        }
+        for _ in 0..self.waiting.len() {
+            let socket = self.waiting.pop_front()?;
+            let mut received = Token::default();
+            match socket.peek(&mut received) {
+                // The comparison needn't take constant time, since TLS does the authentication.
+                Ok(_) if received == self.token => {
+                    if let Ok(connection) = accept(socket, self.keyring) {
+                        return Some(connection);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.waiting.push_back(socket);
+                }
+                // The controller sends its token in one packet, so anything else is a stranger.
+                _ => {}
+            }
+        }
+        let excess = self.waiting.len().saturating_sub(WAITING_MAX);
+        self.waiting.drain(..excess);
+        None
+    }
+}
+
+/// Consumes the token, performs the node daemon's handshake, and returns the two halves of the
+/// connection.
+fn accept(mut socket: TcpStream, keyring: &Keyring) -> io::Result<(Outgoing, Incoming)> {
+    socket.read_exact(&mut Token::default())?;
+    socket.set_nonblocking(false)?;
     let mut stream = configure(socket)?;
     stream.accept_tls(&Tls::new(keyring, true))?;
     if stream.peer_role() != Some(Role::Admin) {
@@ -133,8 +249,9 @@ impl Incoming {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::thread;
+    use std::time::Instant;
 
     use super::*;
 
@@ -161,12 +278,46 @@ mod tests {
             accepted(&secret, |socket| connect(socket, &other).is_ok()),
             [false; 2]
         );
-        let as_client = |socket| {
+        let as_client = |mut socket: TcpStream| {
+            socket.write_all(&token(&secret)).unwrap();
             let tls = Tls::new(&secret, true);
             Stream::from(socket)
                 .connect_tls(&tls, Role::Client, TIMEOUT, &Cancellation::default())
                 .is_ok()
         };
         assert_eq!(accepted(&secret, as_client), [true, false]);
+    }
+
+    #[test]
+    fn strangers_at_the_controllers_address_cannot_keep_it_out() {
+        let secret = Keyring::random().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut acceptor = Acceptor::new(vec![listener], &secret).unwrap();
+        let mut strangers = Vec::new();
+        for number in 0..WAITING_MAX + 100 {
+            let mut stranger = TcpStream::connect(address).unwrap();
+            if number % 8 == 0 {
+                stranger.write_all(&[1; 40]).unwrap();
+            }
+            strangers.push(stranger);
+            assert!(acceptor.poll(Duration::ZERO).is_none());
+        }
+        assert_eq!(acceptor.waiting.len(), WAITING_MAX);
+
+        let is_accepted = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let deadline = Instant::now() + TIMEOUT;
+                while !is_accepted.load(Ordering::SeqCst) && Instant::now() < deadline {
+                    is_accepted.store(
+                        acceptor.poll(PROBE_INTERVAL / 1000).is_some(),
+                        Ordering::SeqCst,
+                    );
+                }
+            });
+            connect(TcpStream::connect(address).unwrap(), &secret).unwrap();
+        });
+        assert!(is_accepted.into_inner());
     }
 }

@@ -6,25 +6,31 @@
 //! channel, so a signal can interrupt any wait. Dropping the [`Controller`] blocks until every
 //! responsive machine has cleaned up.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::Child;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::is_local;
+use mcomp_net::{Cancellation, is_local};
+use mcomp_snapshot::create_exit_snapshot;
 use rustix::process::{Pid, Signal, kill_process};
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
-use super::launch_spec::{self, Launcher};
+use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{Machine, NoAnnouncement, Output};
 use super::plan::{Endpoints, ScratchPlan};
-use crate::exit::{CliError, Exit};
+use super::{batch, snapshots};
+use crate::exit::{CliError, ErrorReport, Exit};
 use crate::forward::Caught;
-use crate::up::{LaunchError, NotReady, wait_for_servers};
+use crate::up::{LaunchError, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,6 +39,12 @@ const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for connecting to one of a node daemon's addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long we keep retrying a node daemon that drops or ignores our connections, which it does
+/// while other users flood its port. It gives up on us after 20 s.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long before the batch system's SIGKILL we start to remove the cluster.
+const CLEANUP_TIME: Duration = Duration::from_secs(3);
 /// How long we wait for the node daemons to clean up. Their launchers then get `EXIT_TIMEOUT` to
 /// exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,9 +64,13 @@ pub(super) enum ControllerEvent {
     Gone(usize, String),
     /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
-    /// The readiness check of the newly started servers has finished.
-    Checked(Result<(), NotReady>),
+    /// The work that [`Controller::in_background`] started has finished.
+    WorkDone,
     Signal(Caught),
+    /// The batch system is ending our job, and we must remove the cluster at this time.
+    CleanupScheduled(Instant),
+    /// We have removed the cluster, because the batch system is about to kill us.
+    OutOfTime,
     /// The cluster is no longer needed, because the user's job or the owning program has finished.
     Finished,
 }
@@ -66,7 +82,7 @@ enum ConnectError {
     NoAnnouncement(#[from] NoAnnouncement),
     #[error(transparent)]
     Thread(io::Error),
-    #[error("cannot connect to {}: allow TCP between the machines", describe_attempts(.0))]
+    #[error("cannot connect to {}: allow TCP between the machines, or choose another network with interface= (--interface)", describe_attempts(.0))]
     Unreachable(Vec<(SocketAddr, io::Error)>),
 }
 
@@ -90,6 +106,18 @@ struct NodeDaemon {
     gone_reason: Option<String>,
 }
 
+/// A scratch cluster that is ready for the job.
+pub(super) struct Started {
+    pub(super) config: Config,
+    /// The snapshot file that the cluster has loaded, if any.
+    pub(super) resumed: Option<PathBuf>,
+    /// A message for the user about the outcome of `--resume`.
+    pub(super) note: Option<String>,
+    /// The line with which a Dask or Ray worker starts a node daemon that joins this cluster. It
+    /// contains the secret.
+    pub(super) join_spec: String,
+}
+
 /// Starts and stops the node daemons of a scratch cluster. The last entry in `node_daemons` is
 /// always the one on this machine.
 pub(super) struct Controller {
@@ -98,6 +126,13 @@ pub(super) struct Controller {
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
+    /// Events for the caller that arrived while we were stopping the node daemons.
+    deferred: VecDeque<ControllerEvent>,
+    /// Passes the time of each SIGTERM to the thread that asks the batch system what it means.
+    sigterms: SyncSender<Instant>,
+    /// When we must remove the cluster, if the batch system is ending our job.
+    cleanup_at: Option<Instant>,
+    is_out_of_time: bool,
 }
 
 impl Controller {
@@ -119,7 +154,16 @@ impl Controller {
             .chain([Machine::of_controller()])
             .map(node_daemon)
             .collect();
+        let (sigterms, received) = sync_channel(1);
+        let scheduled = sender.clone();
+        thread::Builder::new()
+            .name("batch".into())
+            .spawn(move || schedule_cleanup(&received, &scheduled))?;
         Ok(Controller {
+            sigterms,
+            deferred: VecDeque::new(),
+            cleanup_at: None,
+            is_out_of_time: false,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
@@ -140,7 +184,11 @@ impl Controller {
             .node_daemons
             .iter()
             .any(|node_daemon| node_daemon.machine.launcher == Launcher::Owner);
-        is_needed.then(|| launch_spec::encode(Launcher::Owner, &self.keyring))
+        is_needed.then(|| self.spec_for(Launcher::Owner, 0).encode())
+    }
+
+    fn spec_for(&self, launcher: Launcher, machine: usize) -> LaunchSpec {
+        LaunchSpec::new(launcher, self.plan.network_of(machine), &self.keyring)
     }
 
     /// The name of the machine with this index.
@@ -148,10 +196,11 @@ impl Controller {
         &self.node_daemons[machine].machine.name
     }
 
-    /// Starts the cluster, waits until it is ready, and returns the path of its mcomp.cfg.
-    pub(super) fn start(&mut self) -> anyhow::Result<PathBuf> {
+    /// Starts the cluster, waits until it is ready, and loads the snapshot to resume from.
+    pub(super) fn start(&mut self) -> anyhow::Result<Started> {
         self.launch()?;
         let endpoints = self.prepare()?;
+        self.fit_size()?;
         // Snapshot files are stored on the snapshot master's machine, and programs can only read
         // them there. So we prefer a master on this machine.
         let master = endpoints
@@ -163,19 +212,72 @@ impl Controller {
         let requests = (0..self.node_daemons.len()).map(|at| ControllerMessage::Start {
             config: text.clone(),
             ids: self.plan.ids_of(at),
+            shared_key: self.plan.snapshots.shared_key.clone(),
         });
         self.request_all(requests.collect(), START_TIMEOUT)?;
-        let sender = self.sender();
-        let check = move || drop(sender.send(ControllerEvent::Checked(wait_for_servers(&config))));
-        thread::Builder::new()
-            .name("wait-ready".into())
-            .spawn(check)?;
-        self.await_check()?;
-        Ok(self.plan.folder.config())
+        self.await_servers(&config)?;
+
+        let mut join_spec = self.spec_for(Launcher::Owner, 0);
+        join_spec.running = Some(RunningCluster {
+            name: config.name().to_owned(),
+            config: text,
+        });
+        let mut started = Started {
+            config,
+            resumed: None,
+            note: None,
+            join_spec: join_spec.encode(),
+        };
+        if let Some(resume) = self.plan.snapshots.resume.take() {
+            started.resumed = Some(resume.path().to_owned());
+            started.note = Some(snapshots::describe(&resume));
+            let config = started.config.clone();
+            let load = move || resume.run(&config, &Cancellation::default());
+            self.in_background(load, Controller::check_start)??;
+        } else if self.plan.snapshots.shared_key.is_some() {
+            started.note = Some("found no snapshot to resume from, so the cluster is empty".into());
+        }
+        Ok(started)
     }
 
-    /// Asks the local node daemon to kill the process `job` if the controller dies.
-    pub(super) fn watch(&mut self, job: Pid) {
+    /// Whether the cluster has a snapshot folder that outlives it.
+    pub(super) fn saves_at_exit(&self) -> bool {
+        self.plan.snapshots.folder.is_some()
+    }
+
+    /// Takes the exit snapshot and returns its path, or returns `None` if snapshots are temporary.
+    /// Ctrl-C cancels the snapshot, but SIGTERM doesn't, because it is the usual reason for it.
+    pub(super) fn save(&mut self, config: &Config) -> Result<Option<PathBuf>, CliError> {
+        if !self.saves_at_exit() {
+            return Ok(None);
+        }
+        let config = config.clone();
+        let create = move || create_exit_snapshot(&config, &Cancellation::default());
+        let check = |controller: &Controller, event: &ControllerEvent| match event {
+            ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
+            _ => controller.check_time(),
+        };
+        let created = match self.check_time() {
+            Ok(()) => self.in_background(create, check),
+            Err(error) => Err(error.into()),
+        };
+        match created.and_then(|created| Ok(created?)) {
+            Ok(path) => Ok(Some(path)),
+            Err(error) => {
+                let report = ErrorReport::of(&error);
+                let text = format!(
+                    "no snapshot was saved at the end of the job, so changes since the last \
+                     snapshot are lost: {}",
+                    report.message
+                );
+                Err(CliError::new(report.exit, report.kind, text))
+            }
+        }
+    }
+
+    /// Asks the local node daemon to kill the process `job` if the controller dies, or with `None`,
+    /// no longer to do so.
+    pub(super) fn watch(&mut self, job: Option<Pid>) {
         if let Some(connection) = self
             .node_daemons
             .last_mut()
@@ -183,20 +285,75 @@ impl Controller {
         {
             // If sending fails, the node daemon is gone, which a separate event will report.
             let _ = connection.send(&ControllerMessage::Watch {
-                pid: job.as_raw_pid(),
+                pid: job.map(Pid::as_raw_pid),
             });
         }
+    }
+
+    /// When we will remove the cluster, if the batch system is ending our job.
+    pub(super) fn cleanup_at(&self) -> Option<Instant> {
+        self.cleanup_at
     }
 
     /// Waits for the next event that the caller needs to see. Events that only update our own state
     /// are handled along the way.
     pub(super) fn next(&mut self) -> ControllerEvent {
         loop {
-            let event = self.events.recv().expect("this struct holds a sender");
-            if let Some(event) = self.apply(event) {
+            if let Some(event) = self.next_before(Instant::now() + START_TIMEOUT) {
                 return event;
             }
         }
+    }
+
+    /// Like [`Controller::next`], but returns `None` when `deadline` passes.
+    pub(super) fn next_before(&mut self, deadline: Instant) -> Option<ControllerEvent> {
+        loop {
+            if let Some(event) = self.deferred.pop_front() {
+                return Some(event);
+            }
+            let cleanup_at = self.cleanup_at.filter(|_| !self.is_out_of_time);
+            if cleanup_at.is_some_and(|at| at <= Instant::now()) {
+                self.is_out_of_time = true;
+                // The job keeps its last seconds, which it might need to finish its own files.
+                self.watch(None);
+                self.stop_node_daemons();
+                return Some(ControllerEvent::OutOfTime);
+            }
+            match self.receive(cleanup_at.map_or(deadline, |at| at.min(deadline))) {
+                Some(event) => {
+                    if let Some(event) = self.apply(event) {
+                        return Some(event);
+                    }
+                }
+                None if Instant::now() >= deadline => return None,
+                None => {}
+            }
+        }
+    }
+
+    /// Runs `work` on another thread and returns its result, while this thread handles events. If
+    /// `check` rejects an event, we return that error and abandon the work.
+    fn in_background<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+        check: impl Fn(&Controller, &ControllerEvent) -> Result<(), CliError>,
+    ) -> anyhow::Result<T> {
+        let sender = self.sender();
+        let worker = thread::Builder::new().name("work".into()).spawn(move || {
+            let result = catch_unwind(AssertUnwindSafe(work));
+            let _ = sender.send(ControllerEvent::WorkDone);
+            result
+        })?;
+        loop {
+            match self.next() {
+                ControllerEvent::WorkDone => break,
+                event => check(self, &event)?,
+            }
+        }
+        Ok(worker
+            .join()
+            .flatten()
+            .unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Launches all node daemons and waits until they are connected.
@@ -209,10 +366,8 @@ impl Controller {
         let program = crate::arguments::executable()
             .map_err(|error| CliError::io("find this executable", &error))?;
         for at in 0..self.node_daemons.len() {
-            match self.node_daemons[at]
-                .machine
-                .launch(&program, &self.keyring)
-            {
+            let machine = &self.node_daemons[at].machine;
+            match machine.launch(&program, &self.spec_for(machine.launcher, at)) {
                 Ok(Some((process, output))) => {
                     self.node_daemons[at].process = Some(process);
                     self.follow(at, output);
@@ -260,7 +415,7 @@ impl Controller {
         self.request_all((0..ips.len()).map(request).collect(), LAUNCH_TIMEOUT)?;
         let mut endpoints = Vec::new();
         for at in (0..self.plan.servers).map(|id| self.plan.machine_of(id)) {
-            if let Some(DaemonMessage::Prepared { ports }) = &mut self.node_daemons[at].report
+            if let Some(DaemonMessage::Prepared { ports, .. }) = &mut self.node_daemons[at].report
                 && let Some(server) = ports.pop()
                 && let Some(snapshotter) = ports.pop()
             {
@@ -270,6 +425,21 @@ impl Controller {
             }
         }
         Ok(endpoints)
+    }
+
+    /// Makes the servers' size fit the free memory that each node daemon has reported.
+    fn fit_size(&mut self) -> Result<(), CliError> {
+        for (at, node_daemon) in self.node_daemons.iter().enumerate() {
+            if let Some(DaemonMessage::Prepared {
+                free_memory: Some(free),
+                ..
+            }) = &node_daemon.report
+            {
+                let fitted = self.plan.fit(at, free);
+                fitted.map_err(|error| failure(&node_daemon.machine.name, error))?;
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the IP address for each machine's servers, which is normally the address at which we
@@ -352,27 +522,40 @@ impl Controller {
         }
     }
 
-    /// Waits for the result of the servers' readiness check. We need no timeout here, because the
-    /// check has its own.
-    fn await_check(&mut self) -> Result<(), CliError> {
-        loop {
-            match self.next() {
-                ControllerEvent::Checked(Ok(())) => return Ok(()),
-                ControllerEvent::Checked(Err(problem)) => {
-                    let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
-                    let places: Vec<String> = (0..self.plan.servers).map(place).collect();
-                    let text = format!(
-                        "the cluster (servers {}) does not work: {problem}",
-                        places.join(", ")
-                    );
-                    return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
-                }
-                event => {
-                    check_interruption(&event)?;
-                    self.check_none_gone()?;
-                }
-            }
+    /// Waits until the newly started servers work. We need no timeout here, because the check has
+    /// its own.
+    fn await_servers(&mut self, config: &Config) -> anyhow::Result<()> {
+        let config = config.clone();
+        let wait = move || wait_for_servers(&config);
+        let Err(problem) = self.in_background(wait, Controller::check_start)? else {
+            return Ok(());
+        };
+        let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
+        let places: Vec<String> = (0..self.plan.servers).map(place).collect();
+        let text = format!(
+            "the cluster (servers {}) does not work: {problem}",
+            places.join(", ")
+        );
+        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+    }
+
+    /// Returns an error if the startup must be aborted after `event`.
+    fn check_start(&self, event: &ControllerEvent) -> Result<(), CliError> {
+        check_interruption(event)?;
+        self.check_time()?;
+        self.check_none_gone()
+    }
+
+    fn check_time(&self) -> Result<(), CliError> {
+        if !self.is_out_of_time {
+            return Ok(());
         }
+        Err(CliError::new(
+            Exit::TRY_AGAIN,
+            "interrupted",
+            "Slurm was about to kill the job: ask for an earlier warning, such as \
+             `sbatch --signal=B:TERM@300`",
+        ))
     }
 
     fn check_none_gone(&self) -> Result<(), CliError> {
@@ -401,6 +584,17 @@ impl Controller {
             ControllerEvent::Connected(at, connection) => {
                 self.node_daemons[at].connection = Some(connection)
             }
+            // If the channel is full, the batch system is about to be asked anyway.
+            ControllerEvent::Reported(_, DaemonMessage::Terminated) => {
+                let _ = self.sigterms.try_send(Instant::now());
+            }
+            ControllerEvent::Signal(Caught {
+                signal: SIGTERM, ..
+            }) => {
+                let _ = self.sigterms.try_send(Instant::now());
+                return Some(event);
+            }
+            ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
             ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
             ControllerEvent::Gone(at, ref reason) => {
                 self.node_daemons[at].gone_reason = Some(reason.clone());
@@ -434,7 +628,10 @@ impl Controller {
             let Some(event) = self.receive(deadline) else {
                 return;
             };
-            self.apply(event);
+            match self.apply(event) {
+                Some(ControllerEvent::Gone(..)) | None => {}
+                Some(event) => self.deferred.push_back(event),
+            }
         }
     }
 
@@ -477,6 +674,18 @@ impl Drop for Controller {
     }
 }
 
+/// Asks the batch system about each SIGTERM, given by its time, until one turns out to end our job.
+/// Then tells the main thread when to remove the cluster.
+fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
+    for received in sigterms {
+        if let Some(delay) = batch::kill_delay() {
+            let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
+            let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
+            return;
+        }
+    }
+}
+
 /// Reads the addresses that a node daemon announces in `output`, and connects to the first one at
 /// which it authenticates. Any further output is forwarded as events.
 fn connect(
@@ -496,18 +705,28 @@ fn connect(
         .name("output".into())
         .spawn(forward)
         .map_err(ConnectError::Thread)?;
-    let mut errors = Vec::new();
-    for address in addresses {
-        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        match stream.and_then(|stream| channel::connect(stream, keyring)) {
-            Ok((outgoing, incoming)) => {
-                let _ = events.send(ControllerEvent::Connected(at, outgoing));
-                return Ok(incoming);
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let mut errors = Vec::new();
+        for address in &addresses {
+            let stream = TcpStream::connect_timeout(address, CONNECT_TIMEOUT);
+            match stream.and_then(|stream| channel::connect(stream, keyring)) {
+                Ok((outgoing, incoming)) => {
+                    let _ = events.send(ControllerEvent::Connected(at, outgoing));
+                    return Ok(incoming);
+                }
+                Err(error) => errors.push((*address, error)),
             }
-            Err(error) => errors.push((address, error)),
         }
+        let is_final = |(_, error): &(SocketAddr, io::Error)| {
+            use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
+            [ConnectionRefused, HostUnreachable, NetworkUnreachable].contains(&error.kind())
+        };
+        if errors.iter().all(is_final) || Instant::now() >= deadline {
+            return Err(ConnectError::Unreachable(errors));
+        }
+        thread::sleep(RETRY_DELAY);
     }
-    Err(ConnectError::Unreachable(errors))
 }
 
 /// Forwards a node daemon's replies as events until it fails or disconnects, and returns the

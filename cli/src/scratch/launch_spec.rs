@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use mcomp_net::auth::Keyring;
 use serde::{Deserialize, Serialize};
 
+use super::batch;
 use crate::exit::{CliError, Exit};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -26,48 +27,94 @@ pub(super) enum Launcher {
     Controller,
     Ssh,
     Slurm,
+    /// The command given with `--launcher`.
+    Custom,
     /// The Python program that owns the cluster, using Dask or Ray. In this case the node daemon's
     /// stdin, stdout and stderr are all the same socket.
     Owner,
 }
 
+/// Which of its machine's networks a node daemon uses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Network {
+    /// The network through which the launcher reached the machine, which can be loopback.
+    OfLauncher,
+    /// Like `OfLauncher`, but avoid loopback, because workers on other machines will connect later.
+    NotLoopback,
+    /// The network interface with this name.
+    Interface(String),
+}
+
 /// The startup parameters that a node daemon reads from the first line of its stdin. This type
 /// deliberately lacks `Debug`, because it contains the secret.
 #[derive(Serialize, Deserialize)]
-struct LaunchSpec {
+pub(super) struct LaunchSpec {
     version: String,
-    launcher: Launcher,
     secret: String,
+    pub(super) launcher: Launcher,
+    pub(super) network: Network,
+    /// The ID of the batch job that the controller runs in, if any.
+    batch_job: Option<String>,
+    /// If set, the node daemon joins this running cluster instead of waiting for the controller.
+    pub(super) running: Option<RunningCluster>,
 }
 
-/// Encodes a node daemon's startup parameters as one line of JSON, including the newline.
-pub(super) fn encode(launcher: Launcher, keyring: &Keyring) -> String {
-    let launch_spec = LaunchSpec {
-        version: VERSION.to_owned(),
-        launcher,
-        secret: keyring.to_text(),
-    };
-    serde_json::to_string(&launch_spec).expect("strings are valid JSON") + "\n"
+/// The name and configuration of a scratch cluster that has finished starting.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct RunningCluster {
+    pub(super) name: String,
+    /// The text of mcomp.cfg.
+    pub(super) config: String,
 }
 
-/// Decodes a node daemon's startup parameters, and checks that the controller runs the same version
-/// of mcomp. Errors never quote the line, because it contains the secret.
-pub(super) fn decode(line: &str) -> Result<(Launcher, Keyring), CliError> {
-    let invalid =
-        || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
-    let LaunchSpec {
-        version,
-        launcher,
-        secret,
-    } = serde_json::from_str(line).map_err(|_| invalid())?;
-    if version != VERSION {
-        let text = format!(
-            "mcomp has version {VERSION} here, and {version} at the controller: install the same \
-             one"
-        );
-        return Err(CliError::new(Exit::VERSION, "version", text));
+/// The one field of a launch spec that every version of mcomp can parse.
+#[derive(Deserialize)]
+struct Version {
+    version: String,
+}
+
+impl LaunchSpec {
+    pub(super) fn new(launcher: Launcher, network: Network, keyring: &Keyring) -> LaunchSpec {
+        LaunchSpec {
+            version: VERSION.to_owned(),
+            secret: keyring.to_text(),
+            launcher,
+            network,
+            batch_job: batch::job_id(),
+            running: None,
+        }
     }
-    Ok((launcher, Keyring::parse(&secret).map_err(|_| invalid())?))
+
+    /// Encodes the parameters as one line of JSON, including the newline.
+    pub(super) fn encode(&self) -> String {
+        serde_json::to_string(self).expect("strings are valid JSON") + "\n"
+    }
+
+    /// Decodes the parameters and their secret, and checks that the controller runs the same
+    /// version of mcomp. Errors never quote the line, because it contains the secret.
+    pub(super) fn decode(line: &str) -> Result<(LaunchSpec, Keyring), CliError> {
+        let invalid = || {
+            CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon")
+        };
+        let Version { version } = serde_json::from_str(line).map_err(|_| invalid())?;
+        if version != VERSION {
+            let text = format!(
+                "mcomp has version {VERSION} here, and {version} at the controller: install the \
+                 same one"
+            );
+            return Err(CliError::new(Exit::VERSION, "version", text));
+        }
+        let spec: LaunchSpec = serde_json::from_str(line).map_err(|_| invalid())?;
+        let keyring = Keyring::parse(&spec.secret).map_err(|_| invalid())?;
+        Ok((spec, keyring))
+    }
+
+    /// Whether the calling node daemon belongs to the same batch job as the controller. A worker of
+    /// dask-jobqueue, for example, has a job of its own, which can end at any time.
+    pub(super) fn is_in_job_of_controller(&self) -> bool {
+        self.launcher != Launcher::Owner || self.batch_job == batch::job_id()
+    }
 }
 
 /// Formats the line in which a node daemon tells the controller its addresses, in order of

@@ -1,4 +1,4 @@
-//! The machines of a scratch cluster, and the commands (ssh, srun or a local shell) that start a
+//! The machines of a scratch cluster, and the commands (such as ssh or srun) that start a
 //! node daemon on each.
 //!
 //! We run a separate launcher process per machine, even under Slurm, where one `srun` could serve
@@ -13,17 +13,17 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use mcomp_net::auth::Keyring;
 use mcomp_wire::shell_word;
 
-use super::launch_spec::{self, Launcher};
+use super::addresses::host_name;
+use super::launch_spec::{self, LaunchSpec, Launcher};
 use crate::exit::{CliError, Exit};
 use crate::flags::{Machines, ScratchArgs};
 
 const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
-/// The shell script that starts the node daemon over ssh. `$0` is the path of the controller's
-/// executable, and `$1` is the user ID that owns that file.
+/// The shell script that starts the node daemon over ssh or a custom launcher. `$0` is the path of
+/// the controller's executable, and `$1` is the user ID that owns that file.
 ///
 /// The script prefers the same path on the remote machine, and falls back to `mcomp` on the `PATH`.
 /// Whatever it runs will receive the secret, so it trusts that path only if the file belongs to
@@ -38,6 +38,9 @@ const SSH_SCRIPT: &str = concat!(
 /// default they would be fatal.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
+/// The placeholder for the machine's name in a custom launcher's command.
+const HOST: &str = "{host}";
+
 /// Maximum length of a line of launcher output. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How many of a failed launcher's last output lines we quote in the error.
@@ -48,19 +51,38 @@ const REASON_LINES: usize = 5;
 pub(super) struct Machine {
     pub(super) name: String,
     pub(super) launcher: Launcher,
+    /// For a custom launcher, the shell command that runs its arguments on this machine.
+    custom_command: String,
 }
 
 /// Lists the machines requested on the command line. The controller adds its own machine later.
 pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
-    let (launcher, names) = match &args.on {
-        Some(Machines::Slurm) => (Launcher::Slurm, slurm_nodes()?),
-        Some(Machines::Hosts(hosts)) => (Launcher::Ssh, hosts.clone()),
-        None => (Launcher::Owner, args.machine.clone()),
+    let (launcher, names) = match (&args.on, &args.launcher) {
+        (Some(Machines::Hosts(hosts)), Some(_)) => (Launcher::Custom, hosts.clone()),
+        (Some(Machines::Hosts(hosts)), None) => (Launcher::Ssh, hosts.clone()),
+        (Some(Machines::Slurm), Some(_)) => (Launcher::Custom, slurm_nodes()?),
+        (Some(Machines::Slurm), None) => (Launcher::Slurm, slurm_nodes()?),
+        (None, None) => (Launcher::Owner, args.machine.clone()),
+        (None, Some(command)) => {
+            return Err(CliError::usage(format!(
+                "launcher {command:?} has no hosts to reach: list them with on= (--on)"
+            )));
+        }
     };
-    Ok(names
-        .into_iter()
-        .map(|name| Machine { name, launcher })
-        .collect())
+    let mut machines = Vec::new();
+    for name in names {
+        let custom_command = match &args.launcher {
+            Some(command) if command.contains(HOST) => command.replace(HOST, &shell_word(&name)),
+            Some(command) => format!("{command} {}", shell_word(&name)),
+            None => String::new(),
+        };
+        machines.push(Machine {
+            name,
+            launcher,
+            custom_command,
+        });
+    }
+    Ok(machines)
 }
 
 fn slurm_nodes() -> Result<Vec<String>, CliError> {
@@ -88,23 +110,20 @@ fn slurm_nodes() -> Result<Vec<String>, CliError> {
 
 impl Machine {
     pub(super) fn of_controller() -> Machine {
-        let name = rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned();
         Machine {
-            name,
+            name: host_name(),
             launcher: Launcher::Controller,
+            custom_command: String::new(),
         }
     }
 
-    /// Starts a node daemon on the machine that `self` describes, and sends it the cluster's
-    /// secret. Returns the launcher process, with its stdin still open, and its combined stdout and
+    /// Starts a node daemon on the machine that `self` describes, and sends it `launch_spec`.
+    /// Returns the launcher process, with its stdin still open, and its combined stdout and
     /// stderr. Returns `None` if the program that owns the cluster starts this node daemon instead.
     pub(super) fn launch(
         &self,
         program: &Path,
-        keyring: &Keyring,
+        launch_spec: &LaunchSpec,
     ) -> io::Result<Option<(Child, Output)>> {
         let Some(mut command) = self.command(program) else {
             return Ok(None);
@@ -129,13 +148,38 @@ impl Machine {
             .spawn()
             .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
+        let mut input = launch_spec.encode();
+        if self.launcher == Launcher::Custom {
+            input = self.script_for_custom_launcher(program, &input);
+        }
         // If the write fails, the launcher has already exited, and its output will explain why
         // better than this error could.
-        let _ = stdin.write_all(launch_spec::encode(self.launcher, keyring).as_bytes());
+        let _ = stdin.write_all(input.as_bytes());
+        if self.launcher == Launcher::Custom {
+            // Some launchers only exit once their stdin is closed, which would hide a failure.
+            child.stdin = None;
+        }
         Ok(Some((child, Output::new(reader))))
     }
 
-    /// Builds the command that starts the node daemon. ssh and srun get their own process group, so
+    /// Builds the script that a custom launcher passes to the stdin of `/bin/sh`.
+    ///
+    /// Some launchers pass their arguments through a remote shell, as ssh does, and others don't,
+    /// so no way of quoting arguments would work for all. `printf` is built into the shell, which
+    /// keeps the secret out of process listings.
+    fn script_for_custom_launcher(&self, program: &Path, launch_spec: &str) -> String {
+        format!(
+            "trap '' USR1 USR2 INT TERM; printf '%s\\n' {} | /bin/sh -c {} {} {} {} --host={}; exit\n",
+            shell_word(launch_spec.trim_end()),
+            shell_word(SSH_SCRIPT),
+            shell_word(&program.to_string_lossy()),
+            owner_of(program),
+            NODE_DAEMON.join(" "),
+            shell_word(&self.name),
+        )
+    }
+
+    /// Builds the command that starts the node daemon. Launchers get their own process group, so
     /// that Ctrl-C and Ctrl-Z reach the user's job without disturbing the cluster.
     fn command(&self, program: &Path) -> Option<Command> {
         let mut command;
@@ -167,7 +211,13 @@ impl Machine {
                     &shell_word(SSH_SCRIPT),
                     &shell_word(&program.to_string_lossy()),
                 ]);
-                command.arg(program.metadata().map_or(0, |file| file.uid()).to_string());
+                command.arg(owner_of(program).to_string());
+            }
+            Launcher::Custom => {
+                command = Command::new("/bin/sh");
+                let line = format!("trap '' USR1 USR2; exec {} /bin/sh", self.custom_command);
+                command.args(["-c", &line]).process_group(0);
+                return Some(command);
             }
             Launcher::Slurm => {
                 command = Command::new("srun");
@@ -197,10 +247,14 @@ impl Machine {
     }
 }
 
+fn owner_of(program: &Path) -> u32 {
+    program.metadata().map_or(0, |file| file.uid())
+}
+
 /// A launcher's output ended before the node daemon announced its addresses.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoAnnouncement {
-    #[error("its node daemon exited without a message")]
+    #[error("its launcher exited without a message: check that the launcher forwards its stdin")]
     NoOutput,
     /// The last lines of the output, which usually explain the failure.
     #[error("{}", .0.join(" "))]

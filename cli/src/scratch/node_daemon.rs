@@ -5,39 +5,37 @@
 //! before it closes the connection, so the controller knows that a closed connection means a clean
 //! machine.
 
-use std::collections::HashMap;
-use std::fs;
 use std::io::{self, BufRead, Read};
-use std::net::{IpAddr, TcpListener};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::Access;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use signal_hook::consts::SIGHUP;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
 use super::addresses::{self, ReservedPort};
-use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
-use super::launch_spec::{self, Launcher};
+use super::channel::{Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing};
+use super::launch_spec::{self, LaunchSpec, Launcher};
+use super::{client_node, snapshots};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
 use crate::output;
-use crate::scratch_folder::{Presence, ScratchFolder};
+use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
 
 /// How long we wait for the controller to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often we poll for new connections while waiting for the controller, and for signals while
+/// How often we check our stdin while waiting for the controller, and check for signals while
 /// waiting for its requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of connections that we accept from one IP address. Each one occupies a thread
-/// until its handshake succeeds or fails.
-const CONNECTIONS_MAX: usize = 64;
-const LAUNCH_SPEC_BYTES_MAX: u64 = 4096;
+const LAUNCH_SPEC_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit> {
     let mut line = String::new();
@@ -45,7 +43,8 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
         .lock()
         .take(LAUNCH_SPEC_BYTES_MAX)
         .read_line(&mut line)?;
-    let (launcher, keyring) = launch_spec::decode(&line)?;
+    let (spec, keyring) = LaunchSpec::decode(&line)?;
+    let launcher = spec.launcher;
     if launcher == Launcher::Controller {
         // We are a direct child of the controller, so start a new session to avoid signals aimed at
         // its terminal or process group. `setsid` only fails for a process group leader, which we
@@ -53,13 +52,22 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
         let _ = rustix::process::setsid();
     }
     ScratchFolder::remove_all_dead();
-    let listeners = addresses::listen(launcher, host)
+    if let Some(cluster) = &spec.running {
+        let events = listen_for_signals(&spec, || {})?;
+        return client_node::run(cluster, &keyring, &events);
+    }
+    let listeners = addresses::listen(launcher, &spec.network, host)
         .map_err(|error| CliError::io("listen for the controller", &error))?;
     announce(&listeners, launcher)?;
-    let (mut controller, incoming) = await_controller(listeners, &keyring, launcher)?;
-    if let Err(error) = serve(globals, &keyring, &mut controller, incoming) {
+    let (controller, incoming) = await_controller(listeners, &keyring, launcher)?;
+    let controller = Arc::new(Mutex::new(controller));
+    let events = listen_for_signals(&spec, {
+        let controller = Arc::clone(&controller);
+        move || drop(controller.lock().send(&DaemonMessage::Terminated))
+    })?;
+    if let Err(error) = serve(globals, &keyring, &events, &controller, incoming) {
         // If sending fails, the controller is gone, and nobody else needs the error.
-        let _ = controller.send(&DaemonMessage::Failed {
+        let _ = controller.lock().send(&DaemonMessage::Failed {
             reason: ErrorReport::of(&error).message,
         });
     }
@@ -67,6 +75,32 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
     // thereby also waits for our exit.
     std::mem::forget(controller);
     Ok(Exit::DONE)
+}
+
+/// Catches signals, and reports those that should stop this node daemon as events.
+///
+/// If we belong to the controller's batch job, SIGTERM and SIGINT are a warning to that job, which
+/// still needs its memory. We then only call `on_sigterm`. In any other job, they mean that this
+/// machine is leaving while the cluster goes on, so we clean up before SIGKILL arrives.
+fn listen_for_signals(
+    spec: &LaunchSpec,
+    on_sigterm: impl Fn() + Send + 'static,
+) -> io::Result<Events> {
+    let mut stopping = stop_signals();
+    if spec.is_in_job_of_controller() {
+        stopping.retain(|signal| *signal == SIGHUP);
+        let mut warnings = Signals::new([SIGINT, SIGTERM])?;
+        thread::Builder::new()
+            .name("warnings".into())
+            .spawn(move || {
+                for signal in warnings.forever() {
+                    if signal == SIGTERM {
+                        on_sigterm();
+                    }
+                }
+            })?;
+    }
+    Events::listen(&stopping)
 }
 
 fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
@@ -83,45 +117,21 @@ fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for the controller, and returns the first connection that authenticates. Each handshake
-/// runs on its own thread, so that a stranger who connects and sends nothing cannot hold up the
-/// controller.
+/// Waits for the controller, and returns the first connection that authenticates.
 fn await_controller(
     listeners: Vec<TcpListener>,
     keyring: &Keyring,
     launcher: Launcher,
 ) -> anyhow::Result<(Outgoing, Incoming)> {
-    for listener in &listeners {
-        listener.set_nonblocking(true)?;
-    }
-    let (sender, authenticated) = channel();
-    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    let mut acceptor = Acceptor::new(listeners, keyring)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    // When the controller launched us, directly or via ssh or srun, our stdin closes if it dies.
-    // That doesn't hold when the owning Python program launched us.
-    let is_controller_gone = || launcher != Launcher::Owner && is_stdin_closed();
-    while Instant::now() < deadline && !is_controller_gone() {
-        for (stream, peer) in listeners
-            .iter()
-            .filter_map(|listener| listener.accept().ok())
-        {
-            let count = counts.entry(peer.ip()).or_default();
-            *count += 1;
-            if *count <= CONNECTIONS_MAX {
-                let sender = sender.clone();
-                let keyring = keyring.clone();
-                let handshake = move || {
-                    if let Ok(connection) = channel::accept(stream, &keyring) {
-                        let _ = sender.send(connection);
-                    }
-                };
-                // If we can't spawn a thread, the connection is simply dropped.
-                let _ = thread::Builder::new()
-                    .name("handshake".into())
-                    .spawn(handshake);
-            }
-        }
-        if let Ok(connection) = authenticated.recv_timeout(POLL_INTERVAL) {
+    // Only these launchers keep our stdin open for as long as the controller lives.
+    let watches_stdin = matches!(
+        launcher,
+        Launcher::Controller | Launcher::Ssh | Launcher::Slurm
+    );
+    while Instant::now() < deadline && !(watches_stdin && is_stdin_closed()) {
+        if let Some(connection) = acceptor.poll(POLL_INTERVAL) {
             return Ok(connection);
         }
     }
@@ -148,36 +158,37 @@ fn is_stdin_closed() -> bool {
 fn serve(
     globals: &Globals,
     keyring: &Keyring,
-    controller: &mut Outgoing,
+    events: &Events,
+    controller: &Mutex<Outgoing>,
     incoming: Incoming,
 ) -> anyhow::Result<()> {
-    let events = Events::listen(&stop_signals())?;
     let (sender, requests) = channel();
     let stop = events.sender();
     thread::Builder::new()
         .name("controller".into())
         .spawn(move || receive_requests(incoming, &sender, &stop))?;
 
-    let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, &events)
+    let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, events)
     else {
         return Ok(());
     };
-    let folder = ScratchFolder::of(&cluster)
-        .ok_or_else(|| CliError::usage(format!("{cluster:?} is not a valid cluster name")))?;
-    let presence = folder.enter();
-    let presence = presence.map_err(|error| {
-        CliError::io(format_args!("create {}", folder.path().display()), &error)
-    })?;
+    let folder = ScratchFolder::named(&cluster)?;
+    let mut presence = folder.enter()?;
     let reserved = (0..ports)
         .map(|_| ReservedPort::new(ip))
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
-    controller.send(&DaemonMessage::Prepared {
+    controller.lock().send(&DaemonMessage::Prepared {
         ports: reserved.iter().map(|reserved| reserved.port).collect(),
+        free_memory: free_memory(),
     })?;
 
-    let Some(ControllerMessage::Start { config: text, ids }) = next_request(&requests, &events)
+    let Some(ControllerMessage::Start {
+        config: text,
+        ids,
+        shared_key,
+    }) = next_request(&requests, events)
     else {
         return Ok(());
     };
@@ -185,15 +196,39 @@ fn serve(
     for id in &ids {
         config.server(*id)?;
     }
+    presence.set_servers(&ids);
     presence.configure(keyring, &text)?;
     if ids.contains(&config.snapshot().master) {
-        prepare_snapshots(&presence, &config)?;
+        prepare_snapshots(&mut presence, &config, shared_key)?;
     }
-    // We can ignore a failure to send the reply, because a broken connection also makes
-    // `receive_requests` stop the servers.
-    Ok(run_servers(globals, &config, ids, &events, || {
-        drop(controller.send(&DaemonMessage::Started))
-    })?)
+    thread::scope(|scope| {
+        // The repair thread stops when we drop the sender.
+        let (_running, stopped) = channel::<()>();
+        let presence = &mut presence;
+        let text = &text;
+        let repair = move || {
+            while stopped.recv_timeout(REPAIR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                presence.repair(keyring, text);
+            }
+        };
+        thread::Builder::new()
+            .name("repair".into())
+            .spawn_scoped(scope, repair)?;
+        // We can ignore a failure to send the reply, because a broken connection also makes
+        // `receive_requests` stop the servers.
+        let on_start = || drop(controller.lock().send(&DaemonMessage::Started));
+        Ok(run_servers(globals, &config, ids, events, on_start)?)
+    })
+}
+
+/// Returns the tightest limit on new segments on this machine.
+fn free_memory() -> Option<FreeMemory> {
+    let capacities = mcomp_shm::capacities();
+    let tightest = capacities.iter().min_by_key(|limit| limit.free_bytes)?;
+    Some(FreeMemory {
+        bytes: tightest.free_bytes,
+        limit: tightest.limiter.to_string(),
+    })
 }
 
 /// Forwards the controller's requests to the main thread. When the connection closes, kills the
@@ -207,7 +242,8 @@ fn receive_requests(
     while let Ok(request) = incoming.receive() {
         match request {
             ControllerMessage::Watch { pid } => {
-                job = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
+                let pid = pid.and_then(Pid::from_raw);
+                job = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
             }
             request => drop(requests.send(request)),
         }
@@ -233,16 +269,26 @@ fn next_request(
     None
 }
 
-/// Creates the snapshot folder on the snapshot master's machine. We do this up front, so that a bad
-/// path fails the cluster's startup rather than its first snapshot.
-fn prepare_snapshots(presence: &Presence, config: &Config) -> Result<(), CliError> {
+/// Creates the snapshot folder on the snapshot master's machine. If there is a `shared_key`, checks
+/// that the folder contains the signing key with this fingerprint.
+fn prepare_snapshots(
+    presence: &mut Presence,
+    config: &Config,
+    shared_key: Option<String>,
+) -> anyhow::Result<()> {
     let dir = &config.snapshot().dir;
     if *dir == presence.folder().snapshots() {
         let created = presence.create_snapshots();
-        return created.map_err(|error| CliError::io("create a folder in $TMPDIR", &error));
+        return Ok(created.map_err(|error| CliError::io("create a folder in $TMPDIR", &error))?);
     }
-    let created =
-        fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::access(dir, Access::WRITE_OK)?));
-    created
-        .map_err(|error| CliError::io(format_args!("use {} for snapshots", dir.display()), &error))
+    let key = snapshots::prepare_folder(dir)?;
+    if shared_key.is_some_and(|shared| shared != key) {
+        let text = format!(
+            "{} is not the folder that the controller sees, so the next job could not resume from \
+             it: choose a folder on a shared file system",
+            dir.display()
+        );
+        return Err(CliError::usage(text).into());
+    }
+    Ok(())
 }

@@ -7,13 +7,17 @@
 //!    on each of those machines, and writes the launch spec to its stdin.
 //! 2. For each machine, the owner sends `{"machine": 0, "output": …}`, containing everything that
 //!    the node daemon printed, or the reason why it could not be started.
-//! 3. When startup has finished, we print `{"config": …}` with the path of mcomp.cfg, or an error.
+//! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
+//!    That line also has the fields `resumed`, `note` and `join_spec`; see [`Started`].
+//! 4. If the exit snapshot fails, we print that error before we exit.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
-//! owner's forked children can keep stdin open after it has died.
+//! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
+//! ignore SIGTERM and SIGINT, because the owner might receive them too and want to save its work.
 
 use std::io::{self, Cursor};
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::mpsc::Sender;
 use std::thread;
 
@@ -22,8 +26,9 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
 use serde::Deserialize;
 use serde_json::json;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::controller::{Controller, ControllerEvent};
+use super::controller::{Controller, ControllerEvent, Started};
 use super::launcher::Output;
 use crate::exit::{CliError, Exit};
 use crate::output;
@@ -61,11 +66,26 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     if let Some(launch_spec) = controller.launch_spec() {
         output::json(&json!({"launch_spec": launch_spec}))?;
     }
-    output::json(&json!({"config": controller.start()?}))?;
-    while !matches!(
-        controller.next(),
-        ControllerEvent::Finished | ControllerEvent::Signal(_)
-    ) {}
+    let Started {
+        config,
+        resumed,
+        note,
+        join_spec,
+    } = controller.start()?;
+    output::json(&json!({
+        "config": config.path(),
+        "resumed": resumed.as_deref().map(Path::to_string_lossy),
+        "note": note,
+        "join_spec": join_spec,
+    }))?;
+    loop {
+        match controller.next() {
+            ControllerEvent::Finished => break,
+            ControllerEvent::Signal(caught) if ![SIGINT, SIGTERM].contains(&caught.signal) => break,
+            _ => {}
+        }
+    }
+    controller.save(&config)?;
     Ok(Exit::DONE)
 }
 

@@ -3,16 +3,26 @@
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
-use mcomp_config::{Config, ConfigError, Overrides};
+use mcomp_config::{Config, ConfigError, Overrides, format_size};
+use mcomp_server::segment_spec;
+use mcomp_snapshot::SNAPSHOT_KEY_NAME;
 
-use crate::exit::CliError;
+use super::channel::FreeMemory;
+use super::launch_spec::Network;
+use super::snapshots::Snapshots;
+use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
 use crate::scratch_folder::ScratchFolder;
 
 /// Default number of servers when the whole cluster runs on this machine.
 const LOCAL_SERVERS: u32 = 3;
+
+const MIB: u64 = 1 << 20;
+/// Default memory per server.
+const DEFAULT_SIZE: u64 = 64 * MIB;
 
 /// The addresses of a server and its snapshot process, in that order.
 pub(super) type Endpoints = [SocketAddr; 2];
@@ -20,50 +30,118 @@ pub(super) type Endpoints = [SocketAddr; 2];
 /// All settings of a scratch cluster except for the addresses, which are only known once ports have
 /// been reserved. Machines are identified by index: first the ones that the user asked for, and
 /// then the controller's own.
-#[derive(Debug)]
 pub(super) struct ScratchPlan {
     pub(super) folder: ScratchFolder,
     pub(super) servers: u32,
     /// Servers are assigned round-robin to this many machines, starting at index 0.
     hosts: usize,
     size_bytes: u64,
+    /// The smallest size to which we can reduce `size_bytes` on a machine that is short of memory.
+    min_size_bytes: u64,
     replicas: u32,
     encrypt: bool,
-    /// The path of the snapshot folder, already quoted as a TOML string.
-    snapshots: String,
+    network: Network,
+    pub(super) snapshots: Snapshots,
+    /// The lines of mcomp.cfg that name the snapshot folder and its signing key.
+    snapshot_settings: String,
     sections: String,
 }
 
 impl ScratchPlan {
     /// Builds and validates the plan. `launched` is the number of machines that the user asked for.
     /// If it is 0, all servers run on the controller's machine.
-    pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<ScratchPlan> {
+    pub(super) fn new(
+        args: &ScratchArgs,
+        launched: usize,
+        snapshots: Snapshots,
+    ) -> anyhow::Result<ScratchPlan> {
         let folder = ScratchFolder::random()?;
         let servers = args.servers.unwrap_or(if launched == 0 {
             LOCAL_SERVERS
         } else {
             launched as u32
         });
-        let snapshots = quoted(&args.snapshots.clone().unwrap_or_else(|| folder.snapshots()))?;
-        let hosts = launched.max(1);
-        let sections = args.sections.clone();
+        let snapshot_settings = match &snapshots.folder {
+            Some(dir) => format!(
+                "dir = {}\nkey_file = {}",
+                quoted(dir)?,
+                quoted(&dir.join(SNAPSHOT_KEY_NAME))?
+            ),
+            None => format!("dir = {}", quoted(&folder.snapshots())?),
+        };
+        let network = match &args.interface {
+            Some(name) => Network::Interface(name.clone()),
+            None if args.remote_workers => Network::NotLoopback,
+            None => Network::OfLauncher,
+        };
+        let sizes = acceptable_sizes(args.size, servers, &snapshots)?;
         let plan = ScratchPlan {
             folder,
             servers,
-            hosts,
-            size_bytes: args.size,
+            hosts: launched.max(1),
+            size_bytes: *sizes.end(),
+            min_size_bytes: *sizes.start(),
             replicas: args.replicas,
             encrypt: !args.encryption.no_encrypt,
+            network,
             snapshots,
-            sections,
+            snapshot_settings,
+            sections: args.sections.clone(),
         };
-        // The real addresses aren't known yet, so validate the settings with made-up ones.
+        plan.provisional_config()?;
+        Ok(plan)
+    }
+
+    /// Returns the configuration with made-up addresses, for use before the real ones are known.
+    fn provisional_config(&self) -> anyhow::Result<Config> {
         let placeholder = |id: u16| {
             [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
         };
-        let placeholders: Vec<Endpoints> = (0..servers as u16).map(placeholder).collect();
-        plan.parse(&plan.text(&placeholders, 0))?;
-        Ok(plan)
+        let placeholders: Vec<Endpoints> = (0..self.servers as u16).map(placeholder).collect();
+        self.parse(&self.text(&placeholders, 0))
+    }
+
+    /// Makes the servers of the machine with this index fit into its `free` memory.
+    ///
+    /// We reduce a default size until the segments take at most half of that memory, because
+    /// snapshots, pagers and the copies of `get` need /dev/shm too. An explicit size is only
+    /// checked.
+    pub(super) fn fit(&mut self, machine: usize, free: &FreeMemory) -> anyhow::Result<()> {
+        let servers = self.ids_of(machine).len() as u64;
+        let mut needed = servers.saturating_mul(self.segment_bytes()?);
+        while needed > free.bytes / 2 && self.size_bytes > self.min_size_bytes {
+            let smaller = (self.size_bytes - self.size_bytes / 8 - 1) / MIB * MIB;
+            self.size_bytes = smaller.max(self.min_size_bytes);
+            needed = servers.saturating_mul(self.segment_bytes()?);
+        }
+        if needed <= free.bytes {
+            return Ok(());
+        }
+        let text = format!(
+            "its servers need {} ({servers} of size {}), but {} has only {} free: pass a smaller \
+             size= (--size), or give the job more memory (for a container, --shm-size)",
+            format_size(needed),
+            format_size(self.size_bytes),
+            free.limit,
+            format_size(free.bytes),
+        );
+        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+    }
+
+    /// Returns how much memory one server allocates at startup, including its replicas and locks.
+    fn segment_bytes(&self) -> anyhow::Result<u64> {
+        let spec = segment_spec(&self.provisional_config()?, 0);
+        Ok(spec.sizes()?.start_bytes)
+    }
+
+    /// The network for the node daemon on the machine with this index. The controller's own machine
+    /// can be a login node that lacks the servers' interface, and doesn't need it without servers.
+    pub(super) fn network_of(&self, machine: usize) -> Network {
+        if machine < self.hosts {
+            self.network.clone()
+        } else {
+            Network::OfLauncher
+        }
     }
 
     /// The index of the machine that runs server `id`.
@@ -87,7 +165,7 @@ impl ScratchPlan {
             size_bytes,
             replicas,
             encrypt,
-            snapshots,
+            snapshot_settings,
             sections,
             ..
         } = self;
@@ -105,7 +183,7 @@ impl ScratchPlan {
         }
         let _ = write!(
             text,
-            "\n[snapshot]\nmaster = {master}\nevery = \"off\"\ndir = {snapshots}\n"
+            "\n[snapshot]\nmaster = {master}\nevery = \"off\"\n{snapshot_settings}\n"
         );
         let _ = write!(
             text,
@@ -129,6 +207,29 @@ impl ScratchPlan {
             }
             parsed => Ok(parsed?),
         }
+    }
+}
+
+/// Returns the range of sizes that a server can have. We use the largest one that fits.
+fn acceptable_sizes(
+    explicit: Option<u64>,
+    servers: u32,
+    snapshots: &Snapshots,
+) -> Result<RangeInclusive<u64>, CliError> {
+    let Some(resume) = &snapshots.resume else {
+        return Ok(explicit.map_or(MIB..=DEFAULT_SIZE, |size| size..=size));
+    };
+    let needed = resume.min_server_bytes(servers);
+    match explicit {
+        Some(size) if size < needed => Err(CliError::usage(format!(
+            "{} does not fit into {servers} servers of size {}: pass size= (--size) of at least \
+             {}, or omit it",
+            resume.path().display(),
+            format_size(size),
+            format_size(needed.next_multiple_of(MIB)),
+        ))),
+        Some(size) => Ok(size..=size),
+        None => Ok(needed..=needed.max(resume.server_bytes()).max(DEFAULT_SIZE)),
     }
 }
 

@@ -215,10 +215,10 @@ impl Child {
     }
 }
 
-/// The child's side of `--die-with`: asks the kernel to send us SIGTERM when our parent exits.
+/// The child's side of `--die-with`: asks the kernel to send us `signal` when our parent exits.
 /// Fails if `parent` isn't our parent process.
-pub(crate) fn exit_with_parent(parent: u32) -> anyhow::Result<()> {
-    set_parent_process_death_signal(Some(Signal::TERM))
+pub(crate) fn exit_with_parent(parent: u32, signal: Signal) -> anyhow::Result<()> {
+    set_parent_process_death_signal(Some(signal))
         .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
     // If the parent had already exited before the call above, no signal will come, so we check that
     // it is still there.

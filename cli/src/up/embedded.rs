@@ -17,7 +17,8 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 
 /// Starts the servers `ids` and their snapshot processes, calls `on_start`, and then supervises
-/// them until a stop signal arrives. Must be called from the main thread.
+/// them until `events` reports a stop signal. Must be called from the main thread. The processes
+/// ignore SIGTERM and SIGINT, so that the caller alone decides when they stop.
 ///
 /// If the start fails, the error includes what the processes wrote to stderr.
 pub(crate) fn run_servers(
@@ -39,6 +40,7 @@ pub(crate) fn run_servers(
     let launch = Launch {
         hidden_variables,
         messages: Messages::Stored(Arc::clone(&messages)),
+        ignores_job_signals: true,
         ..launch(globals, config)?
     };
     let mut supervisor = Supervisor::new(events, launch);
@@ -68,6 +70,7 @@ pub(crate) fn run_servers(
     // `run` fails when the last server has died, but we keep going, because this machine's programs
     // still need the node daemon.
     while run.run(&mut supervisor).is_err() {}
-    supervisor.stop();
+    // Dropping the supervisor kills the processes. A graceful stop would only spend time on
+    // preserving memory that the caller is about to delete.
     Ok(())
 }

@@ -10,11 +10,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use super::control::PendingControl;
 use super::server_line::Departure;
+
+/// The signal with which a supervisor stops children that ignore SIGTERM and SIGINT. We chose one
+/// that no batch system sends to a job.
+pub(crate) const PRIVATE_STOP_SIGNAL: Signal = Signal::POWER;
 
 /// Returns the signals that request a graceful shutdown. They include SIGHUP, which is sent when
 /// the terminal is closed, unless it is being ignored, as under `nohup`.

@@ -89,13 +89,13 @@ impl Supervisor<'_> {
         Ok(pid)
     }
 
-    /// Stops a child gracefully with SIGTERM, and waits for it to exit. Fails if it is frozen,
+    /// Stops a child gracefully, and waits for it to exit. Fails if it is frozen,
     /// because a paused process can't handle the signal.
     fn stop_child(&mut self, pid: u32) -> Result<(), ControlError> {
         if self.is_frozen(pid) {
             return Err(ControlError::Frozen { pid });
         }
-        self.terminate(pid, Signal::TERM)
+        self.terminate(pid, self.launch.stop_signal())
     }
 
     /// Sends a terminating signal to a child, and waits for it to exit.

@@ -22,7 +22,7 @@ use mcomp_shm::SavedMemory;
 
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
-use super::events::{Events, ProcessEvent};
+use super::events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
 
 /// How long children get to stop gracefully before we kill them. This applies first to the snapshot
 /// processes, and then again to the servers.
@@ -47,9 +47,19 @@ pub(crate) struct Launch {
     pub(crate) hidden_variables: Vec<OsString>,
     /// What to do with the children's stderr output.
     pub(crate) messages: Messages,
+    /// Whether the children must survive a SIGTERM or SIGINT that is sent to a whole batch job.
+    pub(crate) ignores_job_signals: bool,
 }
 
 impl Launch {
+    /// Returns the signal that asks a child to stop gracefully.
+    pub(super) fn stop_signal(&self) -> Signal {
+        if self.ignores_job_signals {
+            PRIVATE_STOP_SIGNAL
+        } else {
+            Signal::TERM
+        }
+    }
     fn command(&self, role: Role) -> Command {
         self.child_command(&[role.subcommand(), "--id", &role.id().to_string()])
     }
@@ -60,6 +70,9 @@ impl Launch {
         let mut command = Command::new(&self.program);
         command.args(words).args(&self.flags);
         command.args(["--die-with", &std::process::id().to_string()]);
+        if self.ignores_job_signals {
+            command.arg("--ignore-job-signals");
+        }
         for name in &self.hidden_variables {
             command.env_remove(name);
         }
@@ -244,12 +257,12 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Stops all children with SIGTERM, snapshot processes first, and kills those that don't exit
+    /// Stops all children gracefully, snapshot processes first, and kills those that don't exit
     /// in time. If we receive another signal while waiting, we kill the children that we are
     /// waiting for immediately.
     pub(crate) fn stop(&mut self) {
         for kind in ChildKind::STOP_ORDER {
-            self.signal(kind, Signal::TERM);
+            self.signal(kind, self.launch.stop_signal());
             self.thaw_all(kind);
             if !self.wait_gone(kind) {
                 let left = self.running().filter(|(role, _)| role.kind() == kind);

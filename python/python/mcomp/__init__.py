@@ -24,7 +24,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _cluster, _mappings
+from mcomp import _cluster, _mappings, _resident  # noqa: F401 (the native module calls _resident)
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
@@ -54,6 +54,7 @@ from mcomp._objects import _copies
 
 if TYPE_CHECKING:
     from mcomp._array import Array
+    from mcomp._jobs._scratch import Scratch
     from mcomp._shards import Shard
     from mcomp._snapshots import Snapshot
 
@@ -108,34 +109,55 @@ def connect(
 
 def scratch(
     servers: int | None = None,
-    size: str | int = "64MiB",
+    size: str | int | None = None,
     *,
     replicas: int = 1,
     on: Any = None,
+    workers: Any = None,
+    launcher: str | None = None,
+    interface: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
+    resume: str | os.PathLike[str] | None = None,
     encrypt: bool = True,
-) -> Cluster:
+) -> Scratch:
     """Start a temporary cluster, and make it the default.
 
     The module-level functions then use this cluster, in this process, in the processes that it
-    starts, and in the Dask or Ray workers given by `on`. The cluster and its memory disappear when
-    the `with` block exits, on `close`, or when this process exits or is killed. The cluster gets
-    its own secret, so other users cannot connect.
+    starts, and in the Dask or Ray workers given by `on` or `workers`, also those that arrive later.
+    The cluster and its memory disappear when the `with` block exits, on `close`, or when this
+    process exits or is killed. The cluster gets its own secret, so other users cannot connect.
+
+    In a notebook or REPL, a second call with the same arguments returns the running cluster, so
+    running a cell again keeps the arrays.
 
     Parameters
     ----------
     servers : int, optional
         Total number of servers. Defaults to one per machine, or to three if `on` is None.
-    size : str or int, default "64MiB"
-        Memory per server, in bytes or as a string with a unit.
+    size : str or int, optional
+        Memory per server, in bytes or as a string with a unit. Defaults to 64 MiB, or to less if
+        /dev/shm is small, or to more if `resume` needs it.
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
     on : distributed.Client, "ray", "slurm" or list of str, optional
         Where to run the servers: on the machines of a Dask, Ray or Slurm job, or on a list of ssh
         hosts. Defaults to this machine.
+    workers : distributed.Client or "ray", optional
+        Workers that use the cluster without running its servers, so that they can come and go.
+    launcher : str, optional
+        A command that replaces ssh, such as "blaunch". It is run as ``launcher HOST /bin/sh``,
+        unless it contains "{host}", and must forward its stdin.
+    interface : str, optional
+        The network interface for the servers, such as "ib0". Defaults to the one through which each
+        machine is reached.
     snapshots : str or path-like, optional
-        A folder for snapshots, which is kept afterwards. By default, snapshots go to a temporary
-        folder that is deleted with the cluster.
+        A folder for snapshots, which is kept afterwards. The cluster saves a last snapshot there
+        when it is closed, also on SIGTERM unless the program handles that signal. By default,
+        snapshots go to a temporary folder that is deleted with the cluster.
+    resume : str or path-like, optional
+        A folder of snapshots to start from, or one file in it. This implies `snapshots`. We choose
+        the newest snapshot that a program took, or else the newest one that was saved at a job's
+        end. If the folder is empty or missing, the cluster starts empty.
     encrypt : bool, default True
         Whether to encrypt the traffic between machines. Pass False only on a network that you
         trust, for faster transfers. Peers are then still authenticated when they connect, but
@@ -144,12 +166,14 @@ def scratch(
     Returns
     -------
     Cluster
-        A client that owns the cluster: closing it stops the servers.
+        A client that owns the cluster: closing it stops the servers. Its attribute `resumed` is the
+        path of the snapshot that was loaded, or None.
 
     Raises
     ------
     ValueError
-        If the arguments are invalid, for example with more replicas than servers.
+        If the arguments are invalid, for example with more replicas than servers, or if the
+        snapshot to resume from is damaged.
     ConnectionError
         If the cluster fails to start. The message names the machine.
 
@@ -160,9 +184,12 @@ def scratch(
     2
     >>> cluster = mcomp.scratch(on=["node1", "node2"], size="8GiB")  # doctest: +SKIP
     """
-    from mcomp._jobs._scratch import Scratch
+    from mcomp._jobs import _scratch
 
-    return Scratch(servers, size, replicas, on, snapshots, encrypt)
+    settings = _scratch.Settings(
+        servers, size, replicas, on, workers, launcher, interface, snapshots, resume, encrypt
+    )
+    return _scratch.scratch(settings)
 
 
 def __getattr__(name: str) -> Any:

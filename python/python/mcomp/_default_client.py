@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Iterator
 
 from mcomp import _core
-from mcomp._client import Client, open_core
-from mcomp._jobs import _discovery
+from mcomp._client import Client
 
 
 class DefaultClient(Client):
@@ -59,19 +57,28 @@ class DefaultClient(Client):
 
 
 class RayWorkerClient(DefaultClient):
-    """The default client in a Ray worker, which prefers a scratch cluster of the worker's job.
-
-    Nobody tells the worker when such a cluster starts or stops, so we look for one on every call.
-    """
+    """The default client in a Ray worker, which prefers a scratch cluster of the worker's job."""
 
     _assigned: _core.Cluster | None
+
+    def __init__(self) -> None:
+        from mcomp._jobs._discovery import JobCluster
+
+        super().__init__()
+        self._job_cluster = JobCluster()
+        os.register_at_fork(before=self._join_before_fork)
+
+    def _join_before_fork(self) -> None:
+        """Find the job's cluster now, because a forked DataLoader worker cannot ask Ray."""
+        with contextlib.suppress(Exception):
+            self._job_cluster.core()
 
     @property
     def opened(self) -> _core.Cluster | None:
         if not self._replacements:
-            config = _discovery.config_of_ray_job()
-            if config is not None:
-                return _open_cached(config)
+            core = self._job_cluster.core()
+            if core is not None:
+                return core
         return self._assigned
 
     @opened.setter
@@ -80,11 +87,6 @@ class RayWorkerClient(DefaultClient):
 
     def _own(self) -> _core.Cluster | None:
         return self._assigned
-
-
-@functools.lru_cache(4)
-def _open_cached(config: str) -> _core.Cluster:
-    return open_core(config)
 
 
 default_client = RayWorkerClient() if "RAY_RAYLET_PID" in os.environ else DefaultClient()

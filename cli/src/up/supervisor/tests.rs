@@ -22,6 +22,7 @@ fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e
         flags: Vec::new(),
         hidden_variables: Vec::new(),
         messages: Messages::Stored(Default::default()),
+        ignores_job_signals: false,
     };
     let mut supervisor = Supervisor::new(events, launch);
     for (role, script) in scripts {

@@ -2,20 +2,28 @@
 
 The node daemon runs that machine's servers on behalf of the controller, the `mcomp scratch`
 process. The controller can start daemons locally, over ssh and through Slurm by itself. For Dask
-and Ray, this process has to start them, and also has to tell the workers about the new cluster.
+and Ray, this process has to start them.
+
+A Dask or Ray worker also starts a node daemon without servers for itself, which writes the
+cluster's configuration and secret on the worker's machine. That is how a late worker joins.
 """
 
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from mcomp import _command
+from mcomp._errors import make
 
 TIMEOUT = 120
 """Seconds to wait for one step on another machine."""
+
+
+_JOINED = b"mcomp node daemon has joined\n"
 
 
 class LaunchSpec:
@@ -28,25 +36,69 @@ class LaunchSpec:
         self._line = line
 
     def start_node_daemon(self, host: str) -> str:
-        """Start a node daemon on this machine, and return what it prints during startup.
+        """Start a node daemon on this machine, and return what it prints during startup."""
+        with self._spawn(f"--host={host}") as daemon:
+            return _read(daemon).decode(errors="replace")
+
+    def join(self) -> Membership:
+        """Start a node daemon without servers, and wait until it has written the folder."""
+        with contextlib.ExitStack() as stack:
+            daemon = stack.enter_context(self._spawn())
+            output = _read(daemon, until=_JOINED)
+            if not output.endswith(_JOINED):
+                reason = output.decode(errors="replace").strip() or "its node daemon was killed"
+                raise make("unavailable", f"this worker cannot join the scratch cluster: {reason}")
+            stack.pop_all()
+        return Membership(daemon)
+
+    def _spawn(self, *flags: str) -> socket.socket:
+        """Start a node daemon, and return the socket that is its stdin, stdout and stderr.
 
         We detach it through a shell, because Dask and Ray workers kill their child processes.
         """
         near, far = socket.socketpair()
-        with near:
-            with far:
-                daemon = [_command.path(), "scratch", "--node-daemon", f"--host={host}"]
-                _command.wait(_command.spawn(["/bin/sh", "-c", '"$@" <&1 &', "sh", *daemon], far))
-            near.settimeout(TIMEOUT)
-            output = b""
-            # If the daemon exits without reading its input, the connection is reset. We still want
-            # the error message that it printed first.
-            with contextlib.suppress(ConnectionError):
-                near.sendall(self._line.encode(), socket.MSG_NOSIGNAL)
-            with contextlib.suppress(ConnectionError):
-                while part := near.recv(4096):
-                    output += part
-            return output.decode(errors="replace")
+        with far:
+            daemon = [_command.path(), "scratch", "--node-daemon", *flags]
+            _command.wait(_command.spawn(["/bin/sh", "-c", '"$@" <&1 &', "sh", *daemon], far))
+        near.settimeout(TIMEOUT)
+        # If the daemon exits without reading its input, the connection is reset. We still want the
+        # error message that it printed first.
+        with contextlib.suppress(ConnectionError):
+            near.sendall(self._line.encode(), socket.MSG_NOSIGNAL)
+        return near
+
+
+def _read(daemon: socket.socket, until: bytes | None = None) -> bytes:
+    """Return a node daemon's output, up to its end or up to the text `until`."""
+    output = b""
+    with contextlib.suppress(ConnectionError):
+        while part := daemon.recv(4096):
+            output += part
+            if until is not None and output.endswith(until):
+                break
+    return output
+
+
+class Membership:
+    """A worker's own node daemon, which keeps a scratch cluster usable on the worker's machine.
+
+    The daemon exits when the cluster has ended, or when this process exits or calls `close`.
+    """
+
+    def __init__(self, daemon: socket.socket) -> None:
+        self._daemon = daemon
+
+    def has_ended(self) -> bool:
+        """Return whether the node daemon has exited, without waiting."""
+        hangup = select.poll()
+        hangup.register(self._daemon, select.POLLHUP)
+        return bool(hangup.poll(0))
+
+    def close(self) -> None:
+        """Stop the node daemon, and wait until it has cleaned up."""
+        with self._daemon, contextlib.suppress(OSError):
+            self._daemon.shutdown(socket.SHUT_WR)
+            _read(self._daemon)
 
 
 class Launcher:
@@ -78,8 +130,3 @@ class Launcher:
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         """Run `LaunchSpec.start_node_daemon` on the machine with this index."""
         raise NotImplementedError
-
-    @contextlib.contextmanager
-    def shared(self, config: str) -> Iterator[None]:
-        """Make the new cluster the default in the job's workers, during a `with` block."""
-        yield

@@ -1,9 +1,10 @@
-"""Running a scratch cluster on the machines of a Dask cluster's workers."""
+"""Running a scratch cluster on the machines of Dask's workers, and sharing it with them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -14,8 +15,7 @@ from tornado.ioloop import PeriodicCallback
 
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
-from mcomp._errors import make
-from mcomp._jobs._discovery import is_private
+from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _END_TIMEOUT = 10
@@ -28,15 +28,16 @@ class DaskLauncher(Launcher):
     """Starts each machine's node daemon from one of the Dask workers there."""
 
     def __init__(self, client: Any) -> None:
-        if client.asynchronous:
-            raise make("usage", "the Dask Client is asynchronous: pass a synchronous one")
+
         self._client = client
         # We list the workers with `nthreads`, because `scheduler_info` truncates its list.
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
         self._workers = sorted(worker_by_host.items())
         if not self._workers:
             raise make(
-                "unavailable", "the Dask Client has no workers: call its wait_for_workers() first"
+                "unavailable",
+                "the Dask Client has no workers to run the servers: call its wait_for_workers() "
+                "first, or pass it as workers= instead of on=",
             )
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
 
@@ -44,20 +45,22 @@ class DaskLauncher(Launcher):
         host, worker = self._workers[machine]
         return self._client.run(_start_node_daemon, launch_spec, host, workers=[worker])[worker]
 
-    @contextlib.contextmanager
-    def shared(self, config: str) -> Iterator[None]:
-        plugin = _Plugin(config)
-        pid = os.getpid()
-        try:
-            self._client.register_plugin(plugin)
-            yield
-        finally:
-            # Dask might have shut down already. A forked child also gets here when it exits, but it
-            # lacks the Dask client's threads, so it must not call the client.
-            with contextlib.suppress(Exception):
-                if self._client.status == "running" and os.getpid() == pid:
-                    remove = self._client.scheduler.unregister_worker_plugin
-                    self._client.sync(remove, name=plugin.name, callback_timeout=_END_TIMEOUT)
+
+@contextlib.contextmanager
+def shared(client: Any, config: str, join_spec: LaunchSpec) -> Iterator[None]:
+    """Make a cluster the default in the client's present and future workers, in a `with` block."""
+    plugin = _Plugin(config, join_spec)
+    pid = os.getpid()
+    try:
+        client.register_plugin(plugin)
+        yield
+    finally:
+        # Dask might have shut down already. A forked child also gets here when it exits, but it
+        # lacks the Dask client's threads, so it must not call the client.
+        with contextlib.suppress(Exception):
+            if client.status == "running" and os.getpid() == pid:
+                remove = client.scheduler.unregister_worker_plugin
+                client.sync(remove, name=plugin.name, callback_timeout=_END_TIMEOUT)
 
 
 async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
@@ -66,27 +69,37 @@ async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
-    """Makes a scratch cluster the default in all current and future workers on its machines.
+    """Joins a worker to a scratch cluster, and makes that cluster its default.
 
     If the process that owns the cluster is killed, nobody unregisters the plugin. So the plugin
-    also deactivates itself when the cluster's folder disappears.
+    also deactivates itself when the worker's node daemon has noticed the end of the cluster.
     """
 
-    def __init__(self, config: str) -> None:
+    def __init__(self, config: str, join_spec: LaunchSpec) -> None:
         self.name = config
+        self._join_spec = join_spec
 
-    def setup(self, worker: Any) -> None:
+    async def setup(self, worker: Any) -> None:
         self._end = contextlib.ExitStack()
-        if is_private(self.name):
+        # An exception would end a starting worker, which might have other work to do. A task that
+        # needs the cluster gets an error of its own.
+        try:
+            membership = await asyncio.to_thread(self._join_spec.join)
+            self._end.callback(membership.close)
             cluster = self._end.enter_context(Cluster(self.name))
-            self._end.enter_context(default_client.replaced_by(cluster._core))
-            check = PeriodicCallback(self._end_with_folder, _CHECK_INTERVAL_MS)
-            self._end.callback(check.stop)
-            check.start()
-
-    def _end_with_folder(self) -> None:
-        if not is_private(self.name):
+        except (Error, OSError) as error:
+            logging.getLogger("distributed.worker").warning("mcomp: %s", error)
             self._end.close()
+            return
+        self._end.enter_context(default_client.replaced_by(cluster._core))
+
+        def end_with_cluster() -> None:
+            if membership.has_ended():
+                self._end.close()
+
+        check = PeriodicCallback(end_with_cluster, _CHECK_INTERVAL_MS)
+        self._end.callback(check.stop)
+        check.start()
 
     def teardown(self, worker: Any) -> None:
         self._end.close()

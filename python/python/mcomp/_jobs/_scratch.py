@@ -1,76 +1,180 @@
-"""`Scratch`, the client that `mcomp.scratch` returns.
-
-The actual work of creating and removing the cluster is done by the *controller*, an `mcomp scratch`
-process that we spawn. cli/src/scratch/owner.rs describes the JSON lines that we exchange with it.
-"""
+"""`Scratch`, the client that `mcomp.scratch` returns, and the handling of that call's arguments."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import json
+import dataclasses
+import logging
 import operator
 import os
-import socket
 import sys
-import threading
-from collections.abc import Iterator
+import warnings
 from typing import Any
 
-from mcomp import _command
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
-from mcomp._errors import make
-from mcomp._jobs._launchers import Launcher
+from mcomp._errors import Error, make
+from mcomp._jobs._controller import Controller
+from mcomp._jobs._discovery import import_ray
+from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _SECTIONS = ""
 """Extra sections for the cluster's mcomp.cfg. Only tests set this."""
+
+_running: list[Scratch] = []
+"""The scratch clusters that are still open, oldest first."""
+
+
+@dataclasses.dataclass
+class Settings:
+    """The arguments of `mcomp.scratch`, which documents them."""
+
+    servers: int | None
+    size: str | int | None
+    replicas: int
+    on: Any
+    workers: Any
+    launcher: str | None
+    interface: str | None
+    snapshots: str | os.PathLike[str] | None
+    resume: str | os.PathLike[str] | None
+    encrypt: bool
+
+    def __post_init__(self) -> None:
+        if self.servers is not None and not hasattr(self.servers, "__index__"):
+            raise TypeError(
+                f"servers has type {type(self.servers).__name__}: "
+                "pass a number, and list the machines with on="
+            )
+        # A stray None must not turn encryption off.
+        if not isinstance(self.encrypt, bool):
+            raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
+        if self.workers is not None and not (_is_ray(self.workers) or _is_dask(self.workers)):
+            raise make("usage", f'invalid workers={self.workers!r}: pass a Dask Client, or "ray"')
+        for system in (self.on, self.workers):
+            if _is_ray(system) and not import_ray().is_initialized():
+                raise make("usage", "this process is not connected to Ray: call ray.init() first")
+            if _is_dask(system) and system.asynchronous:
+                raise make("usage", "the Dask Client is asynchronous: pass a synchronous one")
+
+    def flags(self) -> list[str]:
+        """Return the controller's flags, except those that list the machines."""
+        flags = [f"--replicas={operator.index(self.replicas)}", f"--sections={_SECTIONS}"]
+        if self.servers is not None:
+            flags.append(f"--servers={operator.index(self.servers)}")
+        if self.size is not None:
+            flags.append(f"--size={self.size}")
+        for name in ("launcher", "interface", "snapshots", "resume"):
+            value = getattr(self, name)
+            if value is not None:
+                flags.append(f"--{name}={os.fsdecode(value)}")
+        if self.workers is not None:
+            flags.append("--remote-workers")
+        if not self.encrypt:
+            flags.append("--no-encrypt")
+        return flags
+
+    def __str__(self) -> str:
+        arguments = []
+        for name, value in vars(self).items():
+            is_default = value is None or (name, value) in (("replicas", 1), ("encrypt", True))
+            if not is_default:
+                arguments.append(f"{name}={value!r}")
+        return f"mcomp.scratch({', '.join(arguments)})"
+
+
+def scratch(settings: Settings) -> Scratch:
+    """Implement `mcomp.scratch`.
+
+    A cluster that no `with` block manages is probably meant to last. In a notebook, a second call
+    usually comes from running the same cell again, and the user expects the arrays to stay.
+    """
+    previous = _running[-1] if _running else None
+    if previous is None or previous._owner != os.getpid() or previous._is_in_with_block:
+        return Scratch(settings)
+    if _is_interactive() and previous._settings == settings and previous._names() is not None:
+        previous._is_reused = True
+        return previous
+    names = previous._names()
+    if names:
+        problem = (
+            f"a new scratch cluster hides the {len(names)} values of the running one, "
+            f"such as {names[0]!r}"
+        )
+        if _is_interactive():
+            raise make(
+                "usage",
+                f"{problem}: keep them with {previous._settings}, "
+                "or discard them by calling close() on its result",
+            )
+        warnings.warn(f"{problem}: close that one first", RuntimeWarning, stacklevel=3)
+    return Scratch(settings)
 
 
 class Scratch(Cluster):
     """A client that owns a temporary cluster. See `mcomp.scratch`."""
 
-    def __init__(
-        self,
-        servers: int | None,
-        size: str | int,
-        replicas: int,
-        on: Any,
-        snapshots: str | os.PathLike[str] | None,
-        encrypt: bool,
-    ) -> None:
-        if servers is not None and not hasattr(servers, "__index__"):
-            raise TypeError(
-                f"servers has type {type(servers).__name__}: "
-                "pass a number, and list the machines with on="
-            )
-        # A stray None must not turn encryption off.
-        if not isinstance(encrypt, bool):
-            raise TypeError(f"encrypt has type {type(encrypt).__name__}: pass True or False")
-        launcher = _choose_launcher(on)
-        flags = [
-            f"--size={size}",
-            f"--replicas={operator.index(replicas)}",
-            f"--sections={_SECTIONS}",
-            *launcher.flags,
-        ]
-        if servers is not None:
-            flags.append(f"--servers={operator.index(servers)}")
-        if snapshots is not None:
-            flags.append(f"--snapshots={os.fsdecode(snapshots)}")
-        if not encrypt:
-            flags.append("--no-encrypt")
+    resumed: str | None
+    """The snapshot file that this cluster has started from, or None if it started empty."""
+
+    def __init__(self, settings: Settings) -> None:
+        launcher = _choose_launcher(settings.on)
+        self._settings = settings
         self._owner = os.getpid()
+        self._is_in_with_block = False
+        self._is_reused = False
         with contextlib.ExitStack() as stack:
-            controller = stack.enter_context(contextlib.closing(_Controller(flags)))
-            super().__init__(controller.start(launcher))
-            stack.enter_context(default_client.replaced_by(self._core))
-            stack.enter_context(launcher.shared(self.config))
+            # The workers must stay until the controller has exited, because its last snapshot needs
+            # the dirty pages of their mappings.
+            sharing = stack.enter_context(contextlib.ExitStack())
+            controller = Controller([*settings.flags(), *launcher.flags])
+            stack.callback(controller.close)
+            started = controller.start(launcher)
+            super().__init__(started["config"])
+            self.resumed = started["resumed"]
+            if started["note"] is not None:
+                logging.getLogger("mcomp").warning("mcomp: %s", started["note"])
+            if settings.snapshots is not None or settings.resume is not None:
+                controller.save_on_sigterm()
+            sharing.enter_context(default_client.replaced_by(self._core))
+            self._share(sharing, launcher, LaunchSpec(started["join_spec"]))
             self._end = stack.pop_all()
+        _running.append(self)
         atexit.register(self.close)
 
+    def _share(self, stack: contextlib.ExitStack, launcher: Launcher, spec: LaunchSpec) -> None:
+        """Make this cluster the default in the Dask and Ray workers, until `stack` is closed."""
+        on = self._settings.on
+        workers = self._settings.workers
+        if _is_ray(on) or _is_ray(workers):
+            from mcomp._jobs import _on_ray
+
+            stack.enter_context(_on_ray.shared(launcher, self.config, spec))
+        for client in {system for system in (on, workers) if _is_dask(system)}:
+            from mcomp._jobs import _on_dask
+
+            stack.enter_context(_on_dask.shared(client, self.config, spec))
+
+    def _names(self) -> list[str] | None:
+        """Return the names in this cluster, or None if it no longer works."""
+        try:
+            return self.ls()
+        except Error:
+            return None
+
+    def __enter__(self) -> Scratch:
+        self._is_in_with_block = True
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_in_with_block = False
+        # A block that has merely borrowed a notebook's cluster must not discard the other arrays.
+        if not self._is_reused:
+            self.close()
+
     def close(self) -> None:
-        """Stop the servers and discard their memory.
+        """Save a last snapshot if there is a folder for it, stop the servers, and free the memory.
 
         In a forked child, this only closes the child's client, and the cluster keeps running.
         """
@@ -79,7 +183,26 @@ class Scratch(Cluster):
         finally:
             if os.getpid() == self._owner:
                 atexit.unregister(self.close)
+                if self in _running:
+                    _running.remove(self)
                 self._end.close()
+
+
+def _is_interactive() -> bool:
+    """Return whether we run in a REPL, in IPython or in a notebook."""
+    ipython = sys.modules.get("IPython")
+    if ipython is not None and ipython.get_ipython() is not None:
+        return True
+    marimo = sys.modules.get("marimo")
+    return hasattr(sys, "ps1") or (marimo is not None and marimo.running_in_notebook())
+
+
+def _is_ray(system: Any) -> bool:
+    return isinstance(system, str) and system == "ray"
+
+
+def _is_dask(system: Any) -> bool:
+    return "distributed" in sys.modules and isinstance(system, sys.modules["distributed"].Client)
 
 
 def _choose_launcher(on: Any) -> Launcher:
@@ -95,69 +218,14 @@ def _choose_launcher(on: Any) -> Launcher:
         return Launcher(f"--on={','.join(on)},")
     if isinstance(on, str) and on == "slurm":
         return Launcher("--on=slurm")
-    if isinstance(on, str) and on == "ray":
+    if _is_ray(on):
         from mcomp._jobs._on_ray import RayLauncher
 
         return RayLauncher()
-    if "distributed" in sys.modules and isinstance(on, sys.modules["distributed"].Client):
+    if _is_dask(on):
         from mcomp._jobs._on_dask import DaskLauncher
 
         return DaskLauncher(on)
     raise make(
         "usage", f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", or a list of ssh hosts'
     )
-
-
-class _Controller:
-    """The `mcomp scratch` process. It removes the cluster when we disconnect or exit."""
-
-    def __init__(self, flags: list[str]) -> None:
-        self._socket, far = socket.socketpair()
-        self._socket.settimeout(None)
-        self._sending = threading.Lock()
-        with far:
-            self._pid = _command.spawn(
-                [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far
-            )
-
-    def start(self, launcher: Launcher) -> str:
-        """Wait until the cluster is ready, and return the path to its mcomp.cfg."""
-        said = ""
-        for line in self._lines():
-            # The socket also carries stderr. We collect those lines to explain a failed start.
-            message = json.loads(line) if line.startswith('{"') else {}
-            if "config" in message:
-                return message["config"]
-            if "error" in message:
-                raise make(
-                    "usage" if message["kind"] == "usage" else "unavailable", message["error"]
-                )
-            if "launch_spec" in message:
-                launcher.launch(message["launch_spec"], self._report)
-            if message:
-                said = ""
-            else:
-                said += f" {line.strip()}"
-        raise make(
-            "unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}"
-        )
-
-    def _lines(self) -> Iterator[str]:
-        """Yield the controller's output lines. We treat a connection reset as the end of output."""
-        with (
-            self._socket.makefile(encoding="utf-8", errors="replace") as lines,
-            contextlib.suppress(ConnectionResetError),
-        ):
-            yield from lines
-
-    def _report(self, machine: int, output: str) -> None:
-        line = json.dumps({"machine": machine, "output": output}) + "\n"
-        # The controller might already have abandoned the start and closed the connection.
-        with self._sending, contextlib.suppress(OSError):
-            self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
-
-    def close(self) -> None:
-        """Tell the controller to remove the cluster, and wait until it has exited."""
-        with self._socket, contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-        _command.wait(self._pid)

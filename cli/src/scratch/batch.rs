@@ -1,0 +1,53 @@
+//! What we can learn about the batch job that this process runs in.
+//!
+//! A batch system ends a job in two steps: SIGTERM, and SIGKILL some time later. A scratch cluster
+//! keeps its memory in between, so that the job can save its work. But nothing can delete files in
+//! /dev/shm after the SIGKILL, so we try to find out when it will come, and clean up just before.
+
+use std::env;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The variables in which Slurm, PBS, LSF and Grid Engine pass a job its ID.
+const JOB_ID_VARIABLES: [&str; 4] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID"];
+
+/// Returns the ID of our batch job, or `None` outside of a batch system.
+pub(super) fn job_id() -> Option<String> {
+    JOB_ID_VARIABLES.iter().find_map(|name| env::var(name).ok())
+}
+
+/// Asks Slurm how long after a SIGTERM that we have just received it will kill our job.
+///
+/// Returns `None` if the job is still running, as it is after `--signal` or at the start of a
+/// preemption's grace time. Slurm then sends another SIGTERM when it really ends the job. Also
+/// returns `None` outside of Slurm, and if Slurm doesn't reply.
+pub(super) fn kill_delay() -> Option<Duration> {
+    let job = env::var("SLURM_JOB_ID").ok()?;
+    // In a job array, one task's ID also selects all of its siblings, so we look for our own line.
+    let states = output_of("squeue", &["--noheader", "--format=%A %T", "--jobs", &job])?;
+    let ending = format!("{job} COMPLETING");
+    if !states.lines().any(|line| line.trim() == ending) {
+        return None;
+    }
+    parse_kill_wait(&output_of("scontrol", &["show", "config"])?)
+}
+
+/// Extracts `KillWait` from the output of `scontrol show config`; see slurm.conf(5).
+fn parse_kill_wait(config: &str) -> Option<Duration> {
+    for line in config.lines() {
+        if let ["KillWait", "=", seconds, "sec"] = line.split_whitespace().collect::<Vec<_>>()[..] {
+            return Some(Duration::from_secs(seconds.parse::<u16>().ok()?.into()));
+        }
+    }
+    None
+}
+
+fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null());
+    let output = command.output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
+    String::from_utf8(output.stdout).ok()
+}

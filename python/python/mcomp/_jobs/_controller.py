@@ -1,0 +1,144 @@
+"""The *controller*, the `mcomp scratch` process that creates and removes a scratch cluster for us.
+
+cli/src/scratch/owner.rs describes the JSON lines that we exchange with it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import threading
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+from mcomp import _command
+from mcomp._errors import make
+from mcomp._jobs._launchers import Launcher
+
+_ERROR_KINDS = ("usage", "bad_data")
+"""The controller's errors that keep their kind. All others mean that the start has failed."""
+
+_saving: list[Controller] = []
+"""The controllers that must save their cluster before SIGTERM ends this process."""
+
+
+class Controller:
+    """The `mcomp scratch` process. It removes the cluster when we disconnect or exit."""
+
+    def __init__(self, flags: list[str]) -> None:
+        self._socket, far = socket.socketpair()
+        self._socket.settimeout(None)
+        self._sending = threading.Lock()
+        self._received = b""
+        self._is_running = False
+        with far:
+            self._pid = _command.spawn(
+                [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far
+            )
+
+    def start(self, launcher: Launcher) -> dict[str, Any]:
+        """Wait until the cluster is ready, and return the message that describes it."""
+        said = ""
+        for line in self._lines():
+            # The socket also carries stderr. We collect those lines to explain a failed start.
+            message = _parse(line)
+            if "config" in message:
+                self._is_running = True
+                return message
+            if "error" in message:
+                kind = message["kind"] if message["kind"] in _ERROR_KINDS else "unavailable"
+                raise make(kind, message["error"])
+            if "launch_spec" in message:
+                launcher.launch(message["launch_spec"], self._report)
+            if message:
+                said = ""
+            else:
+                said += f" {line.strip()}"
+        raise make(
+            "unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}"
+        )
+
+    def _lines(self) -> Iterator[str]:
+        """Yield the controller's output lines. We treat a connection reset as the end of output.
+
+        We don't use `makefile`, because a signal handler might call this while it is waiting.
+        """
+        with contextlib.suppress(OSError):
+            while True:
+                while b"\n" in self._received:
+                    line, _, self._received = self._received.partition(b"\n")
+                    yield line.decode(errors="replace")
+                part = self._socket.recv(65536)
+                if not part:
+                    return
+                self._received += part
+
+    def _report(self, machine: int, output: str) -> None:
+        line = json.dumps({"machine": machine, "output": output}) + "\n"
+        # The controller might already have abandoned the start and closed the connection.
+        with self._sending, contextlib.suppress(OSError):
+            self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
+
+    def save_on_sigterm(self) -> None:
+        """Delay this process's death by SIGTERM until the controller has saved the cluster.
+
+        A batch system kills the whole job as soon as its main process has exited. We leave the
+        signal alone if the program handles or ignores it. Only the main thread can set a handler.
+        """
+        _saving.append(self)
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, _save_and_die)
+
+    def close(self) -> None:
+        """Tell the controller to save and remove the cluster, and wait until it has exited."""
+        errors = []
+        with self._socket:
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_WR)
+            for line in self._lines():
+                message = _parse(line)
+                if "error" in message and self._is_running:
+                    errors.append(message["error"])
+        _command.wait(self._pid)
+        if self in _saving:
+            _saving.remove(self)
+            _release_sigterm()
+        for error in errors:
+            warnings.warn(error, RuntimeWarning, stacklevel=2)
+
+
+def _parse(line: str) -> dict[str, Any]:
+    """Return the message in a line of the controller's output, or {} if it is plain text."""
+    return json.loads(line) if line.startswith('{"') else {}
+
+
+def _save_and_die(*_: object) -> None:
+    # A preemption sends a second SIGTERM at the end of the grace time.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        for controller in list(_saving):
+            controller.close()
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGTERM)
+
+
+def _release_sigterm() -> None:
+    """Remove our handler if no controller needs it any more."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if not _saving and is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _forget_after_fork() -> None:
+    """Let SIGTERM end a forked child at once, without touching its parent's clusters."""
+    _saving.clear()
+    _release_sigterm()
+
+
+os.register_at_fork(after_in_child=_forget_after_fork)

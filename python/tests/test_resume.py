@@ -1,0 +1,164 @@
+"""A job resumes from the snapshots of an earlier one, which had another cluster."""
+
+import json
+import os
+import shutil
+import sys
+
+import mcomp
+import numpy as np
+import pytest
+from support import command, run
+
+KEY = "mcomp.snapshot-key"
+GRID = np.arange(3000 * 50.0).reshape(3000, 50)
+
+
+def files_in(folder):
+    return sorted(folder.glob("*.mcs"))
+
+
+def rows_of(array):
+    return [(shard.server, shard.rows) for shard in array.shards]
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """A folder with the exit snapshot of a job on three servers."""
+    folder = tmp_path_factory.mktemp("original")
+    with mcomp.scratch(3, "2MiB", snapshots=folder):
+        mcomp.put("grid", GRID, split=True)
+        mcomp.put("noise", np.random.default_rng(1).bytes(50_000))
+        mcomp.put("state", {"step": 7})
+    return folder
+
+
+@pytest.fixture
+def folder(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "saved")
+
+
+def test_split_arrays_follow_the_servers_from_job_to_job(folder):
+    for servers, replicas in [(3, 3), (2, 1), (1, 1), (4, 3)]:
+        before = set(files_in(folder))
+        with mcomp.scratch(servers, f"{6 // servers + 1}MiB", replicas=replicas, resume=folder):
+            grid = mcomp.attach("grid")
+            assert np.array_equal(grid[:], GRID)
+            assert rows_of(grid) == rows_of(mcomp.create("new", GRID.shape, "f8", split=True))
+            mcomp.remove("new")
+            step = mcomp.get("state")["step"]
+            assert step == 6 + len(before)
+            mcomp.put("state", {"step": step + 1}, replace=True)
+        assert len(set(files_in(folder)) - before) == 1
+
+
+def test_a_programs_snapshot_is_preferred_to_later_exit_snapshots(folder):
+    with mcomp.scratch(1, "4MiB", resume=folder) as cluster:
+        assert mcomp.open_snapshot(cluster.resumed).mid_step
+        mcomp.put("state", {"step": 8}, replace=True)
+        saved = mcomp.snapshot()
+        assert not saved.mid_step
+        mcomp.put("state", {"step": 8.5}, replace=True)
+    with mcomp.scratch(1, "4MiB", resume=folder) as cluster:
+        assert str(cluster.resumed) == saved.path
+        assert mcomp.get("state") == {"step": 8}
+        listed = json.loads(command("--json", "snapshot", "ls"))["snapshots"]
+    assert [file["mid_step"] for file in listed] == [True, False, True]
+    assert {file["mac"] for file in listed} == {"fits"}
+    with mcomp.scratch(1, "4MiB", resume=listed[-1]["path"]):
+        assert mcomp.get("state") == {"step": 8.5}
+
+
+@pytest.mark.parametrize("has_allocations", [False, True])
+def test_addresses_stay_valid_without_names(tmp_path, has_allocations):
+    with mcomp.scratch(2, "1MiB", resume=tmp_path / "new") as cluster:
+        assert cluster.resumed is None
+        address = 1_500_000
+        if has_allocations:
+            mcomp.alloc(1 << 20, "named")
+            address = mcomp.alloc(600_000).addr + 500_000
+        mcomp.write(address, b"kept")
+    with pytest.raises(mcomp.Error, match=r"needs 1\d{6} bytes per server"):
+        mcomp.scratch(1, "1MiB", resume=tmp_path / "new")
+    with mcomp.scratch(3, "640KiB", resume=tmp_path / "new"):
+        assert mcomp.read(address, 4) == b"kept"
+
+
+def test_more_names_than_one_command_can_publish(tmp_path):
+    names = [f"{index:0400}" for index in range(200)]
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
+        for name in names:
+            mcomp.put(name, name.encode())
+    with mcomp.scratch(2, "1MiB", resume=tmp_path):
+        assert [mcomp.get(name).decode() for name in mcomp.ls()] == names
+
+
+@pytest.mark.parametrize(("replicas", "step"), [(1, 7), (3, 8)])
+def test_a_lost_server_prevents_the_exit_snapshot_unless_it_has_replicas(folder, replicas, step):
+    with mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder):
+        mcomp.put("state", {"step": 8}, replace=True)
+        command("kill", "2")
+    with mcomp.scratch(1, "4MiB", resume=folder):
+        assert mcomp.get("state") == {"step": step}
+        assert np.array_equal(mcomp.get("grid"), GRID)
+
+
+def test_an_empty_replacement_for_a_server_is_not_saved(folder):
+    before = files_in(folder)
+    with mcomp.scratch(3, "2MiB", resume=folder) as cluster:
+        command("kill", "2")
+        os.remove(f"/dev/shm/mcomp.{cluster.name}.2")
+        command("start", "2")
+    assert files_in(folder) == before
+
+
+def flip(folder, offset):
+    (file,) = files_in(folder)
+    data = bytearray(file.read_bytes())
+    data[offset] ^= 1
+    file.write_bytes(data)
+
+
+def give_away(folder):
+    if os.geteuid() != 0:
+        pytest.skip("only root can give a file to another user")
+    os.chown(folder / KEY, 12345, -1)
+
+
+def link_key(folder):
+    (folder / KEY).rename(folder / "target")
+    (folder / KEY).symlink_to("target")
+
+
+@pytest.mark.parametrize(
+    ("spoil", "text"),
+    [
+        pytest.param(lambda folder: flip(folder, 100), "might be the newest", id="header"),
+        pytest.param(lambda folder: flip(folder, 20_000), "is damaged", id="chunk"),
+        pytest.param(lambda folder: flip(folder, -60), "MAC is wrong", id="signature"),
+        pytest.param(lambda folder: (folder / KEY).write_text("1" * 64), "not signed", id="key"),
+        pytest.param(lambda folder: (folder / KEY).unlink(), KEY, id="no key"),
+        pytest.param(lambda folder: (folder / KEY).chmod(0o644), "chmod 600", id="mode"),
+        pytest.param(give_away, "belongs to user 12345", id="owner"),
+        pytest.param(link_key, "not a regular file", id="link"),
+    ],
+)
+def test_a_failed_resume_fails_the_start_and_saves_nothing(folder, spoil, text):
+    spoil(folder)
+    before = files_in(folder)
+    with pytest.raises(mcomp.Error, match=text):
+        mcomp.scratch(1, "4MiB", resume=folder)
+    assert files_in(folder) == before
+
+
+def test_a_missing_file_is_not_an_empty_folder(tmp_path):
+    with pytest.raises(mcomp.Error, match=r"mistyped\.mcs"):
+        mcomp.scratch(1, "1MiB", resume=tmp_path / "mistyped.mcs")
+
+
+def test_the_command_resumes_beside_the_file_of_a_killed_writer(folder):
+    (file,) = files_in(folder)
+    (folder / ".mcs-1-0123456789abcdef.tmp").write_bytes(b"half")
+    job = "import mcomp, os; print(mcomp.get('state'), os.environ['MCOMP_RESUMED'])"
+    scratch = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", f"--resume={folder}"]
+    assert run(*scratch, "--", sys.executable, "-c", job) == f"{{'step': 7}} {file}"

@@ -2,7 +2,6 @@
 leaves nothing.
 """
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -16,63 +15,17 @@ import pytest
 sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
 import lab  # noqa: E402
 import schedulers  # noqa: E402
-from schedulers import as_user, output  # noqa: E402
-from support import ROOT, TIMEOUT, wait_until  # noqa: E402
+from schedulers import SCRATCH, as_user, output, remains, run_in_lab, started  # noqa: E402
+from support import TIMEOUT, wait_until  # noqa: E402
 
-pytestmark = [
-    pytest.mark.skipif(
-        os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
-    ),
-    pytest.mark.timeout(lab.TIMEOUT_S + 30),
-]
+pytestmark = schedulers.MARKS
 
 OWNER = Path(__file__).with_name("owner.py")
-SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--size=1MiB"]
-
-
-@pytest.fixture(autouse=True)
-def _find_the_lab(monkeypatch):
-    built = os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug")
-    monkeypatch.setenv("PATH", str(built), prepend=os.pathsep)
-
-
-def contents(pattern, folder=Path("/proc")):
-    """The bytes of all files that can still be read."""
-    for path in folder.glob(pattern):
-        with contextlib.suppress(OSError):
-            yield path.read_bytes() if path.is_file() else b""
-
-
-def remains(machines=range(3)):
-    """The processes and files of mcomp."""
-    found = [path.name for path in lab.FOLDER.glob("mcomp*")]
-    for machine in machines:
-        script = "ls /dev/shm | grep mcomp; pgrep -af '/mcom[p] | --guar[d]'; true"
-        found += subprocess.check_output(
-            lab.command_on(machine, "sh", "-c", script), text=True
-        ).splitlines()
-    return found
 
 
 def prepare(launcher):
     schedulers.create_user()
     getattr(schedulers, f"start_{launcher}")()
-
-
-@contextlib.contextmanager
-def started(machine, *words):
-    """Runs a program, and waits for its first line. The value of the block is the process and the
-    words of that line.
-    """
-    with subprocess.Popen(
-        as_user(machine, *words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            yield process, process.stdout.readline().split()
-        except BaseException:
-            print((schedulers.LOGS / "daemons").read_text()[-5000:], *remains(), sep="\n")
-            process.kill()
-            raise
 
 
 def kill(machine, name, target):
@@ -84,12 +37,7 @@ def end_in_each_way(launcher):
     for end in "normal", "Ctrl-C", "kill -9":
         with started(0, sys.executable, OWNER, launcher) as (owner, (pid, secret)):
             assert remains([1])
-            public = [
-                *contents("*/cmdline"),
-                *contents("*/environ"),
-                *contents("**/*", schedulers.LOGS),
-            ]
-            assert not any(secret.encode() in text for text in public)
+            assert not schedulers.is_public(secret)
             if end == "normal":
                 owner.stdin.close()
                 assert owner.wait(TIMEOUT) == 0
@@ -103,7 +51,7 @@ def end_in_each_way(launcher):
 
 @pytest.mark.parametrize("launcher", ["ssh", "slurm", "dask", "ray"])
 def test_each_end_of_a_program_leaves_nothing(launcher):
-    lab.run(end_in_each_way, launcher)
+    run_in_lab(end_in_each_way, launcher)
 
 
 def end_the_command(launcher, on):
@@ -123,7 +71,7 @@ def end_the_command(launcher, on):
 
 @pytest.mark.parametrize(("launcher", "on"), [("ssh", "m0,m1"), ("slurm", "slurm")])
 def test_each_end_of_the_command_leaves_nothing_on_a_machine_without_a_server(launcher, on):
-    lab.run(end_the_command, launcher, on)
+    run_in_lab(end_the_command, launcher, on)
 
 
 def run_batch_jobs():
@@ -148,7 +96,7 @@ def run_batch_jobs():
 
 
 def test_a_batch_job_uses_all_nodes_and_removes_what_a_killed_step_has_left():
-    assert lab.run(run_batch_jobs) == (["0", "1", "2"], True, [])
+    assert run_in_lab(run_batch_jobs) == (["0", "1", "2"], True, [])
 
 
 def fail_and_find_addresses():
@@ -191,13 +139,48 @@ def fail_and_find_addresses():
 
 
 def test_a_failed_start_names_the_machine_and_addresses_lead_to_other_machines():
-    config = tomllib.loads(lab.run(fail_and_find_addresses))
+    config = tomllib.loads(run_in_lab(fail_and_find_addresses))
     assert [server["address"].split(":")[0] for server in config["server"]] == [
         "192.0.2.2",
         "192.0.2.1",
         "192.0.2.2",
     ]
     assert config["snapshot"]["master"] == 1
+
+
+def use_launchers_and_interfaces():
+    prepare("ssh")
+    schedulers.start_slurm()
+    # A cable joins m0 and m1. No route, host name or launcher leads to that network.
+    first, second = ((lab.FOLDER / f"m{machine}.pid").read_text() for machine in (0, 1))
+    cable = f"ip link add ib0 netns {first} type veth peer ib0 netns {second}"
+    subprocess.check_call(cable.split())
+    for machine in 0, 1:
+        script = f"ip address add 198.51.100.{machine + 1}/24 dev ib0 && ip link set ib0 up"
+        subprocess.check_call(lab.command_on(machine, "sh", "-c", script))
+
+    def server_hosts(*flags):
+        # The write crosses from the first server to the second one.
+        job = f'{sys.executable} -m mcomp write 0xfffff xy -q && cat "$MCOMP_CONFIG"'
+        config = tomllib.loads(output(0, *SCRATCH, *flags, "--", "sh", "-c", job))
+        assert not remains()
+        return [server["address"].split(":")[0] for server in config["server"]]
+
+    # ssh joins its arguments for a remote shell, whereas srun executes them as they are.
+    for launcher in "ssh -T", "srun --overlap --nodes=1 --ntasks=1 --nodelist={host}":
+        assert server_hosts("--on=m1,m0", "--launcher", launcher) == ["192.0.2.2", "192.0.2.1"]
+    for on in ["--on=m0,m1"], ["--on=slurm"], ["--on=m0,m1", "--launcher=ssh"]:
+        assert server_hosts(*on, "--interface=ib0") == ["198.51.100.1", "198.51.100.2"]
+
+    for flag, words in [("--interface=ib7", ["ib7", "ib0"]), ("--launcher=blaunch", ["blaunch"])]:
+        line = as_user(0, *SCRATCH, "--on=m1", flag, "--", "true")
+        failed = subprocess.run(line, capture_output=True, text=True, check=False)
+        assert (failed.returncode, remains()) == (69, [])
+        assert all(word in failed.stderr for word in ["on m1: ", *words]), failed.stderr
+
+
+def test_a_site_chooses_its_launcher_and_its_network():
+    run_in_lab(use_launchers_and_interfaces)
 
 
 def stop_one_controller_and_lose_another():
@@ -224,4 +207,4 @@ def stop_one_controller_and_lose_another():
 
 
 def test_keepalive_finds_a_dead_machine_and_spares_a_stopped_controller():
-    lab.run(stop_one_controller_and_lose_another)
+    run_in_lab(stop_one_controller_and_lose_another)

@@ -1,0 +1,151 @@
+"""Slurm ends batch jobs that have a scratch cluster, and they keep their work."""
+
+import json
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import mcomp
+import numpy as np
+
+sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
+import lab  # noqa: E402
+import schedulers  # noqa: E402
+from schedulers import HOME, LOGS, SCRATCH, output, remains, run_in_lab  # noqa: E402
+from support import wait_until  # noqa: E402
+
+pytestmark = schedulers.MARKS
+
+RESUMABLE = Path(__file__).with_name("resumable.py")
+
+# The job's last write comes from its handler of SIGTERM. It waits for a second first, because a
+# cluster that stopped at the same signal would still answer for a moment.
+HANDLES_SIGTERM = """
+import mcomp, pathlib, signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+state = mcomp.create("state", (2, 4096), "u1", split=True)
+state[...] = 1
+pathlib.Path(sys.argv[1] + ".working").touch()
+signal.sigwait([signal.SIGTERM])
+time.sleep(1)
+state.add_at(..., 1)
+"""
+
+IGNORES_SIGTERM = """
+import mcomp, pathlib, signal, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+mcomp.create("state", (2, 4096), "u1", split=True)
+pathlib.Path(sys.argv[1] + ".working").touch()
+signal.pause()
+"""
+
+
+def submit(name, options, *words):
+    """Submits a batch job, and returns its ID."""
+    options = [*options.split(), f"--output={LOGS / name}", "--open-mode=append"]
+    script = "exec " + shlex.join(map(str, words))
+    return output(0, "sbatch", "--parsable", *options, "--wrap", script).strip()
+
+
+def preempt(node):
+    """Occupies a node with an urgent job, and returns that job's ID."""
+    return submit("urgent", f"--partition=urgent --nodelist={node} --exclusive", "sleep", "inf")
+
+
+def state_of(job):
+    return output(0, "squeue", "--noheader", "--states=all", "--format=%T", "--jobs", job).strip()
+
+
+def wait_for_state(job, state):
+    wait_until(lambda: state_of(job) == state, interval=0.25)
+
+
+def processes_of_the_user():
+    users = ["pgrep", "--list-full", "--uid", str(schedulers.USER_ID)]
+    return subprocess.run(users, capture_output=True, text=True, check=False).stdout.splitlines()
+
+
+def preempt_and_resume():
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=4, grace_time_s=2)
+    with schedulers.logs_on_failure():
+        options = "--partition=preemptible --requeue --nodes=1-2 --exclude=m[2-3]"
+        job = submit("job", options, sys.executable, RESUMABLE)
+        wait_until((HOME / "midway").exists)
+        secret = output(0, "sh", "-c", "cat /dev/shm/mcomp-scratch-*/mcomp.secret").split()[-1]
+        assert not schedulers.is_public(secret)
+
+        # The job loses the node of its script, of its Dask scheduler and of the snapshot master.
+        preempt("m0")
+        wait_for_state(job, "PENDING")
+        # Slurm would hold a requeued job for two minutes.
+        subprocess.check_call(
+            lab.command_on(0, "scontrol", "update", f"job={job}", "StartTime=now")
+        )
+        wait_until((HOME / "result.npy").exists)
+        wait_for_state(job, "COMPLETED")
+
+        # Besides the urgent job, a worker that started too late can still wait for its scheduler.
+        output(0, "scancel", "--me")
+        wait_until(lambda: not processes_of_the_user(), interval=0.25)
+        assert not remains()
+        assert not schedulers.is_public(secret)
+    events = [json.loads(line) for line in (HOME / "events").read_text().splitlines()]
+    return np.load(HOME / "result.npy"), events
+
+
+def test_a_preempted_job_resumes_on_fewer_nodes_with_late_workers():
+    result, events = run_in_lab(preempt_and_resume, machines=4)
+    assert np.array_equal(result, np.arange(16 * 8 * 1000).reshape(-1, 1000) ** 2)
+
+    first, second = (event for event in events if "servers" in event)
+    assert (first["servers"], first["resumed"]) == (["m0", "m1"], False)
+    assert (second["servers"], second["resumed"]) == (["m1"], True)
+
+    tasks = [event for event in events if "chunk" in event]
+    assert sorted(task["chunk"] for task in tasks) == list(range(16))
+    assert {task["restarts"] for task in tasks} == {0, 1}
+    assert {task["host"] for task in tasks} <= {"m2", "m3"}
+
+
+def end_jobs_in_each_way():
+    """The jobs run side by side, because Slurm checks time limits only every 30 s."""
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=4, grace_time_s=60)
+
+    def start(name, options, code, *launcher):
+        scratch = [*SCRATCH, "--on=slurm", f"--snapshots={name}", "--"]
+        return submit(name, options, *scratch, *launcher, sys.executable, "-c", code, name)
+
+    with schedulers.logs_on_failure():
+        shared = "--nodes=2 --nodelist=m[0-1]"
+        expired = start("expired", f"{shared} --time=10", HANDLES_SIGTERM)
+        cancelled = start("cancelled", shared, HANDLES_SIGTERM)
+        killed = start("killed", shared, IGNORES_SIGTERM)
+        # Slurm announces a preemption only to the steps of a job, and not to its script.
+        own = "--nodes=2 --nodelist=m[2-3] --partition=preemptible --no-requeue"
+        preempted = start("preempted", own, HANDLES_SIGTERM, "srun", "--nodes=1", "--ntasks=1")
+        wait_until(lambda: len(list(HOME.glob("*.working"))) == 4)
+
+        subprocess.check_call(
+            lab.command_on(0, "scontrol", "update", f"job={expired}", "EndTime=now+1")
+        )
+        output(0, "scancel", cancelled, killed)
+        urgent = preempt("m3")
+        wait_for_state(urgent, "RUNNING")
+        output(0, "scancel", urgent)
+        wait_for_state(preempted, "PREEMPTED")
+        wait_for_state(cancelled, "CANCELLED")
+        wait_for_state(killed, "CANCELLED")
+        wait_for_state(expired, "TIMEOUT")
+
+        for name in "preempted", "cancelled", "expired":
+            [path] = (HOME / name).glob("*.mcs")
+            assert (mcomp.open_snapshot(path, unsigned=True)["state"][...] == 2).all(), name
+        wait_until(lambda: not processes_of_the_user(), interval=0.25)
+        assert not remains()
+
+
+def test_the_memory_outlasts_sigterm_and_nothing_outlasts_sigkill():
+    run_in_lab(end_jobs_in_each_way, machines=4)

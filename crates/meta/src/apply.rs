@@ -192,7 +192,9 @@ impl MetadataState {
             MemoryEffect::End { addr, len, .. } => Some(servers_of(addr, len, self.space.k())),
             _ => None,
         });
-        let servers: BTreeSet<u32> = ended.flatten().collect();
+        let mut servers: BTreeSet<u32> = ended.flatten().collect();
+        // Nobody should wait for a server that the command has removed.
+        servers.retain(|server| *server < self.space.n());
         CommandReply {
             ended_on: servers.into_iter().collect(),
             ..self.reply_with(result)
@@ -320,7 +322,7 @@ impl MetadataState {
                 discard,
                 epoch,
             } => self
-                .remove_server(server, replicas, discard, epoch)
+                .remove_server(server, replicas, discard, epoch, context)
                 .map(Some),
             Command::Upgrade { version } => self.upgrade(version).map(Some),
             Command::OpenSession { .. }

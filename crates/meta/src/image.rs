@@ -297,6 +297,11 @@ impl MetadataState {
                 .iter()
                 .map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))),
         );
+        for (id, reference) in &self.soft_references {
+            let session = self.sessions.get_mut(&id.session);
+            let session = session.ok_or("a soft reference is held by an unknown session")?;
+            session.soft_reference_bytes += size::of_soft_reference(reference);
+        }
         self.derive_locks()?;
         self.origins = self.count_origins();
         self.reply_bytes = self.origins.values().map(|usage| usage.reply_bytes).sum();

@@ -23,7 +23,7 @@
 //!   that carry a stale token before they let the next holder write.
 //! - A *reference* records that a session has mapped an allocation. Freed memory is not reused
 //!   until its last reference is dropped. A *soft* reference lets a reader finish after a free, but
-//!   is revoked when a new allocation needs the memory.
+//!   is revoked when another command needs the memory.
 //!
 //! # Guarantees
 //!

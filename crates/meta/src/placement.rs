@@ -5,7 +5,7 @@
 //!
 //! 1. Place the allocation as requested: each part on its server, or else as one contiguous range.
 //! 2. If the request is *flexible*, assemble it from whatever ranges are free.
-//! 3. Take back a freed allocation that only readers keep alive, and start over.
+//! 3. Take back the freed allocations whose readers are in the way, and start over.
 //!
 //! A failed attempt leaves no trace, because the allocator's behavior depends only on what is
 //! currently allocated.
@@ -13,7 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use mcomp_wire::meta::{AllocationSpec, Extent, servers_of};
+use mcomp_wire::meta::{AllocationSpec, Extent, reserved_ranges};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
 
 use crate::allocator::{AllocError, FitPolicy, Run};
@@ -62,44 +62,24 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<Placement, CommandError> {
         self.check_parts(spec)?;
-        let mut placed = self.take_free_memory(spec, context.fit_policy());
-        if placed.is_ok() {
-            return placed;
+        let policy = context.fit_policy();
+        if let Ok(placement) = self.take_free_memory(spec, policy) {
+            return Ok(placement);
         }
-        for addr in self.worth_reclaiming(spec) {
-            self.revoke_soft_references(addr, context);
-            placed = self.take_free_memory(spec, context.fit_policy());
-            if placed.is_ok() {
-                break;
-            }
-        }
-        placed
+        self.reclaim_until(context, |state| state.has_room(spec, policy));
+        self.take_free_memory(spec, policy)
+            .map_err(|error| self.mention_withheld(error))
     }
 
-    /// Returns the addresses of the freed allocations that we can take back from their readers to
-    /// make room for `spec`. We spare those that can't help: all of them if the request is too
-    /// large anyway, and those on servers that it can't use.
-    fn worth_reclaiming(&self, spec: &AllocationSpec) -> Vec<u64> {
-        let is_usable = |server: u32| {
-            if spec.flexible || spec.parts.is_empty() {
-                !spec.avoid.contains(&server)
-            } else {
-                spec.parts.iter().any(|(demanded, _)| *demanded == server)
-            }
+    /// Whether `take_free_memory` would succeed.
+    fn has_room(&mut self, spec: &AllocationSpec, policy: FitPolicy) -> bool {
+        let Ok(placed) = self.take_free_memory(spec, policy) else {
+            return false;
         };
-        let helps = |run: &Run| servers_of(run.addr, run.capacity, self.space.k()).any(is_usable);
-        let mut room = self.space.size() - self.allocator.taken_bytes();
-        let mut addrs = Vec::new();
-        for runs in self.reclaimable() {
-            if runs.iter().any(helps) {
-                room += runs.iter().map(|run| run.capacity).sum::<u64>();
-                addrs.push(runs[0].addr);
-            }
+        for (addr, capacity) in reserved_ranges(placed.addr, placed.capacity, &placed.extents) {
+            self.allocator.free(Run { addr, capacity });
         }
-        if spec.size == 0 || spec.size > room {
-            addrs.clear();
-        }
-        addrs
+        true
     }
 
     /// Reserves memory that is free now. `policy` applies only if the allocator chooses the server.
@@ -112,7 +92,7 @@ impl MetadataState {
             [] => self
                 .take_anywhere(spec, policy)
                 .map(Placement::from)
-                .map_err(|error| self.alloc_error(error)),
+                .map_err(alloc_error),
             [(server, size)] => self.allocate_on(server, size).map(Placement::from),
             _ => self.take_extents(&spec.parts),
         };
@@ -137,7 +117,7 @@ impl MetadataState {
         let size = spec.size;
         let free = self.space.size() - self.allocator.taken_bytes();
         if size > free {
-            return Err(self.full(format!(
+            return Err(full(format!(
                 "the cluster has no room for {size} bytes: only {free} of its {} bytes are free",
                 self.space.size()
             )));
@@ -146,7 +126,7 @@ impl MetadataState {
         let ranges = self.largest_free_ranges(&spec.avoid);
         let usable: u64 = ranges.iter().map(|range| range.capacity).sum();
         if usable < capacity {
-            return Err(self.full(format!(
+            return Err(full(format!(
                 "the cluster has no room for {size} bytes: {free} bytes are free, but they are \
                  fragmented, and the {} largest ranges have only {usable} bytes",
                 ranges.len()
@@ -162,6 +142,7 @@ impl MetadataState {
         let mut extents = Vec::new();
         let mut left = size;
         for run in runs {
+            // Each run consists of the first blocks, at least one, of a different free range.
             self.allocator.reserve(run).expect("the range is free");
             let size = run.capacity.min(left);
             extents.push(Extent {
@@ -214,7 +195,7 @@ impl MetadataState {
             )));
         }
         if parts.iter().any(|(_, bytes)| *bytes == 0) {
-            return Err(self.alloc_error(AllocError::Zero));
+            return Err(alloc_error(AllocError::Zero));
         }
         let sum: u128 = parts.iter().map(|(_, bytes)| u128::from(*bytes)).sum();
         if sum != u128::from(*size) {
@@ -304,19 +285,12 @@ impl MetadataState {
              them contiguous; free memory, request less, or choose other servers",
             stats.free_bytes, stats.largest_free_run
         );
-        self.full(message)
+        full(message)
     }
 
-    fn alloc_error(&self, error: AllocError) -> CommandError {
-        match error {
-            AllocError::Zero => invalid(error.to_string()),
-            AllocError::TooLarge { .. } | AllocError::Full { .. } => self.full(error.to_string()),
-        }
-    }
-
-    /// Builds an out-of-memory error. If freed memory is still mapped and so cannot be reused yet,
-    /// the message says how much.
-    fn full(&self, mut message: String) -> CommandError {
+    /// If freed memory is still mapped and so cannot be reused yet, adds its size to an
+    /// out-of-memory error.
+    fn mention_withheld(&self, mut error: CommandError) -> CommandError {
         let freed: u64 = self.withheld().map(|run| run.capacity).sum();
         let reclaimable: u64 = self
             .reclaimable()
@@ -325,10 +299,22 @@ impl MetadataState {
             .map(|run| run.capacity)
             .sum();
         let withheld = freed - reclaimable;
-        if withheld > 0 {
-            message += &format!("; {withheld} more bytes are free when their last mapping ends");
+        if withheld > 0 && error.status == Status::Full {
+            error.message +=
+                &format!("; {withheld} more bytes are free when their last mapping ends");
         }
-        CommandError::new(Status::Full, message)
+        error
+    }
+}
+
+fn full(message: String) -> CommandError {
+    CommandError::new(Status::Full, message)
+}
+
+fn alloc_error(error: AllocError) -> CommandError {
+    match error {
+        AllocError::Zero => invalid(error.to_string()),
+        AllocError::TooLarge { .. } | AllocError::Full { .. } => full(error.to_string()),
     }
 }
 

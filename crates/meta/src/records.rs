@@ -144,6 +144,9 @@ pub(crate) struct SessionEntry {
     /// The addresses of the allocations that the session maps or reads, keyed by the number of the
     /// command that took the reference.
     pub(crate) references: BTreeMap<u64, u64>,
+    /// The estimated memory use of the session's soft references. Derived from their table.
+    #[serde(skip)]
+    pub(crate) soft_reference_bytes: usize,
     /// The addresses of the allocations that the session owns. Derived from the allocation table.
     #[serde(skip)]
     pub(crate) owned: BTreeSet<u64>,

@@ -9,7 +9,7 @@
 //! block would have to wait for it. So taking a reference closes the slab to new allocations.
 //!
 //! A reader that races with a writer takes a *soft* reference. Like its namesake in Java, it keeps
-//! freed memory alive only until a new allocation needs the room, so a stopped reader can't make a
+//! freed memory alive only until another command needs the room, so a stopped reader can't make a
 //! writer fail. The reader accesses the memory under a generation of its own. That way, other
 //! handles still fail as soon as the allocation is freed, and we can revoke the reference by ending
 //! that generation.
@@ -23,7 +23,7 @@ use crate::allocator::Run;
 use crate::entry::CommandId;
 use crate::records::{AllocationEntry, Retained, SoftReference};
 use crate::state::ApplyContext;
-use crate::{CommandError, MemoryEffect, MetadataState};
+use crate::{CommandError, MemoryEffect, MetadataState, size};
 
 impl MetadataState {
     pub(crate) fn retain(
@@ -71,8 +71,11 @@ impl MetadataState {
             ..*self.allocations[&addr].clone()
         };
         self.add_reference(id, addr, allocation.generation);
-        self.soft_references
-            .insert(id, SoftReference { addr, entry });
+        let reference = SoftReference { addr, entry };
+        self.change_session(id.session, |session| {
+            session.soft_reference_bytes += size::of_soft_reference(&reference);
+        });
+        self.soft_references.insert(id, reference);
         context.effect(MemoryEffect::Begin(generation));
         Ok(CommandResult::RetainedSoftly {
             allocation,
@@ -111,6 +114,9 @@ impl MetadataState {
     /// Ends the reference that command `id` took, after it has been removed from its session.
     pub(crate) fn end_reference(&mut self, id: CommandId, addr: u64, context: &mut ApplyContext) {
         if let Some(reference) = self.soft_references.remove(&id) {
+            self.change_session(id.session, |session| {
+                session.soft_reference_bytes -= size::of_soft_reference(&reference);
+            });
             context.result.effects.extend(reference.entry.end(addr));
         }
         let retained = self
@@ -133,6 +139,57 @@ impl MetadataState {
         for id in self.soft_references_to(addr) {
             self.change_session(id.session, |session| session.references.remove(&id.number));
             self.end_reference(id, addr, context);
+        }
+    }
+
+    /// Takes freed allocations back from their readers, so that `fits` becomes true. We revoke
+    /// nothing if that is impossible, and spare each reader whose memory isn't needed, the newest
+    /// first.
+    ///
+    /// `fits` is a dry run: it must depend only on the allocator, and leave it as it was.
+    pub(crate) fn reclaim_until(
+        &mut self,
+        context: &mut ApplyContext,
+        fits: impl Fn(&mut MetadataState) -> bool,
+    ) {
+        let mut candidates = Vec::new();
+        for runs in self.reclaimable() {
+            let is_closed = self.allocator.is_slab_closed(runs[0].addr);
+            self.pretend_free(&runs);
+            candidates.push((runs, is_closed));
+        }
+        let is_possible = !candidates.is_empty() && fits(self);
+        let mut needed = Vec::new();
+        for (runs, is_closed) in candidates.into_iter().rev() {
+            self.undo_free(&runs, is_closed);
+            if is_possible && !fits(self) {
+                self.pretend_free(&runs);
+                needed.push((runs, is_closed));
+            }
+        }
+        // The effects of freeing a slot depend on the rest of its slab, so we first undo it all.
+        for (runs, is_closed) in &needed {
+            self.undo_free(runs, *is_closed);
+        }
+        for (runs, _) in needed {
+            self.revoke_soft_references(runs[0].addr, context);
+        }
+    }
+
+    /// Frees `runs` in the allocator only, without any effect on the memory.
+    fn pretend_free(&mut self, runs: &[Run]) {
+        for run in runs {
+            self.allocator.free(*run);
+        }
+    }
+
+    /// Undoes `pretend_free`. `is_closed` says whether the memory was in a closed slab.
+    fn undo_free(&mut self, runs: &[Run], is_closed: bool) {
+        for run in runs {
+            self.allocator.reserve(*run).expect("we just freed it");
+        }
+        if is_closed {
+            self.allocator.close_slab(runs[0].addr);
         }
     }
 

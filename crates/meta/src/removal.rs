@@ -24,7 +24,7 @@ use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::Run;
-use crate::state::{InvariantResult, invalid};
+use crate::state::{ApplyContext, InvariantResult, invalid};
 use crate::{CommandError, MetadataState};
 
 /// The maximum number of allocations that an error message lists.
@@ -42,11 +42,17 @@ impl MetadataState {
         replicas: u32,
         discard: bool,
         epoch: u64,
+        context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_last(server, replicas)?;
         self.check_epoch(epoch)?;
         self.check_no_move()?;
         self.check_no_incoming()?;
+        if server < self.space.n() {
+            self.reclaim_until(context, |state| {
+                state.allocator.largest_free_run_on(server) == state.space.k()
+            });
+        }
         self.check_no_allocations(server)?;
         if discard || self.members.shape.step > 0 {
             self.drop_last_server();

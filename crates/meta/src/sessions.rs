@@ -92,6 +92,7 @@ impl MetadataState {
             replies: BTreeMap::new(),
             waits: WaitingCommands::default(),
             references: BTreeMap::new(),
+            soft_reference_bytes: 0,
             owned: BTreeSet::new(),
             locks: BTreeSet::new(),
         };
@@ -385,6 +386,7 @@ impl SessionEntry {
             .sum::<usize>()
             + size::NUMBER * self.waits.unused.len()
             + size::REFERENCE * self.references.len()
+            + self.soft_reference_bytes
     }
 }
 

@@ -4,17 +4,16 @@
 //! A server also holds a Raft snapshot of the state and the log entries since then, so its real
 //! memory use is several times the estimate.
 
-use mcomp_wire::meta::{CommandReply, CommandResult, Extent, SessionOrigin};
+use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
 use mcomp_wire::{Status, limits};
 
+use crate::records::SoftReference;
 use crate::{CommandError, MetadataState};
 
 /// Estimated bytes per item, including its index entries but excluding strings.
 const ALLOCATION: usize = 300;
 const EXTENT: usize = 60;
 const LEASE: usize = 100;
-/// A soft reference copies its allocation's extents, so we allow for the longest list.
-const SOFT_REFERENCE: usize = ALLOCATION + size_of::<Extent>() * limits::MAX_EXTENTS;
 const SESSION: usize = 500;
 const LOCK: usize = 300;
 /// Estimated bytes per pending deadline, and per command that holds or waits for a lock or barrier.
@@ -67,7 +66,6 @@ impl MetadataState {
         ALLOCATION * self.allocations.len()
             + EXTENT * self.extents.len()
             + LEASE * self.leases.len()
-            + SOFT_REFERENCE * self.soft_references.len()
             + SESSION * self.sessions.len()
             + LOCK * (self.locks.len() + self.barriers.len())
             + DEADLINE * (self.expiries.len() + self.lock_links)
@@ -106,6 +104,11 @@ pub(crate) fn of_texts(name: Option<&String>, labels: &[(String, String)]) -> us
             .iter()
             .map(|(key, value)| key.len() + value.len() + LABEL)
             .sum::<usize>()
+}
+
+/// Estimates the bytes that a soft reference uses in addition to [`REFERENCE`].
+pub(crate) fn of_soft_reference(SoftReference { entry, .. }: &SoftReference) -> usize {
+    ALLOCATION + size_of_val(entry.extents.as_slice()) + size_of_val(entry.zeroed.as_slice())
 }
 
 pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {

@@ -186,6 +186,9 @@ impl MetadataState {
         if shrinks {
             self.check_unmapped(addr)?;
         }
+        if size > old.capacity && !self.can_resize(old, size) {
+            self.reclaim_until(context, |state| state.can_resize(old, size));
+        }
         // A slab is closed once a program has mapped part of it. That program's machine might be
         // unresponsive and still cache the block, and zeroing the cut-off bytes would have to wait
         // for it. So we refuse to shrink in place.
@@ -235,6 +238,15 @@ impl MetadataState {
         context.result.effects.extend(allocation.end(addr));
         context.effect(MemoryEffect::Begin(generation));
         allocation.generation = generation;
+    }
+
+    /// Whether the allocator can resize `old` in place to hold `size` bytes.
+    fn can_resize(&mut self, old: Run, size: u64) -> bool {
+        let Some(run) = self.allocator.resize(old, size) else {
+            return false;
+        };
+        self.allocator.resize(run, old.capacity);
+        true
     }
 
     /// Resizes `old` in place to hold `size` bytes, or returns `None` if there is no room.

@@ -431,7 +431,7 @@ pub enum Command {
     /// [`CommandResult::RetainedSoftly`].
     ///
     /// Unlike [`Command::Retain`], this never makes another command fail. The reference is revoked
-    /// if the allocation is resized, or if it has been freed and a new allocation needs the memory.
+    /// if the allocation is resized, or if it has been freed and another command needs the memory.
     /// Otherwise it lasts until [`Command::Unretain`] or the end of the session.
     RetainSoftly {
         /// The allocation's name.

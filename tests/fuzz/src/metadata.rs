@@ -343,7 +343,7 @@ pub fn metadata_entries(data: &[u8]) {
         return;
     };
     let mut state = first_state();
-    for (index, entry) in (2..).zip(entries.into_iter().take(40)) {
+    for (index, entry) in (2..).zip(entries.into_iter().take(64)) {
         state.apply(index, entry);
         state.assert_invariants();
     }
@@ -515,6 +515,14 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         lease_ms: Some(900),
         shared: true,
         ..AllocationSpec::default()
+    };
+    let flexible = || {
+        Command::Allocate(AllocationSpec {
+            name: Some("model".into()),
+            parts: vec![(0, 72 << 10), (1, 72 << 10)],
+            flexible: true,
+            ..plain(144 << 10)
+        })
     };
     let lock = |wait_ms| Command::Acquire {
         name: "lock".into(),
@@ -809,6 +817,23 @@ fn a_story() -> Vec<(&'static str, Entry)> {
                 ..plain(9000)
             }),
         ),
+        // Neither part fits on its server. The second such allocation needs the first one's memory.
+        ("allocate_flexible", 31, flexible()),
+        (
+            "retain_softly",
+            31,
+            Command::RetainSoftly {
+                name: "model".into(),
+            },
+        ),
+        (
+            "free_retained",
+            31,
+            Command::FreeNamed {
+                name: "model".into(),
+            },
+        ),
+        ("reclaim", 31, flexible()),
     ];
     let entries = (1..).zip(story).map(|(at, (name, session, command))| {
         let stamp = Stamp {

@@ -436,3 +436,28 @@ fn replies_with_the_most_extents_fit() {
     }
     state.assert_invariants();
 }
+
+#[test]
+fn a_soft_reference_counts_with_its_size_against_its_origin() {
+    let mut harness = Harness::new();
+    let mut client = harness.open(60_000);
+    let spec = AllocationSpec {
+        size: 100,
+        name: Some("value".into()),
+        ..AllocationSpec::default()
+    };
+    let reply = client.send(&mut harness, Command::Allocate(spec));
+    assert!(matches!(reply, Some(Ok(_))));
+    let total = harness.state.bytes();
+    let own = harness.state.bytes_of(None);
+    for _ in 0..100 {
+        let name = "value".into();
+        let reply = client.send(&mut harness, Command::RetainSoftly { name });
+        assert!(matches!(reply, Some(Ok(_))));
+    }
+    let added = harness.state.bytes() - total;
+    assert_eq!(harness.state.bytes_of(None) - own, added);
+    assert!((30_000..100_000).contains(&added), "{added}");
+    let decoded = MetadataState::decode(&harness.state.encode(), harness.state.space()).unwrap();
+    assert_eq!(decoded.bytes(), harness.state.bytes());
+}

@@ -326,6 +326,7 @@ impl Model {
                     }
                     reply => assert_eq!(reply, Err(Status::Full)),
                 }
+                self.forget_revoked();
             }
             Step::Publish {
                 nth,
@@ -487,11 +488,17 @@ impl Model {
     /// Drops the references that the last entry has revoked, which must be to freed allocations.
     fn forget_reclaimed(&mut self) {
         for effect in &self.harness.last.effects {
-            if let MemoryEffect::End {
-                generation, addr, ..
-            } = effect
-            {
+            if let MemoryEffect::End { addr, .. } = effect {
                 assert!(!self.allocations.contains_key(addr), "{effect:?}");
+            }
+        }
+        self.forget_revoked();
+    }
+
+    /// Drops the references that the last entry has revoked.
+    fn forget_revoked(&mut self) {
+        for effect in &self.harness.last.effects {
+            if let MemoryEffect::End { generation, .. } = effect {
                 self.references
                     .retain(|reference| reference.generation != *generation);
             }

@@ -2,15 +2,19 @@
 
 import json
 import signal
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import mcomp
 import numpy as np
 import pytest
 import zarr
-from mcomp import _store, _values
+from mcomp import _places, _store, _values
 from mcomp.zarr import Store
 from support import command, program, stop
+from zarr.abc.store import SuffixByteRequest
 from zarr.core.buffer import cpu
 
 KIB = 1 << 10
@@ -207,10 +211,8 @@ def read(version):
     print("retained")
     sys.stdin.readline()
     return version.read(slice(None))
-try:
-    mcomp._values.read_version(mcomp._default._core, "value", read, is_contended=True)
-except MemoryError:
-    print("no room")
+_, data = mcomp._values.read_version(mcomp._default._core, "value", read, is_contended=True)
+print(set(data))
 """
     mcomp.put("value", np.ones(1400 * KIB, "u1"))
     with program("import mcomp._values\n" + code) as reader:
@@ -220,24 +222,62 @@ except MemoryError:
             mcomp.put("value", np.zeros(1400 * KIB, "u1"), replace=True)
         if end is stop:
             reader.send_signal(signal.SIGCONT)
-            assert reader.communicate("\n")[0] == "no room\n"
+            assert reader.communicate("\n")[0] == "retained\n{0}\n"
 
 
-def test_the_second_read_of_a_busy_shard_succeeds(monkeypatch):
-    array = zarr.create_array(Store("z"), shape=(8,), chunks=(2,), shards=(8,), dtype="u1")
+def test_a_reader_that_lost_a_race_waits_once_and_without_commands(monkeypatch):
+    mcomp.put("value", np.ones(3))
+    before = sessions()
+    now = 0
+
+    def sleep(seconds):
+        nonlocal now
+        now += 1
+
+    def remove_late(version):
+        nonlocal now
+        now += 7
+        mcomp.remove("value")
+        return version.read(_values.WHOLE)
+
+    clock = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
+    monkeypatch.setattr(_values, "time", clock)
+    monkeypatch.setattr(_places, "time", clock)
+    with mcomp.connect() as reader:
+        assert _values.read_version(reader._core, "value", remove_late, wait=10) is None
+        assert sessions() <= before
+    assert now == 10
+
+
+def test_the_second_read_of_busy_shards_succeeds(monkeypatch):
+    monkeypatch.setattr(mcomp.zarr, "_contended_until", {})
+    array = zarr.create_array(Store("z"), shape=(128,), chunks=(2,), shards=(8,), dtype="u1")
     array[:] = 1
     shard = np.frombuffer(mcomp.get("z/c/0"), "u1")
     read = _values.Version.read
 
     def then_replace(version, part):
         data = read(version, part)
-        put_chunk("c/0", shard)
+        put_chunk(version.allocation.name.removeprefix("z/"), shard)
         return data
 
     monkeypatch.setattr(_values.Version, "read", then_replace)
     with pytest.raises(FileNotFoundError, match="read it again"):
         array[2:4]
-    assert array[2:4].tolist() == [1, 1]
+    for _ in range(2):
+        assert array[2::8].tolist() == [1] * 16
+
+
+def test_an_idle_thread_releases_the_shard_whose_index_it_read(monkeypatch):
+    monkeypatch.setattr(mcomp.zarr, "_contended_until", {"z": time.monotonic() + 600})
+    monkeypatch.setattr(mcomp.zarr, "_RETAIN_SECONDS", 0)
+    put_chunk("c/0", np.ones(8 * KIB, "u1"))
+    Store("z").get_sync("c/0", byte_range=SuffixByteRequest(4))
+    mcomp.remove("z/c/0")
+    for thread in threading.enumerate():
+        if thread.name == "mcomp-release":
+            thread.join(30)
+    assert json.loads(command("stat", "--json"))["retained"] == 0
 
 
 def test_many_readers_beside_a_writer():

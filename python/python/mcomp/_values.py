@@ -13,6 +13,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import queue
+import threading
+import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -38,7 +42,7 @@ _STAGED = 4 << 20
 """We join buffers smaller than this before writing, since a copy is cheaper than a round trip."""
 
 _RETAINED_ATTEMPTS = 3
-"""How many soft references a reader takes if they keep expiring, for example as it is stopped."""
+"""How many soft references a reader takes if they keep expiring or being revoked."""
 
 WHOLE = slice(None)
 
@@ -68,6 +72,21 @@ class Version:
                 "read it again from the start"
             )
             raise make("not_found", text) from error
+
+    def release_after(self, seconds: float) -> None:
+        """Drop the soft reference, if there is one, unless this object is gone by then."""
+        if self._reference is None:
+            return
+        gone: queue.SimpleQueue[object] = queue.SimpleQueue()
+        weak_self = weakref.ref(self, gone.put)
+
+        def release() -> None:
+            with contextlib.suppress(queue.Empty):
+                gone.get(timeout=seconds)
+            if version := weak_self():
+                version._reference = None
+
+        threading.Thread(target=release, name="mcomp-release", daemon=True).start()
 
 
 def check_name(name: object) -> None:
@@ -105,6 +124,7 @@ def read_version(
     Returns None if the name does not exist after `wait` seconds. With `is_contended`, we retain the
     version right away.
     """
+    deadline = time.monotonic() + wait
     if not is_contended:
         allocation = poll(core.find, name, wait)
         if allocation is None:
@@ -112,24 +132,31 @@ def read_version(
         with contextlib.suppress(NotFoundError):
             version = Version(allocation, handle_of(core, allocation))
             return version, read(version)
+
+    def retain(name: str) -> _core.SoftReference | None:
+        # Unlike `find`, `retain_softly` writes to the Raft log even if the name is missing.
+        return None if core.find(name) is None else core.retain_softly(name)
+
     for _ in range(_RETAINED_ATTEMPTS):
-        reference = poll(core.retain_softly, name, wait)
+        reference = poll(retain, name, deadline - time.monotonic())
         if reference is None:
             return None
         with contextlib.suppress(NotFoundError):
             version = Version(reference.allocation, reference.open(), reference)
             return version, read(version)
-        if not reference.has_expired():
-            raise make(
+        if reference.has_expired():
+            error = make(
+                "timeout",
+                f"{name!r} was replaced while this process was stopped or disconnected: "
+                "read it again",
+            )
+        else:
+            error = make(
                 "full",
                 f"{name!r} was replaced or resized while it was being read, and the cluster has no "
                 f"room to keep the old version of {_display.size(reference.allocation.size)}",
             )
-    raise make(
-        "timeout",
-        f"{name!r} was replaced {_RETAINED_ATTEMPTS} times while this process was stopped or "
-        "disconnected: read it again",
-    )
+    raise error
 
 
 def load(

@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import ContextVar
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any, NamedTuple, SupportsIndex, TypeGuard
 
 from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, SuffixByteRequest
 from zarr.abc.store import Store as _Store
@@ -46,7 +47,7 @@ class _Index(NamedTuple):
         try:
             return self.version.read(part)
         except NotFoundError:
-            _contended.add(self.store._name(self.key))
+            _contended_until[self.store._prefix] = time.monotonic() + _RETAIN_SECONDS
             raise
 
 
@@ -57,20 +58,25 @@ zarr reads a shard within one task: first the index, then the byte ranges that t
 Those ranges are only valid for the same version of the shard, so we remember that version.
 """
 
-_contended: set[str] = set()
-"""The names of shards that were replaced after we had read their index.
+_contended_until: dict[str, float] = {}
+"""Until when we retain a shard's version before reading its index, by the prefix of the store.
 
-zarr does not start such a read again, so it fails. The next read of the shard retains its version
-from the start, which lets a caller's retry succeed however busy the writer is.
+zarr does not start a read again if its shard is replaced, so that read fails. A caller's retry can
+span many shards, so we then retain versions throughout the store. We don't always do so, because it
+costs two Raft entries per shard. The key is the prefix because Dask copies a `Store` for each task.
 """
+
+_RETAIN_SECONDS = 60.0
+"""How long a store counts as contended after a failed read, and how long we retain each version."""
 
 
 class Store(_Store):
     """A zarr store whose keys are names in a cluster, below a common prefix.
 
     Each value is replaced atomically, and a read returns a single version as `mcomp.get` does. If
-    a shard is replaced while zarr reads a part of it, that read can raise `FileNotFoundError`. The
-    cluster then keeps a version for the next attempt.
+    a shard is replaced while zarr reads a part of it, that read can raise `FileNotFoundError`. For
+    the next minute, the cluster then keeps the version of each shard that this process reads from
+    the store, so a retry succeeds unless a writer needs that memory.
 
     Parameters
     ----------
@@ -202,7 +208,7 @@ class Store(_Store):
             data = await asyncio.to_thread(index.read, part)
             _LAST_INDEX.set(index)
             return _buffer(prototype, data)
-        found = await asyncio.to_thread(self._load, key, [part])
+        found = await asyncio.to_thread(self._load, key, byte_range)
         if found is None:
             return None
         version, [data] = found
@@ -241,7 +247,7 @@ class Store(_Store):
         b'hello'
         """
         _LAST_INDEX.set(None)
-        found = self._load(key, [_slice_of(byte_range)])
+        found = self._load(key, byte_range)
         if found is None:
             return None
         version, [data] = found
@@ -249,18 +255,17 @@ class Store(_Store):
         return _buffer(prototype, data)
 
     def _load(
-        self, key: str, parts: Sequence[slice]
+        self, key: str, request: ByteRequest | None
     ) -> tuple[_values.Version, Sequence[bytes]] | None:
-        name = self._name(key)
-        is_contended = name in _contended
-        _contended.discard(name)
-        return _values.load(self._cluster._core, name, parts, is_contended)
+        is_contended = time.monotonic() < _contended_until.get(self._prefix, 0)
+        retain = is_contended and _might_be_index(request)
+        return _values.load(self._cluster._core, self._name(key), [_slice_of(request)], retain)
 
     def _note_index(self, key: str, request: ByteRequest | None, version: _values.Version) -> None:
-        if isinstance(request, SuffixByteRequest) or (
-            isinstance(request, RangeByteRequest) and request.start == 0
-        ):
+        if _might_be_index(request):
             _LAST_INDEX.set(_Index(self, key, request, version))
+            # zarr doesn't tell us when it is done with a shard, and this thread might go idle.
+            version.release_after(_RETAIN_SECONDS)
 
     async def get_ranges(
         self,
@@ -424,7 +429,8 @@ class Store(_Store):
     def _get_parts(
         self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
     ) -> Sequence[Buffer | None]:
-        found = self._load(key, [_slice_of(request) for request in requests])
+        slices = [_slice_of(request) for request in requests]
+        found = _values.load(self._cluster._core, self._name(key), slices)
         if found is None:
             return [None] * len(requests)
         _, parts = found
@@ -713,6 +719,12 @@ with contextlib.suppress(ImportError):
 
 def _buffer(prototype: BufferPrototype | None, data: bytes) -> Buffer:
     return (prototype or default_buffer_prototype()).buffer.from_bytes(data)
+
+
+def _might_be_index(request: ByteRequest | None) -> TypeGuard[ByteRequest]:
+    return isinstance(request, SuffixByteRequest) or (
+        isinstance(request, RangeByteRequest) and request.start == 0
+    )
 
 
 def _slice_of(part: ByteRequest | None) -> slice:

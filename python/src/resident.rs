@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pyo3::exceptions::PyImportError;
 use pyo3::prelude::*;
 
 /// How often reads look for a worker, in milliseconds. Starting a worker takes longer than this.
@@ -24,9 +25,10 @@ pub(crate) fn refresh_limit(py: Python<'_>) -> PyResult<()> {
         return Ok(());
     }
     LAST_INTERVAL.store(interval, Ordering::Relaxed);
-    // The import fails while the interpreter shuts down, when a destructor might still read.
-    let Ok(module) = py.import("mcomp._resident") else {
-        return Ok(());
+    let module = match py.import("mcomp._resident") {
+        // The import fails while the interpreter shuts down, when a destructor might still read.
+        Err(error) if error.is_instance_of::<PyImportError>(py) => return Ok(()),
+        imported => imported?,
     };
     if let Some(bytes) = module.call_method0("limit")?.extract()? {
         mcomp_client::set_resident_limit(bytes);

@@ -32,7 +32,7 @@ const WINDOW_BYTES: usize = 64 << 10;
 /// The number of windows in one word of a bitmap.
 const WORD_WINDOWS: usize = u64::BITS as usize;
 
-/// The budget of a process that reads nothing twice. Its segments share it equally.
+/// The budget of a process that returns to no window. Its segments share it equally.
 const BASE_BYTES: u64 = 16 << 20;
 
 /// The smallest budget of a segment. It holds a few of the client's largest copies.
@@ -47,9 +47,10 @@ static READERS: AtomicU64 = AtomicU64::new(0);
 /// Limits how many bytes of local servers' memory stay in the resident memory (RSS) of this process
 /// after it has read them. Each local server gets an equal share, but at least 4 MiB.
 ///
-/// By default there is no limit: memory that is read once leaves about 16 MiB resident, and memory
-/// that is read repeatedly stays resident. Repeated reads of more than the limit are slower,
-/// because they cause page faults. The limit doesn't apply to memory that the program maps itself.
+/// By default there is no limit. Memory that is read once, in order, leaves about 16 MiB resident.
+/// Memory that is read repeatedly or in random order stays resident, because we track it in windows
+/// of 64 KiB. Such reads of more than the limit are slower, because they cause page faults. The
+/// limit doesn't apply to memory that the program maps itself.
 pub fn set_resident_limit(bytes: u64) {
     LIMIT_BYTES.store(bytes, Relaxed);
 }

@@ -248,6 +248,8 @@ def test_each_dtype_returns_as_a_column_a_series_and_an_axis():
         [2**60 + 1, None], ["a", "b"], [1, "b"], [2.5, True], [b"a", "b"], [(1, 2), (3, 4)],
         [np.float32(1), np.float32(2)], [np.str_("a"), "b"], ["\ud83d", "a"], [2**70, 1],
         [datetime.date(2020, 1, 1), None], [decimal.Decimal("1.5"), None],
+        list(days), [pd.Timestamp("2020-01-01"), pd.NaT], list(days - days[0]),
+        list(pd.period_range("2020", periods=2, freq="M")),
     ]  # fmt: skip
     for values in [
         [2**53 + 1, 0], [-0.0, np.nan], [1j, 2], [True, False], ["a", None], range(4, 0, -2),
@@ -283,6 +285,8 @@ def test_ordinary_data_frames_return_exactly(name):
         people.resample("D", on="day")["age"].sum(), people.value_counts("name"),
         people[["name", "age"]].iloc[0], people.describe(include="number"),
         pd.crosstab(people["name"], people["age"], margins=True), pd.DataFrame(nested, [7, 7]),
+        people.groupby(["name", "age"], dropna=False).count(), people.set_index("day").iloc[0],
+        people.set_index("day").tz_localize("Europe/Berlin").iloc[0],
         pd.DataFrame(), pd.DataFrame(index=["a"]), pd.DataFrame([[1, 2]], columns=["a", "a"]),
     ]:  # fmt: skip
         assert_same_frame(returned(name, frame), frame)
@@ -326,7 +330,8 @@ def test_other_data_frames_are_rejected_with_the_name_of_the_part(name):
         pd.arrays.SparseArray([0, 1]),
         pd.DatetimeIndex([noon]).tz_convert(winter),
         pd.Series([noon, noon.astimezone(winter)], dtype=object),
-        pd.Series([pd.Timestamp(noon)], dtype=object),
+        pd.Series([pd.Timestamp(noon).tz_convert(winter)], dtype=object),
+        pd.Series([pd.Timestamp(noon).as_unit(unit) for unit in ("s", "ns")], dtype=object),
         [decimal.Decimal("NaN")],
         [{1}],
     ]:
@@ -372,6 +377,45 @@ def test_a_new_process_knows_the_types_of_pandas(name):
         run(sys.executable, "-c", "import mcomp, sys; print(mcomp.get(sys.argv[1]).index[0])", name)
         == "2020-01"
     )
+
+
+READ_EXTENSION_TYPES = """
+import mcomp, sys
+for name in sys.argv[1:]:
+    try:
+        column = mcomp.get(name)
+        print(column.dtype, column.tolist())
+    except ValueError as error:
+        print(error)
+"""
+
+
+def test_an_arrow_extension_type_returns_in_a_new_process_or_raises(name):
+    class Metres(pa.ExtensionType):
+        def __arrow_ext_serialize__(self):
+            return b""
+
+    periods = pa.array(pd.period_range("2020", periods=1, freq="M").array)
+    intervals = pa.array(pd.interval_range(0, 1).array)
+    known = [pa.ListArray.from_arrays([0, 1], periods), periods, intervals]
+    metres = pa.ExtensionArray.from_storage(Metres(pa.int64(), "test.metres"), pa.array([1]))
+    record = pa.StructArray.from_arrays([metres], ["a"])
+    unknown = [
+        metres,
+        pa.ListArray.from_arrays([0, 1], record),
+        pa.DictionaryArray.from_arrays([0], record),
+        pa.MapArray.from_arrays([0, 1], ["a"], metres),
+        pa.MapArray.from_arrays([0, 1], metres, ["a"]),
+    ]
+    columns = [pd.Series(pd.arrays.ArrowExtensionArray(values)) for values in known + unknown]
+    names = [f"{name}.{number}" for number in range(len(columns))]
+    for each, column in zip(names, columns, strict=True):
+        mcomp.put(each, column)
+    lines = run(sys.executable, "-c", READ_EXTENSION_TYPES, *names).splitlines()
+    for each in names:
+        mcomp.remove(each)
+    assert lines[:3] == [f"{column.dtype} {column.tolist()}" for column in columns[:3]]
+    assert ["extension type 'test.metres'" in line for line in lines[3:]] == [True] * 5, lines
 
 
 @pytest.mark.parametrize("value", [{"a": np.arange(9)}, [1, 2, 3]])

@@ -201,8 +201,11 @@ def test_other_tensors_are_rejected(name):
             mcomp.put(name, {"a": tensor})
     freed = torch.ones(9)
     freed.untyped_storage().resize_(0)
+    for allow_pickle in False, True:
+        with pytest.raises(ValueError, match=r"^value\['model'\]\['w'\]: .*model first$"):
+            mcomp.put(name, {"model": {"w": freed}}, allow_pickle=allow_pickle)
     with pytest.raises(ValueError, match="storage"):
-        mcomp.put(name, freed)
+        mcomp.put(name, [{1}, freed], allow_pickle=True)
 
 
 def test_a_forged_tensor_is_rejected():

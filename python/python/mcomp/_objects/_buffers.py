@@ -26,6 +26,10 @@ class UnsupportedError(TypeError):
         self.path = path
 
 
+class MissingDataError(UnsupportedError, ValueError):
+    """The value has lost its contents, so a pickle could not store it either."""
+
+
 def aligned(offset: int) -> int:
     """Round an offset up to the next position at which a buffer can start."""
     return offset + -offset % _ALIGNMENT

@@ -44,7 +44,7 @@ from typing import Any
 
 from mcomp._errors import Error, make
 from mcomp._objects import _tables, _tensors
-from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError, aligned
+from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
 from mcomp._values import OBJECT
 
 __all__ = ["OBJECT", "decode", "encode"]
@@ -70,8 +70,10 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
         encoder = _Encoder()
         return encoder.pieces(encoder.node(value, 0))
     except UnsupportedError as error:
+        place = f"value{error.path:.200}: " if error.path else ""
+        if isinstance(error, MissingDataError):
+            raise ValueError(f"{place}{error}") from None
         if not allow_pickle:
-            place = f"value{error.path:.200}: " if error.path else ""
             raise TypeError(
                 f"{place}{error}; or pass allow_pickle=True to put() and get()"
             ) from None

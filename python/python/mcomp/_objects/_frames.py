@@ -4,6 +4,8 @@ We don't use Arrow's conversion of whole frames, because it silently changes lab
 missing values. Instead each column and each axis becomes a *part*, a list of ndarrays, Arrow tables
 and plain values. We rebuild every part before we store it, and reject the frame if the result
 differs. So a feature of pandas that we don't know causes an error instead of a changed frame.
+Decimals only keep their numeric value: Arrow gives a column one scale and has no negative zero, so
+1.5 next to 1.25 returns as 1.50.
 
 The part of a column is one of the following. Each TABLE has a single column.
 
@@ -12,7 +14,8 @@ The part of a column is one of the following. Each TABLE has a single column.
     ["string", STORAGE, USES_NAN, TABLE]        a `StringDtype`
     ["extension", DTYPE, TABLE]                 nullable types, time zones, periods and intervals
     ["categorical", CODES, AXIS, ORDERED]
-    ["objects", HAS_NDARRAYS, GAPS, TABLE]      Python objects that Arrow returns unchanged
+    ["objects", HAS_NDARRAYS, GAPS, TABLE]      Python objects that Arrow returns equal
+    ["boxed", COLUMN]                           Timestamp, Timedelta or Period objects
     ["list", CELLS]                             other Python objects
 
 Arrow has only one missing value, so GAPS maps "nan", "<NA>" and "NaT" to the rows that held them.
@@ -21,10 +24,14 @@ The part of an axis is one of:
     ["range", NAME, START, STOP, STEP]
     ["multi", NAMES, [AXIS, ...], [CODES, ...], SORTORDER]
     ["index", NAME, COLUMN, FREQUENCY]
+
+The name of a Series is a plain value, or a COLUMN of one cell if it is a date, duration or period.
 """
 
 from __future__ import annotations
 
+import contextlib
+import datetime
 import decimal
 import math
 import re
@@ -34,8 +41,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from mcomp._errors import make
 from mcomp._objects._buffers import UnsupportedError
-from mcomp._objects._tables import import_arrow
+from mcomp._objects._tables import import_arrow, unknown_extensions
 
 _DIVIDED_UNIT = re.compile(r"/\W*\d")
 """Matches a time unit with a divisor. NumPy crashes the process on a dtype such as "M8[s/0]"."""
@@ -60,7 +68,11 @@ def split(frame: Any) -> list[tuple[str, Any]]:
         _checked(".index", frame.index, _split_axis, _join_axis),
     ]
     if type(frame) is pd.Series:
-        parts.append((".name", frame.name))
+        if isinstance(frame.name, (datetime.date, datetime.timedelta, pd.Period)):
+            cell = np.fromiter([frame.name], object)
+            parts.append(_checked(".name", cell, _split_column, _join_column))
+        else:
+            parts.append((".name", frame.name))
         parts.append(_checked(".values", _values_of(frame), _split_column, _join_column))
         return parts
     parts.append(_checked(".columns", frame.columns, _split_axis, _join_axis))
@@ -82,7 +94,7 @@ def join(kind: str, parts: list[Any]) -> Any:
         ]
         if kind == "series":
             [frame] = series
-            frame.name = labels
+            frame.name = _join_column(labels)[0] if type(labels) is list else labels
         else:
             frame = pd.DataFrame(dict(enumerate(series)), rows, copy=False)
             frame.columns = _join_axis(labels)
@@ -147,7 +159,11 @@ def _join_axis(part: Any) -> Any:
         case ["range", name, start, stop, step]:
             return pd.RangeIndex(start, stop, step, name=name)
         case ["multi", names, levels, codes, sortorder]:
-            return pd.MultiIndex([_join_axis(level) for level in levels], codes, sortorder, names)
+            levels = [_join_axis(level) for level in levels]
+            # We must verify the untrusted codes, but we discard that index, because verifying also
+            # rewrites the codes of a NaN level, which `groupby(dropna=False)` produces.
+            pd.MultiIndex(levels, codes, sortorder, names)
+            return pd.MultiIndex(levels, codes, sortorder, names, verify_integrity=False)
         case ["index", name, column, frequency]:
             values = _join_column(column)
             axis = pd.Index(values, values.dtype, copy=False, name=name, tupleize_cols=False)
@@ -173,20 +189,30 @@ def _split_column(values: Any) -> list[Any]:
 
 
 def _split_objects(cells: Any) -> list[Any]:
-    """Return the part for Python objects. We try Arrow first, which is more compact than a list."""
-    gaps: dict[str, list[int]] = {}
-    try:
-        for row in pd.isna(cells).nonzero()[0].tolist():
-            if cells[row] is not None:
-                gaps.setdefault(str(cells[row]), []).append(row)
-        arrow = import_arrow()
-        table = arrow.table({"": arrow.array(cells, from_pandas=True)})
-        part = ["objects", np.ndarray in map(type, cells), gaps, table]
-        if _is_same(cells, _join_column(part)):
-            return part
-    except (ImportError, *_CONVERSION_ERRORS):
-        pass
+    """Return the part for Python objects. A list is the least compact form, so it comes last."""
+    for to_part in _split_with_arrow, _split_boxed:
+        with contextlib.suppress(ImportError, *_CONVERSION_ERRORS):
+            part = to_part(cells)
+            if _is_same(cells, _join_column(part)):
+                return part
     return ["list", cells.tolist()]
+
+
+def _split_with_arrow(cells: Any) -> list[Any]:
+    gaps: dict[str, list[int]] = {}
+    for row in pd.isna(cells).nonzero()[0].tolist():
+        if cells[row] is not None:
+            gaps.setdefault(str(cells[row]), []).append(row)
+    arrow = import_arrow()
+    table = arrow.table({"": arrow.array(cells, from_pandas=True)})
+    return ["objects", np.ndarray in map(type, cells), gaps, table]
+
+
+def _split_boxed(cells: Any) -> list[Any]:
+    times = pd.Series(cells, dtype=object).infer_objects()
+    if times.dtype.kind not in "mM" and not isinstance(times.dtype, pd.PeriodDtype):
+        raise TypeError("the cells are not times of one dtype")
+    return ["boxed", _split_column(_values_of(times))]
 
 
 def _join_column(part: Any) -> Any:
@@ -194,7 +220,7 @@ def _join_column(part: Any) -> Any:
         case ["numpy", np.ndarray() as values]:
             return values
         case ["arrow", table]:
-            return pd.arrays.ArrowExtensionArray(table.column(0))
+            return pd.arrays.ArrowExtensionArray(_typed_column(table))
         case ["string", storage, uses_nan, table]:
             dtype = pd.StringDtype(storage, math.nan) if uses_nan else pd.StringDtype(storage)
             return dtype.__from_arrow__(table.column(0))
@@ -206,21 +232,35 @@ def _join_column(part: Any) -> Any:
         case ["objects", has_ndarrays, gaps, table]:
             # Arrow's conversion to NumPy would turn lists into ndarrays, and integers next to a
             # missing value into floats, so we only use it for cells that were ndarrays.
-            column = table.column(0)
+            column = _typed_column(table)
             cells = np.fromiter(column.to_numpy() if has_ndarrays else column.to_pylist(), object)
             for text, rows in gaps.items():
                 cells[rows] = _MISSING[text]
             return cells
+        case ["boxed", column]:
+            return np.fromiter(pd.Series(_join_column(column)), object)
         case ["list", list(cells)]:
             return np.fromiter(cells, object)
     raise ValueError(f"invalid column {part!r:.80}")
+
+
+def _typed_column(table: Any) -> Any:
+    """Return a table's column, or raise if Arrow has replaced its type by the storage type."""
+    unknown = next(unknown_extensions(table.schema), None)
+    if unknown is not None:
+        raise make(
+            "usage",
+            f"a column has the Arrow extension type {unknown!r:.80}, which this process does not "
+            "know: import the package that registers it",
+        )
+    return table.column(0)
 
 
 def _is_same(value: Any, kept: Any) -> bool:
     """Compare an axis, a column or a cell with its rebuilt copy.
 
     This is stricter than `equals` in pandas, which takes 1, 1.0 and True for the same value, and
-    ignores the dtype of an axis and the time zone of a cell.
+    ignores the dtype of an axis and the time zone of a cell. Decimals only need to be equal.
     """
     if value is kept:
         return True
@@ -238,6 +278,10 @@ def _is_same(value: Any, kept: Any) -> bool:
         if value.dtype == object:
             return all(map(_is_same, value.flat, kept.flat))
         return value.tobytes() == kept.tobytes()
+    if isinstance(value, pd.Timestamp):
+        return repr((value, value.unit, value.tz)) == repr((kept, kept.unit, kept.tz))
+    if isinstance(value, pd.Timedelta):
+        return bool(value == kept and value.unit == kept.unit)
     if isinstance(value, pd.RangeIndex):
         return bool(value.equals(kept))
     if isinstance(value, pd.MultiIndex):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib
+from collections.abc import Iterator
 from typing import Any
 
 from mcomp._objects._buffers import Buffers, Leaf
@@ -40,12 +43,33 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     memory = buffers.take(leaf["buffer"])
     try:
         options = arrow.ipc.IpcReadOptions(use_threads=False)
+        schema = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).schema
+        if any(name.startswith("pandas.") for name in unknown_extensions(schema)):
+            # pandas only registers its periods and intervals with Arrow when it first needs them.
+            with contextlib.suppress(ImportError):
+                importlib.import_module("pandas.core.arrays.arrow.extension_types")
         table = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).read_all()
         # The buffer is untrusted, and Arrow follows string and list offsets without bounds checks.
         table.validate(full=True)
         return table
     except (arrow.ArrowException, OSError, AttributeError, AssertionError, SyntaxError) as error:
         raise ValueError(str(error)) from error
+
+
+def unknown_extensions(fields: Any) -> Iterator[str]:
+    """Yield the names of the extension types, at any depth, that this process has not registered.
+
+    Arrow loads such a field as its storage type, and leaves the name in the field's metadata.
+    """
+    arrow = import_arrow()
+    for field in fields:
+        name = (field.metadata or {}).get(b"ARROW:extension:name")
+        if name is not None:
+            yield name.decode(errors="replace")
+        kind = field.type
+        while isinstance(kind, (arrow.DictionaryType, arrow.BaseExtensionType)):
+            kind = kind.value_type if isinstance(kind, arrow.DictionaryType) else kind.storage_type
+        yield from unknown_extensions(map(kind.field, range(kind.num_fields)))
 
 
 def import_arrow() -> Any:

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError
 
 
 def is_plain(value: Any) -> bool:
@@ -33,6 +33,13 @@ def describe(tensor: Any) -> Leaf:
         )
         raise UnsupportedError(
             f"a {found} cannot be stored: convert it to a dense torch.Tensor on the CPU"
+        )
+    # Sharded training frees the storage of tensors that it does not currently need.
+    end = (tensor.storage_offset() + _extent(tensor.shape, tensor.stride())) * tensor.element_size()
+    if tensor.numel() > 0 and end > tensor.untyped_storage().nbytes():
+        raise MissingDataError(
+            f"a tensor of shape {tuple(tensor.shape)} extends past its storage, "
+            "which was probably freed: gather the model first"
         )
     return {
         "kind": "tensor",
@@ -61,12 +68,6 @@ class _Span:
             return cls(leaf, tensor, 0, 0, 0)
         start = tensor.storage_offset() * size
         end = start + _extent(tensor.shape, tensor.stride()) * size
-        # Sharded training frees the storage of tensors that it does not currently need.
-        if end > storage.nbytes():
-            raise ValueError(
-                f"a tensor of shape {tuple(tensor.shape)} extends past its storage, "
-                "which was probably freed: gather the model first"
-            )
         return cls(leaf, tensor, storage.data_ptr(), start, end)
 
     def layout(self) -> tuple[object, ...]:

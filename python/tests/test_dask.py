@@ -70,6 +70,25 @@ def test_equal_tasks_all_run(client, name, is_strict):
         assert sorted(client.gather(tasks)) == list(range(20))
 
 
+@pytest.mark.parametrize(("pure", "runs"), [(True, 1), (False, 5)])
+def test_equal_tasks_that_share_one_token_need_pure_false(client, name, pure, runs):
+    hits = mcomp.create(name, 6, "i8")
+
+    def hit(index, handle):
+        return handle.add(index, 1)
+
+    tasks = client.map(hits.add, [0] * 5, [1] * 5, pure=pure)
+    tasks += client.map(hit, [1] * 5, handle=hits, pure=pure)
+    tasks += client.map(lambda index: hit(index, hits), [2] * 5, pure=pure)
+    add = dask.delayed(hits.add, pure=pure)
+    tasks += client.compute([add(3, 1) for _ in range(5)])
+    scattered = client.scatter(hits)
+    tasks += [client.submit(hit, 4, scattered, pure=pure) for _ in range(5)]
+    list(client.get_executor(pure=pure).map(hits.add, [5] * 5, [1] * 5, timeout=TIMEOUT))
+    client.gather(tasks)
+    assert hits[:].tolist() == [runs] * 6
+
+
 def test_collections_see_writes_despite_cached_results(client, array):
     frame = dd.from_pandas(pd.DataFrame({"row": range(6)}), npartitions=2)
 
@@ -210,7 +229,7 @@ def test_a_stale_handle_fails_only_its_task(client, array, name):
     assert client.nthreads() == workers
 
 
-def test_the_scheduler_neither_connects_nor_maps(array, tmp_path):
+def test_the_scheduler_only_connects_if_it_uses_a_view(array, tmp_path):
     file = tmp_path / "scheduler.json"
     line = [sys.executable, "-m", "distributed.cli.dask_scheduler", "--scheduler-file", file]
     line += ["--host=127.0.0.1", "--port=0", "--no-dashboard", "--dashboard-address=127.0.0.1:0"]
@@ -227,6 +246,9 @@ def test_the_scheduler_neither_connects_nor_maps(array, tmp_path):
             await client.submit(array.add, (1, 0), 5)
             assert await client.compute(array.to_dask()[1].sum()) == 5
             assert not await client.run_on_scheduler(has_connected)
+            # For this graph, the scheduler itself slices the view.
+            frame = dd.from_array(array.mapped()[2:], chunksize=100)
+            assert await client.compute(frame[0].sum()) == DATA[2:, 0].sum()
 
     with subprocess.Popen(line, stderr=subprocess.DEVNULL) as scheduler:
         try:

@@ -146,3 +146,45 @@ def test_a_view_that_cannot_be_mapped_raises_at_each_use(array, name):
     for use in uses:
         with pytest.raises(FileNotFoundError, match="not mapped"):
             use(view)
+
+
+def test_an_outage_delays_only_one_view_and_placeholders_map_later(array, monkeypatch):
+    attempts = []
+
+    def time_out(*_):
+        attempts.append(1)
+        raise mcomp._errors.make("timeout", "no reply")
+
+    pickled = pickle.dumps(array.mapped()[1])
+    monkeypatch.setattr(mcomp._mapped, "_outage_ends", {})
+    with monkeypatch.context() as outage:
+        outage.setattr(mcomp.Array, "mapped", time_out)
+        views = [pickle.loads(pickled) for _ in range(8)]
+        assert len(attempts) == 1
+        with pytest.raises(TimeoutError, match="not mapped: no reply"):
+            views[0].sum()
+
+    view = views[0]
+    assert not isinstance(view, np.ndarray)
+    assert np.array_equal(np.concatenate([view, 1 + view]), [*DATA[1], *DATA[1] + 1])
+    assert (view.sum(), bytes(view)) == (DATA[1].sum(), DATA[1].tobytes())
+    assert isinstance(pickle.loads(pickled), np.ndarray)
+    with pytest.raises(AttributeError):
+        view.flat = 0
+
+    np.copyto(views[1], 1)
+    np.add(views[2], 1, out=views[2])
+    views[3] *= 2
+    np.asarray(views[4])[:] += 1
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(views[5].__setitem__, range(8), [0] * 8))
+    mcomp.sync(view[...])
+    assert array[1].tolist() == [0] * 8 + [5] * 1016
+
+
+def test_unpickled_clusters_share_the_client_that_they_close(name):
+    with mcomp.connect() as cluster:
+        copy_by_pickle(cluster).create(name, 3, lifetime="process")
+        copy_by_pickle(cluster).close()
+    assert mcomp.ls(name) == []
+    mcomp._cluster._unpickle("missing", "/missing/mcomp.cfg").close()

@@ -333,7 +333,7 @@ def test_a_rejected_restore_changes_nothing(saved):
         with pytest.raises(ValueError, match="would get the name"):
             saved.restore(prefix, to=to)
     for server in range(3):
-        mcomp.create(f"full/{server}", 14 << 20, "u1", server=server)
+        mcomp.create(f"full/{server}", 15 << 20, "u1", server=server)
     with pytest.raises(MemoryError):
         saved.restore("sim/")
     assert len(allocations()) == 3

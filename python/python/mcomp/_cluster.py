@@ -10,7 +10,7 @@ import operator
 import os
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from mcomp import _core, _pickles
@@ -19,7 +19,7 @@ from mcomp._client import Client, open_core
 from mcomp._core import Allocation
 from mcomp._default_client import default_client
 from mcomp._display import Status
-from mcomp._errors import LockLostError, NotFoundError, WaitError, make
+from mcomp._errors import Error, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
@@ -141,6 +141,11 @@ class Cluster:
         []
         """
         opened = self._client.opened
+        if isinstance(self._client, _pickles.PickledClient):
+            # All unpickled copies share one native client, so another copy might have used it. If
+            # the cluster is not found, there is nothing to release.
+            with suppress(Error):
+                opened = self._core
         if opened is not None:
             opened.close()
 
@@ -327,7 +332,9 @@ class Cluster:
     def add(self, place: Place, delta: int) -> int:
         """Atomically add to an unsigned 64-bit integer, and return its previous value.
 
-        The addition is applied exactly once, even if the request has to be resent.
+        The addition is applied exactly once, even if the request has to be resent, but a retried
+        Dask or Ray task adds twice. Pass ``pure=False`` to Dask's ``Client.map``, which otherwise
+        merges tasks that have equal arguments.
 
         Parameters
         ----------
@@ -885,8 +892,9 @@ class Cluster:
         path : str or path-like
             A .mcs file on this machine.
         unsigned : bool, default False
-            Accept a file that our secret did not sign, such as one from another cluster or from an
-            earlier `scratch`.
+            Accept a file that our secret did not sign, such as one from another cluster. In a
+            `scratch` cluster, a file that your ``mcomp.snapshot-key`` next to it signed is
+            accepted anyway.
 
         Returns
         -------

@@ -6,7 +6,7 @@ convert any result outside the mapping back to a plain ndarray. A copy that slip
 pickled by value, because `_place` looks at the array's address rather than its class.
 
 An ndarray needs its memory from the start, so a view cannot connect lazily as an `Array` does. If
-unpickling cannot map it, the result is an `UnmappedView` instead of an exception.
+unpickling cannot map it, the result is an `UnmappedView`, which tries again when it is used.
 """
 
 from __future__ import annotations
@@ -14,15 +14,16 @@ from __future__ import annotations
 import functools
 import math
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, SupportsIndex
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _pickles
-from mcomp._errors import Error, make
+from mcomp._errors import Error, NotFoundError, make
 
 if TYPE_CHECKING:
     _PlainCopies = np.ndarray[Any, Any]
@@ -40,15 +41,24 @@ _COPYING_METHODS = (
 """The ndarray methods that return a new array (or `self`), which we wrap to return plain copies."""
 
 _BINARY_OPERATORS = (
-    "add", "and", "divmod", "floordiv", "lshift", "matmul", "mod", "mul", "or", "pow", "rshift",
-    "sub", "truediv", "xor",
+    "add", "and", "floordiv", "lshift", "matmul", "mod", "mul", "or", "pow", "rshift", "sub",
+    "truediv", "xor",
 )  # fmt: skip
 _OTHER_SPECIAL_METHODS = (
-    "abs", "array", "array_function", "array_ufunc", "bool", "complex", "contains", "copy",
-    "deepcopy", "dlpack", "dlpack_device", "eq", "float", "ge", "getitem", "gt", "index", "int",
-    "invert", "iter", "le", "len", "lt", "ne", "neg", "pos", "setitem",
+    "abs", "array", "bool", "complex", "contains", "copy", "deepcopy", "divmod", "dlpack",
+    "dlpack_device", "eq", "float", "ge", "getitem", "gt", "index", "int", "invert", "iter", "le",
+    "len", "lt", "ne", "neg", "pos", "rdivmod", "setitem",
 )  # fmt: skip
-"""The special methods that an `UnmappedView` rejects. Python bypasses `__getattr__` for them."""
+"""The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
+
+_OUTAGE_SECONDS = 30
+"""How long unpickling returns placeholders after we have failed to map a cluster's memory."""
+
+_outage_ends: dict[_pickles.Identity, float] = {}
+"""When unpickling may try each such cluster again, by `time.monotonic`.
+
+A Dask worker unpickles in its event loop, so it would otherwise stall for one timeout per view.
+"""
 
 
 class Source(Protocol):
@@ -58,6 +68,7 @@ class Source(Protocol):
     def name(self) -> str: ...
     def mapped(self, mode: str = ...) -> NDArray[Any]: ...
     def read(self) -> NDArray[Any]: ...
+    def _to_reference(self) -> _pickles.Reference: ...
 
 
 class _Place(NamedTuple):
@@ -69,6 +80,24 @@ class _Place(NamedTuple):
     shape: tuple[int, ...]
     strides: tuple[int, ...]
     offset: int
+
+    @property
+    def cluster(self) -> _pickles.Identity:
+        return self.source._to_reference().location[0]
+
+    def map(self) -> MappedArray:
+        """Map the view, and record in `_outage_ends` whether that worked."""
+        try:
+            whole = self.source.mapped(self.mode)
+        except NotFoundError:
+            # The cluster has replied, and only this array is gone.
+            raise
+        except Error:
+            _outage_ends[self.cluster] = time.monotonic() + _OUTAGE_SECONDS
+            raise
+        _outage_ends.pop(self.cluster, None)
+        assert isinstance(whole, MappedArray)
+        return new(self.source, whole._origin[1], self.dtype, self.shape, self.strides, self.offset)
 
 
 _dask_rules: dict[tuple[str, str], Callable[[Any], Any]] = {}
@@ -142,23 +171,25 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
 
 
 class UnmappedView:
-    """A placeholder for a pickled view that this process did not map.
+    """A placeholder for a pickled view that this process did not map while unpickling it.
 
-    It knows its shape and dtype, and pickles like the view, so another process can still map it.
-    Any other use raises the error that prevented the mapping.
+    It knows its shape and dtype, and pickles like the view. Any other use maps the view and is
+    forwarded to it. If the mapping fails, that use raises, and the next one tries again.
     """
 
+    # With slots, an assignment such as `view.flat = 0` raises instead of being lost.
+    __slots__ = ("__weakref__", "_place", "_view")
     __hash__ = None  # type: ignore[assignment]
 
-    def __init__(self, place: _Place, error_kind: str, reason: str) -> None:
+    dtype = property(lambda self: self._place.dtype)
+    shape = property(lambda self: self._place.shape)
+    ndim = property(lambda self: len(self.shape))
+    size = property(lambda self: math.prod(self.shape))
+    nbytes = property(lambda self: self.size * self.dtype.itemsize)
+
+    def __init__(self, place: _Place) -> None:
         self._place = place
-        self._error_kind = error_kind
-        self._reason = reason
-        self.dtype = place.dtype
-        self.shape = place.shape
-        self.ndim = len(place.shape)
-        self.size = math.prod(place.shape)
-        self.nbytes = self.size * place.dtype.itemsize
+        self._view: MappedArray | None = None
 
     def __repr__(self) -> str:
         return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
@@ -169,17 +200,32 @@ class UnmappedView:
     def __dask_tokenize__(self) -> bytes:
         return _pickles.new_token()
 
-    def __getattr__(self, name: str) -> NoReturn:
-        # Libraries probe arbitrary objects with `hasattr`, which must not count as a use.
+    def __getattr__(self, name: str) -> Any:
+        # Libraries probe arbitrary objects with `hasattr`. That only counts as a use, and so can
+        # raise, for the public attributes of an ndarray, such as `data` or `strides`.
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(f"an unmapped view has no attribute {name!r}")
-        self._fail()
+        return getattr(self._mapped(), name)
 
-    def _fail(self, *_arguments: Any, **_keywords: Any) -> NoReturn:
-        raise make(
-            self._error_kind,
-            f"a view of {self._place.source.name!r} was unpickled, but not mapped: {self._reason}",
-        )
+    def __bytes__(self) -> bytes:
+        return self._mapped().tobytes()
+
+    def __array_function__(self, function: Any, _types: Any, arguments: Any, keywords: Any) -> Any:
+        return function(*_with_views(arguments), **_with_views(keywords))
+
+    def __array_ufunc__(self, ufunc: Any, method: str, *arguments: Any, **keywords: Any) -> Any:
+        return getattr(ufunc, method)(*_with_views(arguments), **_with_views(keywords))
+
+    def _mapped(self) -> MappedArray:
+        if self._view is None:
+            try:
+                self._view = self._place.map()
+            except Error as error:
+                name = self._place.source.name
+                raise make(
+                    error.kind, f"a view of {name!r} was unpickled, but not mapped: {error}"
+                ) from error
+        return self._view
 
 
 def new(
@@ -225,19 +271,17 @@ def _map_again(
 ) -> MappedArray | UnmappedView:
     """Load a pickled view. Stored pickles refer to this function by module and name."""
     place = _Place(source, mode, dtype, shape, strides, offset)
-    if _is_dask_scheduler():
-        return UnmappedView(place, "map", "this is Dask's scheduler: use the view in a task")
+    if _is_dask_scheduler() or time.monotonic() < _outage_ends.get(place.cluster, 0):
+        return UnmappedView(place)
     try:
-        whole = source.mapped(mode)
-    except Exception as error:
+        return place.map()
+    except Exception:
         # Even an unexpected exception belongs to the task that uses the view, not to its worker.
-        return UnmappedView(place, error.kind if isinstance(error, Error) else "map", str(error))
-    assert isinstance(whole, MappedArray)
-    return new(source, whole._origin[1], dtype, shape, strides, offset)
+        return UnmappedView(place)
 
 
 def _is_dask_scheduler() -> bool:
-    """Return whether our caller is a Dask scheduler that will only pickle the view again.
+    """Return whether our caller is a Dask scheduler, which usually just pickles the view again.
 
     Waiting for an unreachable cluster would block the scheduler's event loop. If its process also
     contains a client or a worker, though, it might pass objects on to them without pickling.
@@ -288,6 +332,24 @@ def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def _with_views(value: Any) -> Any:
+    """Replace each `UnmappedView` among the arguments of a NumPy function by its mapped view."""
+    if type(value) is dict:
+        return {key: _with_views(item) for key, item in value.items()}
+    if type(value) in (tuple, list):
+        return type(value)(map(_with_views, value))
+    return value._mapped() if isinstance(value, UnmappedView) else value
+
+
+def _forward(name: str) -> None:
+    """Give `UnmappedView` a method that maps the view and calls its method of the same name."""
+
+    def call(self: UnmappedView, *arguments: Any, **keywords: Any) -> Any:
+        return getattr(self._mapped(), name)(*arguments, **keywords)
+
+    setattr(UnmappedView, name, call)
+
+
 def _dask_token(array: MappedArray) -> Any:
     if _place(array) is None:
         return sys.modules["dask.base"].normalize_token(np.asarray(array))
@@ -303,11 +365,12 @@ for _name in _COPYING_METHODS:
     setattr(MappedArray, _name, _on_plain_view(getattr(np.ndarray, _name)))
 
 for _name in _BINARY_OPERATORS:
-    setattr(UnmappedView, f"__{_name}__", UnmappedView._fail)
-    setattr(UnmappedView, f"__r{_name}__", UnmappedView._fail)
+    _forward(f"__{_name}__")
+    _forward(f"__r{_name}__")
+    _forward(f"__i{_name}__")
 
 for _name in _OTHER_SPECIAL_METHODS:
-    setattr(UnmappedView, f"__{_name}__", UnmappedView._fail)
+    _forward(f"__{_name}__")
 
 _dask_rules.update({
     ("dask.base", "normalize_token"): _dask_token,

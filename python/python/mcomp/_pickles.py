@@ -7,7 +7,7 @@ tests/test_imports.py lists them.
 
 A loader only stores the reference, and the object connects at its first use. Dask unpickles a
 task's arguments outside of the task, where an exception ends the worker, and also in its scheduler,
-which might have no access to the cluster.
+which might have no access to the cluster. Mapped views are an exception: see `_mapped`.
 """
 
 from __future__ import annotations
@@ -75,7 +75,11 @@ def new_token() -> bytes:
     """Return a Dask token for shared mutable state.
 
     Dask runs tasks with equal tokens only once. That would drop their writes or return stale reads,
-    so no two tokens are equal.
+    so no two tokens are equal. This keeps apart the tasks of different calls, and tasks that have
+    the handle among their own arguments. No token helps if Dask asks only once for many tasks, as
+    for the function and keywords of one `Client.map`, a reused `delayed(pure=True)` function, or a
+    scattered handle. Tasks with equal arguments are then merged, unless the user passes
+    `pure=False`.
     """
     return os.urandom(16)
 

@@ -224,7 +224,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raw reads and writes at this address don't check that the array still exists, so they keep
         succeeding after it has been removed. A split array has no address, and raises
-        `AttributeError`. Without `server`, an array is also split if no free range fits it.
+        `AttributeError`. An array is also split if no free range fits it, unless it was created
+        with `server`, which guarantees a single range.
         """
         if self._allocation.is_split:
             # Python now falls back to `Operators.__getattr__`, which supplies the message.
@@ -264,7 +265,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Wrap this array in a Dask array, which reads the elements when it is computed.
 
         If a `distributed.Client` is active, each chunk is preferably read on the machine that holds
-        it. Any Dask scheduler can compute the result, and a slice of it reads only that slice.
+        it. Any Dask scheduler can compute the result. A single slice of it, made of integers and
+        forward ranges, reads only those elements; for other indices, Dask reads whole chunks.
         Every call creates new task keys, so Dask never reuses stale results from an earlier call.
 
         Parameters
@@ -710,7 +712,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Each element is updated atomically on its server, so concurrent additions are never lost.
         The call as a whole is not atomic. It is applied exactly once even if requests have to be
-        resent, but it is not idempotent: a retried Dask or Ray task adds twice.
+        resent, but it is not idempotent: a retried Dask or Ray task adds twice. Pass ``pure=False``
+        to Dask's ``Client.map``, which otherwise merges tasks that have equal arguments.
 
         Parameters
         ----------
@@ -809,7 +812,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     def add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
 
-        The addition is applied exactly once, even if the request has to be resent.
+        The addition is applied exactly once, even if the request has to be resent, but a retried
+        Dask or Ray task adds twice. Pass ``pure=False`` to Dask's ``Client.map``, which otherwise
+        merges tasks that have equal arguments.
 
         Parameters
         ----------

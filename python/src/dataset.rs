@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use mcomp_client::Outcome;
 use mcomp_config::{Config, ConfigError, Search};
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
-use mcomp_snapshot::{PrefixRestore, SnapshotError, create_cancellable, file_keys};
+use mcomp_snapshot::{PrefixRestore, SnapshotError, create_cancellable, keys_for_file};
 use pyo3::prelude::*;
 
 use crate::buffer::{Buffer, Offsets};
@@ -78,8 +78,8 @@ impl Dataset {
     ) -> PyResult<()> {
         call(py, || {
             let keys = match cluster {
-                Some(cluster) => file_keys(&cluster.settings),
-                None => default_keys(),
+                Some(cluster) => keys_for_file(&cluster.settings, self.0.path()),
+                None => default_keys(self.0.path()),
             };
             let keys = match keys {
                 Ok(keys) => keys,
@@ -190,9 +190,9 @@ impl Dataset {
 /// Returns the keys for checking snapshot signatures from the default mcomp.cfg, or `None` if there
 /// is no such file or it names no secret. An invalid file is an error, because it might name a
 /// secret, and ignoring it would skip the check.
-fn default_keys() -> Result<Option<FileKeys>, SnapshotError> {
+fn default_keys(path: &Path) -> Result<Option<FileKeys>, SnapshotError> {
     match Config::load(&Search::of_process(None)) {
-        Ok(config) => file_keys(&config),
+        Ok(config) => keys_for_file(&config, path),
         Err(ConfigError::NotFound { .. }) => Ok(None),
         Err(error) => Err(SnapshotError::Config(error.to_string())),
     }

@@ -1,9 +1,14 @@
 """A job resumes from the snapshots of an earlier one, which had another cluster."""
 
+import contextlib
 import json
 import os
+import re
 import shutil
+import socket
 import sys
+import threading
+from pathlib import Path
 
 import mcomp
 import numpy as np
@@ -20,6 +25,10 @@ def files_in(folder):
 
 def rows_of(array):
     return [(shard.server, shard.rows) for shard in array.shards]
+
+
+def not_saved():
+    return pytest.raises(mcomp.Error, match="no snapshot was saved")
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +87,7 @@ def test_addresses_stay_valid_without_names(tmp_path, has_allocations):
             mcomp.alloc(1 << 20, "named")
             address = mcomp.alloc(600_000).addr + 500_000
         mcomp.write(address, b"kept")
-    with pytest.raises(mcomp.Error, match=r"needs 1\d{6} bytes per server"):
+    with pytest.raises(mcomp.Error, match="does not fit into 1 servers"):
         mcomp.scratch(1, "1MiB", resume=tmp_path / "new")
     with mcomp.scratch(3, "640KiB", resume=tmp_path / "new"):
         assert mcomp.read(address, 4) == b"kept"
@@ -95,7 +104,8 @@ def test_more_names_than_one_command_can_publish(tmp_path):
 
 @pytest.mark.parametrize(("replicas", "step"), [(1, 7), (3, 8)])
 def test_a_lost_server_prevents_the_exit_snapshot_unless_it_has_replicas(folder, replicas, step):
-    with mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder):
+    outcome = not_saved() if replicas == 1 else contextlib.nullcontext()
+    with outcome, mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder):
         mcomp.put("state", {"step": 8}, replace=True)
         command("kill", "2")
     with mcomp.scratch(1, "4MiB", resume=folder):
@@ -105,11 +115,47 @@ def test_a_lost_server_prevents_the_exit_snapshot_unless_it_has_replicas(folder,
 
 def test_an_empty_replacement_for_a_server_is_not_saved(folder):
     before = files_in(folder)
-    with mcomp.scratch(3, "2MiB", resume=folder) as cluster:
+    with not_saved(), mcomp.scratch(3, "2MiB", resume=folder) as cluster:
         command("kill", "2")
         os.remove(f"/dev/shm/mcomp.{cluster.name}.2")
         command("start", "2")
     assert files_in(folder) == before
+
+
+def test_a_flood_of_failed_handshakes_does_not_prevent_the_exit_snapshot(tmp_path):
+    stop = threading.Event()
+
+    def connect_to_all(addresses):
+        for host, port in addresses:
+            with contextlib.suppress(OSError):
+                socket.create_connection((host, int(port)), timeout=0.1).close()
+
+    def flood(addresses):
+        while not stop.is_set():
+            connect_to_all(addresses)
+
+    with contextlib.ExitStack() as cleanup, mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        addresses = re.findall(r'"(127[\d.]+):(\d+)"', Path(cluster.config).read_text())
+        assert len(addresses) == 2
+        # Use up the 1,024 handshakes that an address may fail, and then keep it that way.
+        for _ in range(1500):
+            connect_to_all(addresses)
+        attacker = threading.Thread(target=flood, args=[addresses])
+        attacker.start()
+        cleanup.callback(attacker.join)
+        cleanup.callback(stop.set)
+    assert len(files_in(tmp_path)) == 1
+
+
+def test_another_job_reads_a_file_that_our_key_next_to_it_signed(folder):
+    (file,) = files_in(folder)
+    with mcomp.scratch(1, "4MiB"):
+        assert mcomp.open_snapshot(file).restore("state") == ["state"]
+        assert mcomp.get("state") == {"step": 7}
+        command("snapshot", "verify", str(file))
+        (folder / KEY).chmod(0o644)
+        with pytest.raises(mcomp.Error, match="unsigned=True"):
+            mcomp.open_snapshot(file)
 
 
 def flip(folder, offset):

@@ -14,11 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use mcomp_config::Config;
 use mcomp_shm::{BlockMeta, CutError, SegmentReader, ShmError, in_background};
-use mcomp_wire::Space;
-use mcomp_wire::control::SnapshotCollect;
+use mcomp_wire::control::{ServerStatus, SnapshotCollect};
+use mcomp_wire::{Kind, Space};
 use uuid::Uuid;
 
+use crate::connect::connect_any_size;
 use crate::file::{BLOCK_BYTES, BlockRange, Chunker, EncodedChunk, FileError, MAX_CHUNK_BLOCKS};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -105,20 +107,12 @@ struct CollectWork {
 impl Collection {
     /// Maps the segment of `server` and starts the worker threads that copy it.
     pub(crate) fn start(
-        cluster: &str,
+        config: &Config,
         server: u32,
         space: Space,
         request: SnapshotCollect,
     ) -> Result<Collection, CollectError> {
-        let reader = SegmentReader::open(cluster, server)
-            .map_err(|source| CollectError::Segment { server, source })?;
-        let found = Uuid::from_bytes(reader.segment_id());
-        if found != request.segment {
-            return Err(CollectError::OtherSegment {
-                found,
-                wanted: request.segment,
-            });
-        }
+        let reader = open_segment(config, server, request.segment)?;
         let blocks = space.k() / BLOCK_BYTES;
         // With replication, a segment holds its own server's blocks plus replicas of the preceding
         // servers' blocks. Find the part that belongs to server `request.home`.
@@ -202,6 +196,26 @@ pub(crate) enum CollectedItem {
     Done,
     /// The copy has failed.
     Failed(CollectError),
+}
+
+/// Maps the segment `wanted`, which `server` has reported for the cut.
+fn open_segment(config: &Config, server: u32, wanted: Uuid) -> Result<SegmentReader, CollectError> {
+    let error = match SegmentReader::open(config.name(), server) {
+        Ok(reader) if reader.segment_id() == wanted.into_bytes() => return Ok(reader),
+        Ok(reader) => CollectError::OtherSegment {
+            found: Uuid::from_bytes(reader.segment_id()),
+            wanted,
+        },
+        Err(source) => CollectError::Segment { server, source },
+    };
+    // A cleaner such as systemd's `RemoveIPC` may have removed the file, but the server still has
+    // it open.
+    let through_server = || {
+        let mut connection = connect_any_size(config, server).ok()?;
+        let status: ServerStatus = connection.call(Kind::Status, &()).ok()?;
+        SegmentReader::open_through(status.pid, config.name(), server, wanted.into_bytes())
+    };
+    through_server().ok_or(error)
 }
 
 fn workers() -> usize {

@@ -8,18 +8,22 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect,
+    Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts,
+    in_effect,
 };
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Role, Status};
 
 use crate::SnapshotError;
-use crate::file::{FileKeys, SnapshotKey};
+use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
 
 /// Initial and maximum backoff when a snapshot process has reached its connection limit.
 const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
 const MAX_BUSY_DELAY: Duration = Duration::from_millis(200);
+
+/// The start of every scratch cluster's name.
+const SCRATCH_PREFIX: &str = "scratch-";
 
 /// Connects to a server or snapshot process. `name` identifies the peer in error messages.
 pub(crate) fn connect(
@@ -120,6 +124,11 @@ fn connect_with(
         server_users: &server_users,
     };
     let mut dialer = Dialer::new(hello, credentials, timeouts);
+    // Another user of this machine can use up the handshakes that our IP address is allowed. On a
+    // Unix socket, each user has a limit of their own.
+    if config.client().unix {
+        dialer.sockets = Sockets::UnixIfLocal;
+    }
     dialer.cancellation = cancellation.clone();
     dialer.open(&PeerAddress::new(address)).map_err(to_error)
 }
@@ -151,6 +160,27 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
         .and_then(|path| Keyring::load(path).ok());
     let rotated = current.filter(|current| current.shares_key_with(&accepted, Role::Node));
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
+}
+
+/// Returns the keys for authenticating the snapshot file at `path`. These are the [`file_keys`],
+/// and in a scratch cluster also the caller's own [`SNAPSHOT_KEY_NAME`] next to the file, just as
+/// for a resume.
+///
+/// A long-lived cluster trusts only its configured keys. Otherwise, copying a forged backup along
+/// with the forger's key would make that key the operator's own.
+///
+/// # Errors
+///
+/// The same as for [`file_keys`].
+pub fn keys_for_file(config: &Config, path: &Path) -> Result<Option<FileKeys>, SnapshotError> {
+    let mut keys = file_keys(config)?;
+    if config.name().starts_with(SCRATCH_PREFIX)
+        && let Some(keys) = &mut keys
+        && let Ok(neighbor) = SnapshotKey::load(&path.with_file_name(SNAPSHOT_KEY_NAME))
+    {
+        keys.extend(neighbor.file_keys());
+    }
+    Ok(keys)
 }
 
 /// Creates the key file for `snapshot.key_file` and its folder, unless they exist. Returns a

@@ -165,21 +165,6 @@ pub enum SnapshotError {
         /// What is wrong, and what to do about it.
         reason: String,
     },
-    /// The cluster is too small for the snapshot from which a job resumes. Nothing was changed.
-    #[error(
-        "cannot resume from {path}: it needs {needed} bytes per server with servers={servers}, \
-         but the size is {k}: increase the size or the number of servers"
-    )]
-    TooSmall {
-        /// The snapshot file.
-        path: PathBuf,
-        /// The cluster's number of servers.
-        servers: u32,
-        /// The minimum number of bytes per server.
-        needed: u64,
-        /// The cluster's bytes per server.
-        k: u64,
-    },
     /// A prefix restore got no reply to its final, atomic command, so it replaced either all of its
     /// named allocations or none.
     #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
@@ -300,9 +285,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Poisoned { .. }) => Status::Torn.word(),
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
-            SnapshotError::DoesNotFit { .. }
-            | SnapshotError::NoRoom { .. }
-            | SnapshotError::TooSmall { .. } => "full",
+            SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
             SnapshotError::NewestUnknown { .. } => "unavailable",
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => "bad_data",
@@ -339,9 +322,7 @@ impl SnapshotError {
             ) => 65,
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
-            SnapshotError::DoesNotFit { .. }
-            | SnapshotError::NoRoom { .. }
-            | SnapshotError::TooSmall { .. } => 73,
+            SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
             SnapshotError::NewestUnknown { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. }

@@ -83,6 +83,7 @@ pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chu
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
 pub use format::meta::{Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
+pub(crate) use format::name::SUFFIX;
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;

@@ -2,6 +2,9 @@
 //!
 //! This module does the I/O: it lists the local folder, the folders of all snapshot processes and
 //! the backup, and verifies files. The `newest` module makes all the decisions.
+//!
+//! A job that resumes from an earlier job's folder follows simpler rules. The `resume` submodule
+//! chooses and loads that snapshot, and `placement` fits it into a cluster of another size.
 
 mod placement;
 mod resume;

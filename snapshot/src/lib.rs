@@ -119,7 +119,7 @@ mod snapshotter;
 mod stats;
 
 pub use backup::{had_copies, probe_backup};
-pub use connect::{ensure_snapshot_key, file_keys};
+pub use connect::{ensure_snapshot_key, file_keys, keys_for_file};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;

@@ -27,7 +27,7 @@ use crate::deadline::Deadline;
 use crate::file::{
     Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES, MAX_NUMBER,
     Mac, Meta, Parent, SavedTable, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState,
-    SnapshotWriter, newest_lost,
+    SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::Members;
@@ -411,12 +411,7 @@ impl SnapshotAttempt<'_> {
             parent.as_ref().map(|(path, _)| path.as_path()),
             keys.as_ref(),
         )?;
-        // Count the files of other clusters and damaged files too. Successive jobs share a folder
-        // but not a cluster name, and the next job has to know which file is the newest.
-        let numbers = entries
-            .iter()
-            .filter_map(|entry| Some(entry.meta.as_ref()?.number));
-        let number = numbers.max().unwrap_or(0).min(MAX_NUMBER - 1) + 1;
+        let number = next_number(&entries, keys.as_ref());
         let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
         if let Some((_, previous)) = &newest {
@@ -593,6 +588,23 @@ impl SnapshotAttempt<'_> {
             Err(error) => tracing::warn!(%error, "old snapshots could not be removed"),
         }
     }
+}
+
+/// Returns the number for a new file in a folder with these `entries`.
+///
+/// We count the files of other clusters and damaged files too. Successive jobs share a folder but
+/// not a cluster name, and the next job has to know which file is the newest. But one forged file
+/// must not use up the numbers, so the upper half of the range counts only in authentic files.
+fn next_number(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> u64 {
+    let is_authentic = |path: &Path| {
+        SnapshotFile::open(path)
+            .is_ok_and(|file| authenticate(&file, keys, Unsigned::Reject).is_ok())
+    };
+    let numbers = entries.iter().filter_map(|entry| {
+        let number = entry.meta.as_ref()?.number;
+        (number <= MAX_NUMBER / 2 || is_authentic(&entry.path)).then_some(number)
+    });
+    numbers.max().unwrap_or(0).min(MAX_NUMBER - 1) + 1
 }
 
 /// Determines a new snapshot's position in the cluster's history: its log index, and the restored

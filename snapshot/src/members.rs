@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use mcomp_client::{Cluster, Options};
-use mcomp_config::Config;
+use mcomp_config::{Config, ServerEntry};
 use mcomp_net::Cancellation;
 use mcomp_wire::control::SnapshotterStatus;
 use mcomp_wire::{Kind, Role};
@@ -95,22 +95,25 @@ pub(crate) fn higher_priority_status(
 /// The second check is needed because a server that is waiting to be added or to take over in a
 /// move isn't in the `current` list either.
 pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
-    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     let Ok(own) = listed.server(id) else {
         return false;
     };
     let is_member = current
         .server(id)
         .is_ok_and(|entry| entry.address == own.address || entry.snapshot == own.snapshot);
+    !is_member && is_down(own)
+}
+
+/// Whether the server's machine refuses connections to it. A server that is slow or turns us away
+/// doesn't count, because a stranger can cause that with a flood of connections.
+pub(crate) fn is_down(server: &ServerEntry) -> bool {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     let is_refused = |address| {
         TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
-    !is_member
-        && own
-            .address
-            .resolve()
-            .is_ok_and(|addresses| addresses.into_iter().all(is_refused))
+    let addresses = server.address.resolve();
+    addresses.is_ok_and(|addresses| addresses.into_iter().all(is_refused))
 }
 
 /// Asks server `id` for the cluster's ID. Returns `None` if the server is unreachable or doesn't

@@ -12,8 +12,8 @@ use mcomp_wire::control::{
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
-use crate::connect::{connect_any_size, connect_cancellable, connect_snapshot_process, keyring};
-use crate::members::{Members, order};
+use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
+use crate::members::{Members, is_down, order};
 
 /// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
 /// we ask the next snapshot process instead.
@@ -61,37 +61,34 @@ pub fn create_cancellable(
 /// # Errors
 ///
 /// As for [`create`]. It also fails, and leaves no file, unless it can save every allocation.
-pub fn create_exit_snapshot(
-    config: &Config,
-    cancellation: &Cancellation,
-) -> Result<PathBuf, SnapshotError> {
-    check_memory_reachable(config)?;
-    let (_, created) = request_snapshot(config, &SnapshotCreate::Exit, cancellation, &mut |_| {})?;
+pub fn create_exit_snapshot(config: &Config) -> Result<PathBuf, SnapshotError> {
+    check_servers_run(config)?;
+    let cancellation = Cancellation::default();
+    let (_, created) = request_snapshot(config, &SnapshotCreate::Exit, &cancellation, &mut |_| {})?;
     Ok(created.path.into())
 }
 
-/// Fails unless a majority of the replicas of all memory respond. The master would notice that too,
-/// but only after waiting out several timeouts in a row, and a job's grace time is short.
-fn check_memory_reachable(config: &Config) -> Result<(), SnapshotError> {
-    let errors = std::thread::scope(|scope| {
+/// Fails if a majority of the replicas of some memory are certainly down. The master would notice
+/// that too, but only after waiting out several timeouts in a row, and a job's grace time is short.
+fn check_servers_run(config: &Config) -> Result<(), SnapshotError> {
+    let down: Vec<bool> = std::thread::scope(|scope| {
         let mut probes = Vec::new();
-        for id in 0..config.n() {
-            let probe = move || connect_any_size(config, id).err();
-            probes.push(std::thread::Builder::new().spawn_scoped(scope, probe)?);
+        for server in config.servers() {
+            probes.push(std::thread::Builder::new().spawn_scoped(scope, || is_down(server))?);
         }
-        let errors = probes.into_iter().map(|probe| probe.join().ok().flatten());
-        Ok(errors.collect::<Vec<_>>())
+        let results = probes
+            .into_iter()
+            .map(|probe| probe.join().unwrap_or(false));
+        Ok(results.collect())
     })
     .map_err(SnapshotError::Thread)?;
     for home in 0..config.n() {
         let replicas = (0..config.replicas()).map(|replica| (home + replica) % config.n());
-        let failed: Vec<&SnapshotError> = replicas
-            .filter_map(|id| errors[id as usize].as_ref())
-            .collect();
+        let failed: Vec<u32> = replicas.filter(|id| down[*id as usize]).collect();
         if failed.len() as u32 > config.replicas() / 2 {
             return Err(SnapshotError::Unavailable {
                 name: format!("the memory of server {home}"),
-                reason: failed[0].to_string(),
+                reason: format!("server {} does not run", failed[0]),
             });
         }
     }

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cancellation, Cluster, DedicatedConnection, Error, Options};
+use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
@@ -33,9 +33,8 @@ use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
 use uuid::Uuid;
 
 use crate::SnapshotError;
-use crate::connect::file_keys;
+use crate::connect::keys_for_file;
 use crate::cut_coordinator::next_epoch;
-use crate::dataset::check_cancellation;
 use crate::file::{
     Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, SavedAllocation, Unsigned,
 };
@@ -55,7 +54,6 @@ pub struct Restore {
     config: Config,
     /// The allocation table to install, if it isn't the snapshot's own.
     table: Option<Vec<SavedAllocation>>,
-    cancellation: Cancellation,
 }
 
 /// Opt-ins for restoring snapshots that would otherwise be rejected, or be only partly readable
@@ -160,7 +158,7 @@ impl Restore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restore, SnapshotError> {
         let chain = Chain::open(path)?;
-        chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
+        chain.authenticate(keys_for_file(config, path)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // The snapshot without poisoned blocks is only a suggestion for the operator, so ignore
         // errors while looking for it.
@@ -177,7 +175,8 @@ impl Restore {
         options: RestoreOptions,
         find_unpoisoned: impl FnOnce(&Chain) -> Option<PathBuf>,
     ) -> Result<Restore, SnapshotError> {
-        let macs = chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
+        let keys = keys_for_file(config, chain.newest().path())?;
+        let macs = chain.authenticate(keys.as_ref(), options.unsigned)?;
         if options.accepts_loss {
             chain.accept_loss();
         }
@@ -230,7 +229,6 @@ impl Restore {
             plan,
             config: config.clone(),
             table: None,
-            cancellation: Cancellation::default(),
         })
     }
 
@@ -260,14 +258,12 @@ impl Restore {
         self.run_if(|_| Ok(()), None, progress)
     }
 
-    /// Like [`Restore::run`], but installs `table` as the allocation table, and can be cancelled.
+    /// Like [`Restore::run`], but installs `table` as the allocation table.
     pub(crate) fn run_with(
         mut self,
         table: Vec<SavedAllocation>,
-        cancellation: &Cancellation,
     ) -> Result<Restored, SnapshotError> {
         self.table = Some(table);
-        self.cancellation = cancellation.clone();
         self.run(&mut |_, _| {})
     }
 
@@ -289,7 +285,6 @@ impl Restore {
         let options = Options {
             role: Role::Admin,
             has_fixed_servers: true,
-            cancellation: self.cancellation.clone(),
             ..Options::from_config(&self.config)
         };
         let cluster = Cluster::with_options(options)?;
@@ -316,7 +311,6 @@ impl Restore {
             done: 0,
             is_unchanged: true,
             was_open: true,
-            cancellation: self.cancellation,
         };
         let statuses = target.statuses()?;
         target.was_open = count_with(&statuses, ProblemKind::Restoring) == 0;
@@ -490,7 +484,6 @@ struct RestoreTarget {
     /// Whether the memory was open to clients when we started, rather than left closed by an
     /// earlier failed restore.
     was_open: bool,
-    cancellation: Cancellation,
 }
 
 impl RestoreTarget {
@@ -646,7 +639,6 @@ impl RestoreTarget {
         let total = self.space.size();
         for range in ranges {
             let range = range?;
-            check_cancellation(&self.cancellation)?;
             self.zero_until(range.address.min(total))?;
             match range.contents {
                 RangeContents::Zero(_) => {}

@@ -279,8 +279,8 @@ impl PeerConnection {
                 format!("a cluster cannot have {} servers", self.n),
             )
         })?;
-        let collection = Collection::start(service.config.name(), service.id, space, request)
-            .map_err(aborted)?;
+        let collection =
+            Collection::start(&service.config, service.id, space, request).map_err(aborted)?;
         let mut sent = SnapshotCollected {
             chunks: 0,
             poisoned_blocks: 0,

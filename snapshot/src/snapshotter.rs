@@ -12,7 +12,7 @@ use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::{
     AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit,
     HandshakeLimiter, KeptListeners, ListenError, ListenScope, Listener, PeerOrigin, Phase,
-    RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits,
+    RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits, unix_name,
 };
 use mcomp_shm::segment_owner;
 use parking_lot::{Condvar, Mutex};
@@ -66,7 +66,8 @@ const DEPARTURE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Snapshotter {
     shared: Arc<SnapshotterContext>,
-    listener: Arc<Listener>,
+    /// The TCP socket and the Unix socket.
+    listeners: [Arc<Listener>; 2],
     threads: Vec<JoinHandle<()>>,
     http: Option<MonitorEndpoint>,
 }
@@ -108,18 +109,21 @@ impl Snapshotter {
         if !scope.allows(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
-        let address = listen.map_or(address, |local| local.to_string());
-        let listener = match kept.open_tcp(&address, scope) {
-            Ok(listener) => Arc::new(listener),
-            Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &address)),
-            Err(ListenError::Io(source)) => {
-                return Err(SnapshotError::Listen {
-                    id,
-                    address,
-                    source,
-                });
-            }
+        let local = listen.map_or_else(|| address.clone(), |local| local.to_string());
+        let cannot_listen = |address, source| SnapshotError::Listen {
+            id,
+            address,
+            source,
         };
+        let tcp = match kept.open_tcp(&local, scope) {
+            Ok(listener) => listener,
+            Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &local)),
+            Err(ListenError::Io(source)) => return Err(cannot_listen(local, source)),
+        };
+        let name = unix_name(config.name(), id, &address);
+        let unix = kept
+            .open_unix(&name)
+            .map_err(|source| cannot_listen(format!("@{name}"), source))?;
         let limits = config.limits();
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,
@@ -153,7 +157,7 @@ impl Snapshotter {
         });
         let mut snapshotter = Snapshotter {
             shared,
-            listener,
+            listeners: [tcp, unix].map(Arc::new),
             threads: Vec::new(),
             http: None,
         };
@@ -171,7 +175,7 @@ impl Snapshotter {
             self.http
                 .iter()
                 .map(MonitorEndpoint::listener)
-                .chain([&*self.listener]),
+                .chain(self.listeners.iter().map(Arc::as_ref)),
         )
     }
 
@@ -233,7 +237,9 @@ impl Snapshotter {
         }
         self.shared.service.master.stop();
         self.shared.service.backups.stop();
-        self.listener.close();
+        for listener in &self.listeners {
+            listener.close();
+        }
         self.http = None;
         self.shared.wake();
         self.shared.watchdog.shutdown_all();
@@ -246,11 +252,12 @@ impl Snapshotter {
     }
 
     fn spawn_threads(&mut self, config: &Config) -> std::io::Result<()> {
-        let listener = Arc::clone(&self.listener);
-        let shared = Arc::clone(&self.shared);
-        self.threads.push(spawn("accept", move || {
-            mcomp_net::accept(&listener, &*shared)
-        })?);
+        for listener in self.listeners.clone() {
+            let shared = Arc::clone(&self.shared);
+            self.threads.push(spawn("accept", move || {
+                mcomp_net::accept(&listener, &*shared)
+            })?);
+        }
         if let Some(every) = config.snapshot().every {
             let shared = Arc::clone(&self.shared);
             self.threads

@@ -1,16 +1,16 @@
 //! Snapshot and restore with real servers and snapshot processes in this process. The end-to-end
 //! tests kill and freeze processes.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::IoSliceMut;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 
-use mcomp_client::{Cancellation, Cluster, Options};
+use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
 use mcomp_snapshot::file::{
-    Chain, EncodedChunk, Folder, Lineage, Meta, PruneScope, SnapshotWriter, Unsigned,
+    Chain, EncodedChunk, Folder, Lineage, MAX_NUMBER, Meta, PruneScope, SnapshotWriter, Unsigned,
 };
 use mcomp_snapshot::{
     Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
@@ -336,8 +336,9 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
 fn a_failed_copy_is_not_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
-    // The server keeps its segment, but the snapshot process cannot open it.
-    std::fs::remove_file(cluster.scratch.segment_path(0)).unwrap();
+    // The server keeps its segment, but the snapshot process no longer trusts it.
+    let exposed = Permissions::from_mode(0o644);
+    std::fs::set_permissions(cluster.scratch.segment_path(0), exposed).unwrap();
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
     assert!(
         failed.to_string().contains("cannot read the segment"),
@@ -524,18 +525,14 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
         };
         running.allocate(leased).unwrap();
         running.allocate(ephemeral).unwrap();
-        create_exit_snapshot(&first.config, &Cancellation::default()).unwrap();
+        create_exit_snapshot(&first.config).unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
     assert!(resume.is_mid_step());
     let tight = |n| (n, resume.min_server_bytes(n));
-    for (n, k) in [tight(1), tight(2), tight(4), (3, resume.server_bytes())] {
+    for (n, k) in [tight(1), tight(2), tight(4), (3, resume.total_bytes() / 3)] {
         let next = start_job(&dir.path().join(n.to_string()), &snapshots, n, k);
-        let too_small = resume.min_server_bytes(n) - BLOCK;
-        let too_small = config(&next.scratch, dir.path(), n, too_small, "");
-        let refused = resume.run(&too_small, &Cancellation::default());
-        assert!(matches!(refused, Err(SnapshotError::TooSmall { .. })));
-        resume.run(&next.config, &Cancellation::default()).unwrap();
+        resume.run(&next.config).unwrap();
         let client = next.client();
         let allocations = client.allocations().unwrap();
         assert_eq!(allocations.len(), kept.len(), "{n} servers");
@@ -553,11 +550,30 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
 }
 
 #[test]
+fn a_forged_number_does_not_exhaust_the_numbers() {
+    for number in [MAX_NUMBER / 2, MAX_NUMBER] {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = dir.path().join("saved");
+        let job = start_job(dir.path(), &snapshots, 1, 64 << 10);
+        let create = || Chain::open(job.create(false).path).unwrap().meta().clone();
+        let forged = Meta {
+            number,
+            cut: uuid::Uuid::from_u128(1),
+            ..create()
+        };
+        let folder = Folder::open(&snapshots).unwrap();
+        let writer = SnapshotWriter::create(folder.dir(), forged).unwrap();
+        writer.finish().unwrap();
+        assert!(create().number < create().number, "after {number}");
+    }
+}
+
+#[test]
 fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("saved");
     let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
-    let exit = || create_exit_snapshot(&job.config, &Cancellation::default()).unwrap();
+    let exit = || create_exit_snapshot(&job.config).unwrap();
     let full = job.create(false);
     exit();
     let incremental = Chain::open(job.create(true).path).unwrap();

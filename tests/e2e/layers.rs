@@ -261,7 +261,10 @@ const MODULES: &[(&str, &str)] = &[
         "failure own_allocator settings views | real | children escapes filter link threads | \
          pages | heap shared | state | areas files malloc sync | fork | syscall | start | names",
     ),
-    ("python", "error resident subclass | buffer | cluster | dataset"),
+    (
+        "python",
+        "error resident subclass | buffer | cluster | dataset",
+    ),
     ("capi", "arguments label | failure | array placement signal"),
     (
         "bench",

@@ -274,7 +274,7 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
         ));
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
-    let keys = origin::keys_if_any(globals);
+    let keys = origin::keys_if_any(globals, None);
     if globals.json {
         output::json(&describe::list_json(path, &entries, keys.as_ref()))?;
     } else if entries.is_empty() {
@@ -289,7 +289,7 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     let path = locate(globals, which, &args.file)?;
     let snapshot = SnapshotFile::open(&path)?;
     let chain = Chain::open(&path);
-    let keys = origin::keys_if_any(globals);
+    let keys = origin::keys_if_any(globals, Some(&path));
     let names = describe::names(&snapshot)?;
     if globals.json {
         output::json(&describe::show_json(
@@ -381,7 +381,7 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         } else {
             folder
         };
-        let keys = origin::keys_if_any(globals);
+        let keys = origin::keys_if_any(globals, None);
         let mut bar = progress::bar("Verifying", globals);
         let pruned =
             folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;

@@ -55,6 +55,26 @@ impl SegmentReader {
     pub fn open(cluster: &str, id: u32) -> Result<SegmentReader, ShmError> {
         layout::check_cluster(cluster)?;
         let file = SegmentFile::open(cluster, id, OpenMode::ReadOnly)?;
+        SegmentReader::of(file, cluster, id)
+    }
+
+    /// Maps the segment with the ID `segment_id` through the file descriptor of its server, process
+    /// `pid`. This works even after the segment's name has been removed from `/dev/shm`. Returns
+    /// `None` if we can't see that process, or if it doesn't have this segment open.
+    pub fn open_through(
+        pid: u32,
+        cluster: &str,
+        id: u32,
+        segment_id: [u8; 16],
+    ) -> Option<SegmentReader> {
+        let links = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
+        links
+            .filter_map(|link| SegmentFile::reopen(link.ok()?.path()))
+            .filter_map(|file| SegmentReader::of(file, cluster, id).ok())
+            .find(|reader| reader.segment_id() == segment_id)
+    }
+
+    fn of(file: SegmentFile, cluster: &str, id: u32) -> Result<SegmentReader, ShmError> {
         let header = HeaderCopy::of(&file)?;
         if header.is_unfinished() {
             return Err(ShmError::Unfinished { path: file.path });

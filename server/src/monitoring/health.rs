@@ -316,10 +316,7 @@ impl ServerContext {
             return None;
         }
         let path = self.segment.path().display();
-        let text = format!(
-            "the segment {path} was removed or replaced: snapshots fail, and a kill loses the \
-             memory"
-        );
+        let text = format!("the segment {path} was removed or replaced: a kill loses the memory");
         let stranded = |reason: &str, remedy| {
             let effect = if self.saved.has_room_for(&self.segment) {
                 "a stop saves it on disk, but the next start may fail"

@@ -136,7 +136,7 @@ mod tests {
         let stored = SnapshotKey::load(&path).unwrap().fingerprint();
         assert_eq!(fingerprints, vec![stored; 8]);
         let folder = Folder::open(parent_of(&path)).unwrap();
-        assert_eq!(folder.dir().names().unwrap(), ["key"]);
+        assert_eq!(folder.dir().names().unwrap(), [".", "..", "key"]);
         assert_eq!(folder.list().unwrap(), []);
     }
 

@@ -37,14 +37,19 @@ pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 
     used.into_iter().fold(average, u64::max).max(1) * BLOCK_SIZE
 }
 
-/// Returns the parts of each allocation. `saved_k` is the size of a server in the snapshot, and `k`
-/// must be at least [`min_server_bytes`].
-pub(super) fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Vec<Parts> {
+/// Returns the parts of each allocation, or `None` if `k` is less than [`min_server_bytes`].
+/// `saved_k` is the size of a server in the snapshot.
+pub(super) fn place(
+    allocations: &[Allocation],
+    saved_k: u64,
+    servers: u32,
+    k: u64,
+) -> Option<Vec<Parts>> {
     let mut placed = place_inflexible(allocations, servers);
     let mut free: Vec<u64> = blocks_by_server(&placed, servers)
         .into_iter()
-        .map(|used| k / BLOCK_SIZE - used)
-        .collect();
+        .map(|used| (k / BLOCK_SIZE).checked_sub(used))
+        .collect::<Option<_>>()?;
     for Unit { members, blocks } in units(allocations) {
         let first = &allocations[members[0]];
         let mut server = (first.addr / saved_k % u64::from(servers)) as usize;
@@ -52,8 +57,8 @@ pub(super) fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u
             server = emptiest(&free);
         }
         if free[server] < blocks {
-            // Only a unit of several blocks can get here, and that has a single member.
-            placed[members[0]] = spread(first.size, &mut free);
+            // A unit of several blocks has a single member. For any other, no block is left.
+            placed[members[0]] = spread(first.size, &mut free)?;
             continue;
         }
         free[server] -= blocks;
@@ -61,7 +66,7 @@ pub(super) fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u
             placed[member] = vec![(server as u32, allocations[member].size)];
         }
     }
-    placed
+    Some(placed)
 }
 
 /// Places the split allocations and those that must stay contiguous, which doesn't depend on the
@@ -150,18 +155,20 @@ fn blocks_by_server(placed: &[Parts], servers: u32) -> Vec<u64> {
     blocks
 }
 
-/// Takes `size` bytes from the servers with the most `free` blocks.
-fn spread(mut size: u64, free: &mut [u64]) -> Parts {
+/// Takes `size` bytes from the servers with the most `free` blocks, if they have enough.
+fn spread(mut size: u64, free: &mut [u64]) -> Option<Parts> {
     let mut parts = Vec::new();
     while size > 0 {
         let server = emptiest(free);
         let bytes = size.min(free[server] * BLOCK_SIZE);
-        assert!(bytes > 0, "the servers have the minimum size");
+        if bytes == 0 {
+            return None;
+        }
         free[server] -= bytes.div_ceil(BLOCK_SIZE);
         size -= bytes;
         parts.push((server as u32, bytes));
     }
-    parts
+    Some(parts)
 }
 
 fn emptiest(free: &[u64]) -> usize {
@@ -169,4 +176,74 @@ fn emptiest(free: &[u64]) -> usize {
     servers
         .min_by_key(|server| Reverse(free[*server]))
         .expect("a cluster has a server")
+}
+
+#[cfg(test)]
+mod tests {
+    use mcomp_meta::allocator::{Allocator, FitPolicy};
+    use mcomp_wire::meta::Extent;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::file::SavedAllocation;
+
+    const SAVED_K: u64 = 64 * BLOCK_SIZE;
+
+    /// An object, raw memory, or an array of single bytes. Only the sizes and the first address
+    /// matter, so allocations may overlap.
+    fn allocation() -> impl Strategy<Value = Allocation> {
+        let size = prop_oneof![1..100u64, 1..2 * BLOCK_SIZE, 1..40 * BLOCK_SIZE];
+        let choices = (size, 0..3u64, 0..3usize, any::<bool>());
+        choices.prop_map(|(size, server, kind, is_split)| {
+            let addr = server * SAVED_K;
+            let array = format!(r#"{{"shape": [{size}], "order": "C"}}"#);
+            let key = ["object", "raw", "array"][kind];
+            let mut saved = SavedAllocation {
+                addr,
+                size,
+                capacity: Allocator::capacity_for(size),
+                created_ms: 0,
+                name: None,
+                labels: vec![(key.to_owned(), array)],
+                is_orphan: false,
+                is_leased: false,
+                extents: Vec::new(),
+            };
+            if is_split && size > BLOCK_SIZE {
+                let ranges = [(addr, BLOCK_SIZE), (addr + SAVED_K, size - BLOCK_SIZE)];
+                saved.extents = ranges.map(|(addr, size)| Extent { addr, size }).into();
+            }
+            saved.into()
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn the_allocator_has_room_for_every_placement(
+            allocations in prop::collection::vec(allocation(), 0..40),
+            servers in 1..6u32,
+            spare_blocks in 0..3u64,
+        ) {
+            let min = min_server_bytes(&allocations, servers);
+            if min > BLOCK_SIZE {
+                prop_assert_eq!(place(&allocations, SAVED_K, servers, min - BLOCK_SIZE), None);
+            }
+            let k = min + spare_blocks * BLOCK_SIZE;
+            let placed = place(&allocations, SAVED_K, servers, k).unwrap();
+            let mut allocator = Allocator::new(k, servers);
+            for (allocation, parts) in allocations.iter().zip(placed) {
+                let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
+                prop_assert_eq!(total, allocation.size);
+                prop_assert!(parts.len() == 1 || !must_stay_contiguous(allocation));
+                for (index, &(server, bytes)) in parts.iter().enumerate() {
+                    prop_assert!(index == parts.len() - 1 || bytes.is_multiple_of(BLOCK_SIZE));
+                    // The extents of a split allocation take whole blocks.
+                    let unit = if parts.len() > 1 { BLOCK_SIZE } else { 1 };
+                    let size = bytes.next_multiple_of(unit);
+                    let run = allocator.allocate(size, FitPolicy::On(server));
+                    prop_assert!(run.is_ok(), "{:?}: {:?}", parts, run);
+                }
+            }
+        }
+    }
 }

@@ -24,7 +24,8 @@ use super::placement;
 use crate::SnapshotError;
 use crate::dataset::Dataset;
 use crate::file::{
-    Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SavedAllocation, SnapshotKey, Unsigned,
+    Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation, SnapshotKey,
+    Unsigned,
 };
 use crate::prefix_restore::PrefixRestore;
 use crate::restore::{Restore, RestoreOptions};
@@ -50,7 +51,7 @@ pub struct Resume {
 impl Resume {
     /// Opens the snapshot file at `path`, or chooses one from the folder at `path`: the newest that
     /// a program took, or failing that the newest exit snapshot. Returns `None` if the folder has
-    /// no snapshot or doesn't exist.
+    /// no snapshot or doesn't exist. A missing path that is named like a snapshot is an error.
     ///
     /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
     ///
@@ -69,7 +70,7 @@ impl Resume {
         let is_absent = path
             .symlink_metadata()
             .is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        if is_absent && path.extension().is_none_or(|suffix| suffix != "mcs") {
+        if is_absent && !path.to_string_lossy().ends_with(SUFFIX) {
             return Ok(None);
         }
         if !path.metadata().map_err(unreadable)?.is_dir() {
@@ -143,9 +144,9 @@ impl Resume {
         self.newer_exit_snapshot.as_deref()
     }
 
-    /// Returns the bytes per server of the cluster that the snapshot was taken from.
-    pub fn server_bytes(&self) -> u64 {
-        self.meta.k_bytes
+    /// Returns the total memory of the cluster that the snapshot was taken from.
+    pub fn total_bytes(&self) -> u64 {
+        self.meta.k_bytes.saturating_mul(self.meta.n() as u64)
     }
 
     /// Returns the smallest `cluster.k` with which [`Resume::run`] succeeds on this many servers.
@@ -165,18 +166,9 @@ impl Resume {
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::TooSmall`] if the snapshot doesn't fit. After any other error, the cluster
-    /// might hold a part of the snapshot and must be discarded.
-    pub fn run(&self, config: &Config, cancellation: &Cancellation) -> Result<(), SnapshotError> {
-        let needed = self.min_server_bytes(config.n());
-        if config.k() < needed {
-            return Err(SnapshotError::TooSmall {
-                path: self.path.clone(),
-                servers: config.n(),
-                needed,
-                k: config.k(),
-            });
-        }
+    /// Fails if the servers are smaller than [`Resume::min_server_bytes`]. After an error, the
+    /// cluster might hold a part of the snapshot and must be discarded.
+    pub fn run(&self, config: &Config) -> Result<(), SnapshotError> {
         let chain = Chain::open(&self.path)?;
         if chain.fingerprint() != self.fingerprint {
             return Err(SnapshotError::CannotResume {
@@ -186,15 +178,17 @@ impl Resume {
         }
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
-            cancellation: cancellation.clone(),
             ..Options::from_config(config)
         })?;
         let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
-        let names_fit = config.k() >= placement::min_server_bytes(&self.kept, config.n());
-        let loaded = if is_same_size || self.needs_addresses || !names_fit {
-            self.load_by_address(chain, config, &cluster, cancellation)
+        let loaded = if !is_same_size
+            && !self.needs_addresses
+            && let Some(placed) =
+                placement::place(&self.kept, self.meta.k_bytes, config.n(), config.k())
+        {
+            self.load_by_name(chain, placed, &cluster)
         } else {
-            self.load_by_name(chain, config, &cluster, cancellation)
+            self.load_by_address(chain, config, &cluster)
         };
         loaded.map_err(|error| with_remedy(&self.path, error))
     }
@@ -204,7 +198,6 @@ impl Resume {
         chain: Chain,
         config: &Config,
         cluster: &Cluster,
-        cancellation: &Cancellation,
     ) -> Result<(), SnapshotError> {
         let mut table = chain.newest().allocation_table()?.unwrap_or_default();
         for saved in &mut table {
@@ -218,7 +211,7 @@ impl Resume {
         };
         // We skip the separate pass that verifies the chunks. Each is verified as it is read, and
         // the cluster has no memory that a failure could spoil.
-        Restore::of_verified(config, chain, options, |_| None)?.run_with(table, cancellation)?;
+        Restore::of_verified(config, chain, options, |_| None)?.run_with(table)?;
         let session = cluster.session()?;
         session.free_orphans()?;
         Ok(session.close()?)
@@ -227,15 +220,13 @@ impl Resume {
     fn load_by_name(
         &self,
         chain: Chain,
-        config: &Config,
+        placed: Vec<placement::Parts>,
         cluster: &Cluster,
-        cancellation: &Cancellation,
     ) -> Result<(), SnapshotError> {
         let dataset = Dataset::of(chain)?;
-        let placed = placement::place(&self.kept, self.meta.k_bytes, config.n(), config.k());
         let session = RenewedSession::new(cluster.clone());
         for batch in PrefixRestore::batches(&dataset, self.kept.iter().zip(placed)) {
-            batch.run(cluster, &session, cancellation, &mut |_, _| {})?;
+            batch.run(cluster, &session, &Cancellation::default(), &mut |_, _| {})?;
         }
         Ok(session.close()?)
     }
@@ -366,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn only_poison_in_a_kept_allocation_requires_the_old_addresses() {
+    fn only_poison_in_a_kept_allocation_requires_the_old_addresses_and_no_replicas() {
         let folder = tempfile::tempdir().unwrap();
         let allocation = SavedAllocation {
             addr: 7 * BLOCK_SIZE,
@@ -391,5 +382,15 @@ mod tests {
             let resume = Resume::find(&path).unwrap().unwrap();
             assert_eq!(resume.min_server_bytes(1), needed * BLOCK_SIZE);
         }
+        // The refusal comes before we contact a server.
+        let mut text = "[cluster]\nname = 'next'\nk = 65536\nn = 3\nreplicas = 3\n".to_owned();
+        for port in 1..=3 {
+            text += &format!("[[server]]\naddress = '127.0.0.1:{port}'\n");
+        }
+        let path = folder.path().join("mcomp.cfg");
+        let replicated = Config::parse(&text, &path, &Default::default()).unwrap();
+        let resume = Resume::find(folder.path()).unwrap().unwrap();
+        let refused = resume.run(&replicated).unwrap_err().to_string();
+        assert!(refused.contains("resume without replicas"), "{refused}");
     }
 }

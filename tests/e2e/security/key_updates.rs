@@ -146,7 +146,9 @@ fn a_snapshot_is_taken_and_restored_across_key_updates() {
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
         let setup = setup(2, "2MiB").with("[snapshot]\nhold_max = '10s'");
-        let cluster = setup.start();
+        let mut cluster = setup.start_servers();
+        cluster.start_snapshotter_with_prefix(&["env", "MCOMP_CLIENT_UNIX=false"], 0);
+        cluster.start_snapshotter(1);
         let data = random_bytes(4 << 20);
         cluster.client().write_at(0, &data).unwrap();
         let file = String::from_utf8(cluster.ok(&["snapshot", "create", "-q"])).unwrap();

@@ -82,7 +82,8 @@ fn check_clients_pagers_and_snapshots(near: bool, far: bool) {
         cluster.spawn_server(with_encrypt(far), id);
     }
     cluster.wait_until_ready();
-    cluster.start_snapshotter_with_prefix(with_encrypt(near), 0);
+    let over_tcp = [&["env", "MCOMP_CLIENT_UNIX=false"], with_encrypt(near)].concat();
+    cluster.start_snapshotter_with_prefix(&over_tcp, 0);
     cluster.start_snapshotter_with_prefix(with_encrypt(far), 1);
     let _pager = start_pager(&cluster, "near", near);
     let client = client_on(&cluster, "near", near);

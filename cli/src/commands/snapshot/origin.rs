@@ -1,28 +1,35 @@
 //! Checks where snapshot files came from. Each file is signed with a MAC derived from the cluster's
 //! secret. This module decides which files a command accepts, and which warnings it prints.
 
+use std::path::Path;
+
 use mcomp_config::ConfigError;
 use mcomp_snapshot::file::{Chain, FileKeys, Mac, Unsigned};
-use mcomp_snapshot::file_keys;
+use mcomp_snapshot::{file_keys, keys_for_file};
 
 use crate::flags::UnsignedFlag;
 use crate::globals::Globals;
 
-/// Loads the keys for checking snapshot signatures from the secret that mcomp.cfg names. Returns
+/// Loads the keys for checking the signature of the file at `path`, as mcomp.cfg says. Returns
 /// `None`, which disables the check, if there is no mcomp.cfg or no secret. An invalid mcomp.cfg is
 /// an error, because it might name a secret.
-pub(super) fn keys(globals: &Globals) -> anyhow::Result<Option<FileKeys>> {
+fn keys(globals: &Globals, path: &Path) -> anyhow::Result<Option<FileKeys>> {
     match globals.config() {
-        Ok(config) => Ok(file_keys(&config)?),
+        Ok(config) => Ok(keys_for_file(&config, path)?),
         Err(ConfigError::NotFound { .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Like [`keys`], but never fails. Commands that only describe snapshots use this, and just print a
-/// note if the secret or the key file is unreadable.
-pub(super) fn keys_if_any(globals: &Globals) -> Option<FileKeys> {
-    match globals.config().map(|config| file_keys(&config)) {
+/// note if the secret or the key file is unreadable. Without a `file`, this returns only the
+/// cluster's own keys.
+pub(super) fn keys_if_any(globals: &Globals, file: Option<&Path>) -> Option<FileKeys> {
+    let keys = globals.config().map(|config| match file {
+        Some(path) => keys_for_file(&config, path),
+        None => file_keys(&config),
+    });
+    match keys {
         Ok(Ok(keys)) => keys,
         Ok(Err(error)) => {
             globals.note(format_args!("signatures are not checked: {error}"));
@@ -49,7 +56,7 @@ pub(crate) fn authenticate(
     chain: &Chain,
     flag: UnsignedFlag,
 ) -> anyhow::Result<Vec<Mac>> {
-    let keys = keys(globals)?;
+    let keys = keys(globals, chain.newest().path())?;
     let macs = chain.authenticate(keys.as_ref(), accepted(flag))?;
     warn(globals, &macs, keys.is_some());
     Ok(macs)

@@ -141,6 +141,22 @@ impl SegmentFile {
         Ok(Some(file))
     }
 
+    /// Opens a regular file through another process's descriptor `link` in `/proc`, with the same
+    /// owner and permission checks as for a segment.
+    pub(crate) fn reopen(link: PathBuf) -> Option<SegmentFile> {
+        if !link.is_file() {
+            return None;
+        }
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = SegmentFile {
+            file: rustix::fs::open(&link, flags, Mode::empty()).ok()?.into(),
+            path: link,
+        };
+        file.check_owner().ok()?;
+        file.check_mode().ok()?;
+        Some(file)
+    }
+
     fn check_owner(&self) -> Result<(), ShmError> {
         let stat = self.stat()?;
         let path = || self.path.clone();

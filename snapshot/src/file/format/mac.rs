@@ -88,6 +88,11 @@ impl FileKeys {
         self.0.is_empty()
     }
 
+    /// Also accepts files that are signed with one of the keys in `other`.
+    pub(crate) fn extend(&mut self, other: FileKeys) {
+        self.0.extend(other.0);
+    }
+
     /// Returns only the current key, which signs new files. This drops any old key that is being
     /// rotated out.
     pub(crate) fn current(&self) -> FileKeys {

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -102,12 +103,17 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         ({"encrypt": None}, TypeError, "True or False"),
         ({"on": "host"}, ValueError, "list of ssh hosts"),
         ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
+        ({"launcher": "blaunch"}, ValueError, "list them with on="),
+        ({"on": ["a"], "launcher": "true"}, ConnectionError, "on a: .*forwards its stdin"),
+        ({"interface": "ib7"}, ConnectionError, f"{NO_START}.*ib7.*one of .*lo"),
+        ({"resume": "s3://bucket/run"}, ValueError, "a path in the file system"),
+        ({"workers": "slurm"}, ValueError, "pass a Dask Client"),
         (
             {"servers": 1, "snapshots": "/dev/null/folder"},
             ConnectionError,
             f"{NO_START}.*/dev/null",
         ),
-        ({"servers": 1, "size": "64TiB"}, ConnectionError, f"{NO_START}.*server 0"),
+        ({"servers": 1, "size": "64TiB"}, ConnectionError, f"{NO_START}.*size=.*--shm-size"),
     ],
 )
 def test_a_failed_start_says_why(arguments, error, text, cluster):
@@ -249,6 +255,184 @@ print(mcomp.snapshot().get("state"))
         assert controller.communicate("\n", TIMEOUT)[0] == "b'kept'\n"
 
 
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+
+SAVES_AT_SIGTERM = """
+import signal, mcomp
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+mcomp.put("state", b"early")
+print("working", flush=True)
+signal.sigwait([signal.SIGTERM])
+print("saving", flush=True)
+input()
+mcomp.put("state", b"late", replace=True)
+"""
+
+
+def terminate_and_let_save(root, after=lambda: True):
+    """Sends SIGTERM to a process and all of its descendants, as a batch system can. One of them
+    runs `SAVES_AT_SIGTERM`, and writes its state once `after()` is true.
+    """
+    assert root.stdout.readline() == "working\n"
+    for process in [root, *psutil.Process(root.pid).children(recursive=True)]:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.terminate()
+    assert root.stdout.readline() == "saving\n"
+    wait_until(after)
+    with pytest.raises(subprocess.TimeoutExpired):
+        root.wait(0.5)
+    root.communicate("\n", TIMEOUT)
+
+
+def saved_state(folder):
+    (path,) = folder.glob("*.mcs")
+    return mcomp.open_snapshot(path).get("state")
+
+
+@pytest.mark.parametrize("shell", [[], ["sh", "-c", '"$@"; exit', "sh"]], ids=["direct", "shell"])
+def test_a_job_can_use_the_cluster_after_sigterm_reached_all_processes(shell, tmp_path):
+    """The signal kills a shell at once, while the program that it started is still working."""
+    job = [*shell, sys.executable, "-c", SAVES_AT_SIGTERM]
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
+    with subprocess.Popen(line, text=True, **PIPES) as controller:
+        terminate_and_let_save(controller)
+    assert controller.returncode == (128 + signal.SIGTERM if shell else 0)
+    assert saved_state(tmp_path) == b"late"
+
+
+def test_a_program_without_a_handler_dies_of_sigterm_only_after_the_exit_snapshot(tmp_path):
+    code = """
+import subprocess
+mcomp.scratch(1, "1MiB", snapshots=sys.argv[1])
+subprocess.run([sys.executable, "-c", sys.argv[2]])
+"""
+    with program(code, tmp_path, SAVES_AT_SIGTERM) as owner:
+        terminate_and_let_save(owner)
+    assert owner.returncode == -signal.SIGTERM
+    assert saved_state(tmp_path) == b"late"
+
+
+def test_a_batch_job_keeps_its_cluster_while_a_process_outlives_its_shell(tmp_path):
+    job = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", SAVES_AT_SIGTERM]
+    line = ["env", "PBS_JOBID=1", *SCRATCH, f"--snapshots={tmp_path}", "--", *job]
+    with subprocess.Popen(line, text=True, **PIPES) as controller:
+        # The controller saves once when it is tired of waiting, since SIGKILL can come any time.
+        terminate_and_let_save(controller, after=lambda: any(tmp_path.glob("*.mcs")))
+    states = [mcomp.open_snapshot(path).get("state") for path in sorted(tmp_path.glob("*.mcs"))]
+    assert states == [b"early", b"late"]
+
+
+def test_a_restart_waits_for_the_exit_snapshot_of_a_killed_program(tmp_path):
+    code = (
+        'mcomp.scratch(1, "1MiB", resume=sys.argv[1]); mcomp.put("state", b"x"); print(); input()'
+    )
+    with program(code, tmp_path) as owner:
+        owner.stdout.readline()
+        (controller,) = processes_with(f"--owner={owner.pid}\0")
+        os.kill(controller, signal.SIGSTOP)
+    continues = threading.Timer(1, os.kill, [controller, signal.SIGCONT])
+    continues.start()
+    with mcomp.scratch(1, "1MiB", resume=tmp_path):
+        assert mcomp.get("state") == b"x"
+
+
+def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tmp_path):
+    with mcomp.scratch(4, "20MiB", snapshots=tmp_path / "base"):
+        mcomp.put("step", 0)
+    for step in 0, 1:
+        with mcomp.scratch(1, resume=tmp_path / "base", snapshots=tmp_path / "own"):
+            assert mcomp.get("step") == step
+            mcomp.put("step", step + 1, replace=True)
+            # One server has taken over the free memory of four.
+            mcomp.free(mcomp.alloc(79 << 20))
+
+
+def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):
+    job = [sys.executable, "-m", "mcomp", "kill", "0"]
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
+    ended = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert ended.returncode != 0
+    assert "no snapshot was saved" in ended.stderr
+    with (
+        pytest.raises(ConnectionError, match="no snapshot was saved"),
+        mcomp.scratch(1, "1MiB", snapshots=tmp_path),
+    ):
+        command("kill", "0")
+
+
+def test_ctrl_c_ends_the_job_but_not_its_exit_snapshot(tmp_path):
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", "echo $$; exec cat"]
+    with subprocess.Popen(line, text=True, **PIPES) as controller:
+        # The controller can notice its job's exit before its own copy of the signal.
+        job = Path(f"/proc/{int(controller.stdout.readline())}")
+        os.kill(int(job.name), signal.SIGINT)
+        wait_until(lambda: not job.exists(), interval=0)
+        controller.send_signal(signal.SIGINT)
+        assert controller.wait(TIMEOUT) == 128 + signal.SIGINT
+    assert len(list(tmp_path.glob("*.mcs"))) == 1
+
+
+def test_the_cluster_works_after_its_files_were_deleted(tmp_path):
+    """systemd-logind does this with `RemoveIPC=yes`."""
+    with mcomp.scratch(2, "1MiB", snapshots=tmp_path) as cluster:
+        mcomp.put("early", np.arange(1000), split=True)
+        for path in Path("/dev/shm").glob(f"*{cluster.name}*"):
+            # The folder disappears at once, so that the repair can't race with our deletion.
+            doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
+            subprocess.run(["rm", "-r", doomed], check=True)
+        wait_until(Path(cluster.config).exists)
+        code = """
+import numpy as np
+early = mcomp.attach("early")
+mcomp.put("state", {"sums": np.array([early[...].sum(), mcomp.snapshot()["early"][...].sum()])})
+with mcomp.create("mapped", 1, "u1").map() as memory:
+    memory[0] = 7
+assert mcomp.get("state")["sums"].tolist() == [499500] * 2
+"""
+        with program(code) as latecomer:
+            assert latecomer.wait(TIMEOUT) == 0
+    assert not remains(cluster.config)
+    last = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")))
+    assert last.mid_step
+    assert last["mapped"][0] == 7
+
+
+def test_a_notebook_keeps_its_arrays_when_a_cell_runs_again():
+    cells = """
+import mcomp
+first = mcomp.scratch(1, "1MiB")
+mcomp.put("kept", b"x")
+print(mcomp.scratch(1, "1MiB") is first)
+with mcomp.scratch(1, "1MiB"): pass
+
+mcomp.scratch(1, "2MiB")
+print(mcomp.ls())
+first.close()
+print(mcomp.scratch(1, "2MiB").ls())
+"""
+    repl = [sys.executable, "-i"]
+    ended = subprocess.run(repl, input=cells, capture_output=True, text=True, check=True)
+    assert ended.stdout.splitlines()[-3:] == ["True", "['kept']", "[]"]
+    assert "keep them with mcomp.scratch(servers=1, size='1MiB')" in ended.stderr
+
+
+def test_a_script_is_warned_when_a_second_cluster_hides_its_arrays():
+    with contextlib.closing(mcomp.scratch(1, "1MiB")):
+        mcomp.put("hidden", b"x")
+        with pytest.warns(RuntimeWarning, match="'hidden'"), mcomp.scratch(1, "1MiB"):
+            assert mcomp.ls() == []
+        assert mcomp.ls() == ["hidden"]
+
+
+def test_snapshots_can_be_left_uncompressed():
+    sizes = {}
+    for compress in True, False:
+        with mcomp.scratch(1, "1MiB", compress=compress):
+            mcomp.put("ones", np.ones(500_000, "u1"))
+            sizes[compress] = os.path.getsize(mcomp.snapshot().path)
+    assert sizes[True] < 50_000 < 500_000 < sizes[False]
+
+
 def test_a_killed_command_ends_its_job():
     line = [*SCRATCH, "--", "sh", "-c", 'echo "$MCOMP_CONFIG"; exec sleep 600']
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as controller:
@@ -322,3 +506,21 @@ def test_workers_of_dask_forget_the_cluster_of_a_killed_owner(cluster, client):
             defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config)
         )
     )
+
+
+def test_a_worker_that_cannot_join_does_not_use_another_cluster(cluster, client):
+    def break_the_command():
+        mcomp._command.working_path = mcomp._command.path
+        mcomp._command.path = lambda: "/nonexistent/mcomp"
+
+    def repair_the_command():
+        mcomp._command.path = mcomp._command.working_path
+
+    client.run(break_the_command)
+    try:
+        with mcomp.scratch(1, "1MiB", workers=client):
+            error = client.submit(lambda: mcomp.ls(), pure=False).exception()
+            assert "could-not-join" in str(error)
+    finally:
+        client.run(repair_the_command)
+    assert defaults_of_workers(client) == {(cluster.name, cluster.config)}

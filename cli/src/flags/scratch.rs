@@ -59,6 +59,9 @@ pub(crate) struct ScratchArgs {
     /// $MCOMP_RESUMED, and implies --snapshots for that folder
     #[arg(long, value_name = "PATH")]
     pub(crate) resume: Option<PathBuf>,
+    /// Don't compress snapshots, which makes reading random rows from them several times faster
+    #[arg(long)]
+    pub(crate) no_compress: bool,
     #[command(flatten)]
     pub(crate) encryption: EncryptionFlag,
     /// Command to run, with its arguments

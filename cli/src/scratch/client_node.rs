@@ -19,13 +19,15 @@ use mcomp_net::auth::Keyring;
 use signal_hook::consts::SIGHUP;
 
 use super::launch_spec::RunningCluster;
-use crate::exit::{CliError, Exit};
+use crate::exit::Exit;
 use crate::output;
 use crate::scratch_folder::{REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent};
 
-/// The line that tells the worker that the folder is ready. Any other output is an error message.
+/// The line that tells the worker that the folder is ready.
 const READY: &str = "mcomp node daemon has joined";
+/// Our last line if the cluster is gone. Any other output is an error message.
+const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(
@@ -37,12 +39,8 @@ pub(super) fn run(
     let config = Config::parse(&cluster.config, &folder.config(), &Overrides::default())?;
     let addresses = addresses_to_probe(&config);
     if has_ended(&addresses) {
-        let text = format!(
-            "all servers of cluster {} refuse connections: it has ended, or a firewall is in the \
-             way",
-            cluster.name
-        );
-        return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into());
+        output::line(ENDED)?;
+        return Ok(Exit::UNAVAILABLE);
     }
     let stop = events.sender();
     thread::Builder::new().name("stdin".into()).spawn(move || {
@@ -59,6 +57,7 @@ pub(super) fn run(
             .next_before(Instant::now() + REPAIR_INTERVAL)
             .is_some();
         if has_ended(&addresses) {
+            output::line(ENDED)?;
             return Ok(Exit::DONE);
         }
         if must_leave {

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::{Cancellation, is_local};
+use mcomp_net::is_local;
 use mcomp_snapshot::create_exit_snapshot;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -45,6 +45,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long before the batch system's SIGKILL we start to remove the cluster.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
+/// Ctrl-C reaches the job and us at once, and the job's exit can overtake our copy of the signal.
+/// So a SIGINT this soon after the exit is no request to cancel the exit snapshot.
+const SIGINT_DELAY: Duration = Duration::from_secs(1);
 /// How long we wait for the node daemons to clean up. Their launchers then get `EXIT_TIMEOUT` to
 /// exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,6 +70,8 @@ pub(super) enum ControllerEvent {
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
     Signal(Caught),
+    /// The program that owns the cluster has received SIGTERM.
+    OwnerTerminated,
     /// The batch system is ending our job, and we must remove the cluster at this time.
     CleanupScheduled(Instant),
     /// We have removed the cluster, because the batch system is about to kill us.
@@ -133,6 +138,9 @@ pub(super) struct Controller {
     /// When we must remove the cluster, if the batch system is ending our job.
     cleanup_at: Option<Instant>,
     is_out_of_time: bool,
+    /// Whether any of the job's processes has received SIGTERM, as far as we know.
+    is_terminating: bool,
+    finished_at: Option<Instant>,
 }
 
 impl Controller {
@@ -164,6 +172,8 @@ impl Controller {
             deferred: VecDeque::new(),
             cleanup_at: None,
             is_out_of_time: false,
+            is_terminating: false,
+            finished_at: None,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
@@ -232,7 +242,7 @@ impl Controller {
             started.resumed = Some(resume.path().to_owned());
             started.note = Some(snapshots::describe(&resume));
             let config = started.config.clone();
-            let load = move || resume.run(&config, &Cancellation::default());
+            let load = move || resume.run(&config);
             self.in_background(load, Controller::check_start)??;
         } else if self.plan.snapshots.shared_key.is_some() {
             started.note = Some("found no snapshot to resume from, so the cluster is empty".into());
@@ -252,7 +262,7 @@ impl Controller {
             return Ok(None);
         }
         let config = config.clone();
-        let create = move || create_exit_snapshot(&config, &Cancellation::default());
+        let create = move || create_exit_snapshot(&config);
         let check = |controller: &Controller, event: &ControllerEvent| match event {
             ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
             _ => controller.check_time(),
@@ -293,6 +303,10 @@ impl Controller {
     /// When we will remove the cluster, if the batch system is ending our job.
     pub(super) fn cleanup_at(&self) -> Option<Instant> {
         self.cleanup_at
+    }
+
+    pub(super) fn is_terminating(&self) -> bool {
+        self.is_terminating
     }
 
     /// Waits for the next event that the caller needs to see. Events that only update our own state
@@ -584,14 +598,19 @@ impl Controller {
             ControllerEvent::Connected(at, connection) => {
                 self.node_daemons[at].connection = Some(connection)
             }
-            // If the channel is full, the batch system is about to be asked anyway.
-            ControllerEvent::Reported(_, DaemonMessage::Terminated) => {
-                let _ = self.sigterms.try_send(Instant::now());
+            ControllerEvent::Reported(_, DaemonMessage::Terminated)
+            | ControllerEvent::OwnerTerminated => self.note_sigterm(),
+            ControllerEvent::Signal(caught) if caught.signal == SIGTERM => {
+                self.note_sigterm();
+                return Some(event);
             }
-            ControllerEvent::Signal(Caught {
-                signal: SIGTERM, ..
-            }) => {
-                let _ = self.sigterms.try_send(Instant::now());
+            ControllerEvent::Signal(caught)
+                if caught.signal == SIGINT
+                    && self
+                        .finished_at
+                        .is_some_and(|at| at.elapsed() < SIGINT_DELAY) => {}
+            ControllerEvent::Finished => {
+                self.finished_at = Some(Instant::now());
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
@@ -603,6 +622,12 @@ impl Controller {
             event => return Some(event),
         }
         None
+    }
+
+    fn note_sigterm(&mut self) {
+        self.is_terminating = true;
+        // If the channel is full, the batch system is about to be asked anyway.
+        let _ = self.sigterms.try_send(Instant::now());
     }
 
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for

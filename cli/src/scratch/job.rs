@@ -12,10 +12,11 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_config::SEEDS_VARIABLE;
+use mcomp_config::{Config, SEEDS_VARIABLE};
 use rustix::process::Pid;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
+use super::batch;
 use super::controller::{Controller, ControllerEvent};
 use crate::exit::{CliError, Exit};
 use crate::forward;
@@ -28,8 +29,8 @@ const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
 
 /// How long we wait for processes that outlive the job's command, unless the batch system has set a
 /// deadline. They might be daemons that never exit.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Catches signals, and sends them to the controller's main thread as events.
 pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<()> {
@@ -82,42 +83,70 @@ pub(super) fn run(
     let status = job
         .wait()
         .map_err(|error| CliError::io("wait for the command", &error))?;
-    if status.signal() == Some(SIGTERM) || controller.saves_at_exit() {
-        await_stragglers(globals, controller, started.config.path());
+    let config = &started.config;
+    let is_terminating = status.signal() == Some(SIGTERM) || controller.is_terminating();
+    if is_terminating || controller.saves_at_exit() {
+        let mut straggler = await_stragglers(controller, config, Some(STRAGGLER_TIMEOUT));
+        let is_in_grace_time =
+            is_terminating && batch::job_id().is_some() && controller.cleanup_at().is_none();
+        if straggler.is_some() && is_in_grace_time {
+            // The batch system will end these processes, so we keep the memory for them. But we
+            // don't know when its SIGKILL comes, so we save what we have first.
+            if let Err(error) = save(globals, controller, config) {
+                report::line(&format!("mcomp scratch: {error}"));
+            }
+            straggler = await_stragglers(controller, config, None);
+        }
+        if let Some(pid) = straggler {
+            globals.note(format_args!(
+                "mcomp scratch: process {pid} of the job is still running, but the cluster ends now"
+            ));
+        }
     }
-    match controller.save(&started.config) {
-        Ok(None) => {}
-        Ok(Some(path)) => globals.note(format_args!(
-            "mcomp scratch: saved a last snapshot to {}",
-            path.display()
-        )),
+    match save(globals, controller, config) {
+        Ok(()) => {}
         Err(error) if status.success() => return Err(error.into()),
         Err(error) => report::line(&format!("mcomp scratch: {error}")),
     }
     Ok(Exit::of_command(status))
 }
 
+fn save(globals: &Globals, controller: &mut Controller, config: &Config) -> Result<(), CliError> {
+    if let Some(path) = controller.save(config)? {
+        globals.note(format_args!(
+            "mcomp scratch: saved an exit snapshot to {}",
+            path.display()
+        ));
+    }
+    Ok(())
+}
+
 /// Waits for the job's remaining processes on this machine. SIGTERM kills a shell script at once,
-/// while the programs that it started might still be saving their work. Ctrl-C ends the wait.
-fn await_stragglers(globals: &Globals, controller: &mut Controller, config: &Path) {
-    let start = Instant::now();
-    while let Some(pid) = find_straggler(config) {
-        // Leave half of the remaining time for the exit snapshot.
-        let timeout = match controller.cleanup_at() {
-            Some(cleanup_at) => cleanup_at.saturating_duration_since(start) / 2,
-            None => STRAGGLER_TIMEOUT,
-        };
-        if start.elapsed() >= timeout {
-            globals.note(format_args!(
-                "mcomp scratch: process {pid} of the job is still running, but the cluster ends now"
-            ));
-            return;
+/// while the programs that it started might still be saving their work.
+///
+/// Returns the PID of one that is still running after `timeout` or at Ctrl-C. If the batch system
+/// sets a deadline, we wait for half of the time until then instead, and leave the other half for
+/// the exit snapshot.
+pub(super) fn await_stragglers(
+    controller: &mut Controller,
+    config: &Config,
+    timeout: Option<Duration>,
+) -> Option<u32> {
+    let timeout_at = timeout.map(|timeout| Instant::now() + timeout);
+    let mut halfway = None;
+    loop {
+        let pid = find_straggler(config.path())?;
+        let now = Instant::now();
+        if let Some(cleanup_at) = controller.cleanup_at() {
+            halfway.get_or_insert(now + cleanup_at.saturating_duration_since(now) / 2);
         }
-        if let Some(ControllerEvent::Signal(caught)) =
-            controller.next_before(Instant::now() + POLL_INTERVAL)
+        if halfway.or(timeout_at).is_some_and(|end| now >= end) {
+            return Some(pid);
+        }
+        if let Some(ControllerEvent::Signal(caught)) = controller.next_before(now + POLL_INTERVAL)
             && caught.signal == SIGINT
         {
-            return;
+            return Some(pid);
         }
     }
 }

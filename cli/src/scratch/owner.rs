@@ -9,7 +9,8 @@
 //!    the node daemon printed, or the reason why it could not be started.
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
 //!    That line also has the fields `resumed`, `note` and `join_spec`; see [`Started`].
-//! 4. If the exit snapshot fails, we print that error before we exit.
+//! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM.
+//! 5. If the exit snapshot fails, we print that error before we exit.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
@@ -29,15 +30,19 @@ use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::controller::{Controller, ControllerEvent, Started};
+use super::job::{STRAGGLER_TIMEOUT, await_stragglers};
 use super::launcher::Output;
 use crate::exit::{CliError, Exit};
 use crate::output;
 
-/// A line from the owning program, reporting the output of a node daemon that it started for us.
+/// A line from the owning program.
 #[derive(Deserialize)]
-struct Launched {
-    machine: usize,
-    output: String,
+#[serde(untagged)]
+enum OwnerMessage {
+    /// The output of a node daemon that the owner has started for us.
+    Launched { machine: usize, output: String },
+    /// The owner has received this signal.
+    Signaled { signal: i32 },
 }
 
 /// Starts the cluster, and keeps it running until our parent process `pid` exits or closes our
@@ -85,6 +90,10 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
             _ => {}
         }
     }
+    // The owner's children might still be handling the SIGTERM that has ended the owner.
+    if controller.is_terminating() {
+        await_stragglers(controller, &config, Some(STRAGGLER_TIMEOUT));
+    }
     controller.save(&config)?;
     Ok(Exit::DONE)
 }
@@ -98,11 +107,15 @@ fn read_lines(events: &Sender<ControllerEvent>) {
     let lines = io::stdin()
         .lines()
         .map_while(|line| serde_json::from_str(&line.ok()?).ok());
-    for Launched { machine, output } in lines {
-        let _ = events.send(ControllerEvent::Launched(
-            machine,
-            Output::new(Cursor::new(output)),
-        ));
+    for message in lines {
+        let event = match message {
+            OwnerMessage::Launched { machine, output } => {
+                ControllerEvent::Launched(machine, Output::new(Cursor::new(output)))
+            }
+            OwnerMessage::Signaled { signal: SIGTERM } => ControllerEvent::OwnerTerminated,
+            OwnerMessage::Signaled { .. } => continue,
+        };
+        let _ = events.send(event);
     }
     let _ = events.send(ControllerEvent::Finished);
 }

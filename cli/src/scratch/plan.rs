@@ -42,7 +42,7 @@ pub(super) struct ScratchPlan {
     encrypt: bool,
     network: Network,
     pub(super) snapshots: Snapshots,
-    /// The lines of mcomp.cfg that name the snapshot folder and its signing key.
+    /// The lines of mcomp.cfg that set the snapshots' folder, signing key and compression.
     snapshot_settings: String,
     sections: String,
 }
@@ -61,7 +61,7 @@ impl ScratchPlan {
         } else {
             launched as u32
         });
-        let snapshot_settings = match &snapshots.folder {
+        let mut snapshot_settings = match &snapshots.folder {
             Some(dir) => format!(
                 "dir = {}\nkey_file = {}",
                 quoted(dir)?,
@@ -69,6 +69,9 @@ impl ScratchPlan {
             ),
             None => format!("dir = {}", quoted(&folder.snapshots())?),
         };
+        if args.no_compress {
+            snapshot_settings += "\nlevel = 0";
+        }
         let network = match &args.interface {
             Some(name) => Network::Interface(name.clone()),
             None if args.remote_workers => Network::NotLoopback,
@@ -229,7 +232,11 @@ fn acceptable_sizes(
             format_size(needed.next_multiple_of(MIB)),
         ))),
         Some(size) => Ok(size..=size),
-        None => Ok(needed..=needed.max(resume.server_bytes()).max(DEFAULT_SIZE)),
+        None => {
+            // On fewer servers, the job should still get as much memory in total as it had.
+            let same_total = resume.total_bytes().div_ceil(u64::from(servers) * MIB) * MIB;
+            Ok(needed..=needed.max(same_total).max(DEFAULT_SIZE))
+        }
     }
 }
 
@@ -243,15 +250,12 @@ fn argument_of(key: &str) -> &str {
     }
 }
 
-/// Makes `path` absolute and quotes it as a TOML string. We can use the JSON encoder for this,
-/// because TOML accepts its escapes.
+/// Quotes `path` as a TOML string. We can use the JSON encoder for this, because TOML accepts its
+/// escapes.
 fn quoted(path: &Path) -> Result<String, CliError> {
-    let quoted = std::path::absolute(path)
-        .ok()
-        .and_then(|path| serde_json::to_string(&path).ok());
-    quoted.ok_or_else(|| {
+    serde_json::to_string(path).map_err(|_| {
         CliError::usage(format!(
-            "snapshots: {path:?} is empty or not UTF-8: choose another folder"
+            "snapshots: {path:?} is not UTF-8: choose another folder"
         ))
     })
 }

@@ -118,6 +118,7 @@ def scratch(
     interface: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
     resume: str | os.PathLike[str] | None = None,
+    compress: bool = True,
     encrypt: bool = True,
 ) -> Scratch:
     """Start a temporary cluster, and make it the default.
@@ -152,12 +153,17 @@ def scratch(
         machine is reached.
     snapshots : str or path-like, optional
         A folder for snapshots, which is kept afterwards. The cluster saves a last snapshot there
-        when it is closed, also on SIGTERM unless the program handles that signal. By default,
-        snapshots go to a temporary folder that is deleted with the cluster.
+        when it is closed, also on SIGTERM unless the program handles that signal. Closing raises
+        if that snapshot fails. By default, snapshots go to a temporary folder that is deleted with
+        the cluster.
     resume : str or path-like, optional
         A folder of snapshots to start from, or one file in it. This implies `snapshots`. We choose
         the newest snapshot that a program took, or else the newest one that was saved at a job's
-        end. If the folder is empty or missing, the cluster starts empty.
+        end. If the folder is empty or missing, the cluster starts empty. If `snapshots` names
+        another folder that already has snapshots, that folder is used instead of this one.
+    compress : bool, default True
+        Whether to compress snapshots. Random rows are several times faster to read from an
+        uncompressed one.
     encrypt : bool, default True
         Whether to encrypt the traffic between machines. Pass False only on a network that you
         trust, for faster transfers. Peers are then still authenticated when they connect, but
@@ -187,7 +193,17 @@ def scratch(
     from mcomp._jobs import _scratch
 
     settings = _scratch.Settings(
-        servers, size, replicas, on, workers, launcher, interface, snapshots, resume, encrypt
+        servers=servers,
+        size=size,
+        replicas=replicas,
+        on=on,
+        workers=workers,
+        launcher=launcher,
+        interface=interface,
+        snapshots=snapshots,
+        resume=resume,
+        compress=compress,
+        encrypt=encrypt,
     )
     return _scratch.scratch(settings)
 

@@ -9,35 +9,44 @@ from collections.abc import Iterator
 from mcomp import _core
 from mcomp._client import Client
 
+_NO_CONFIG = "/dev/null/this-worker-could-not-join-its-scratch-cluster"
+"""A $MCOMP_CONFIG for child processes that makes them fail, and that nobody can create."""
+
 
 class DefaultClient(Client):
     """A client for the default configuration, or for the newest scratch cluster that is running."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._replacements: list[_core.Cluster] = []
-        # The client, $MCOMP_CONFIG and $MCOMP_SEEDS from before the first `replaced_by`. We restore
+        self._replacements: list[tuple[_core.Cluster | None, str]] = []
+        # The client, $MCOMP_CONFIG and $MCOMP_SEEDS from before the first replacement. We restore
         # them when the last replacement is removed.
         self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
 
-    @contextlib.contextmanager
-    def replaced_by(self, core: _core.Cluster) -> Iterator[None]:
+    def replaced_by(self, core: _core.Cluster) -> contextlib.AbstractContextManager[None]:
         """Make `core` the default client during a `with` block, also for new child processes.
 
         Several of these `with` blocks can be active at once, and they can exit in any order. The
         default is always the client of the most recently entered block that is still active.
         """
+        return self._replaced((core, str(core.config)))
+
+    def disabled(self) -> contextlib.AbstractContextManager[None]:
+        """Like `replaced_by`, but makes every use of the default client fail."""
+        return self._replaced((None, _NO_CONFIG))
+
+    @contextlib.contextmanager
+    def _replaced(self, replacement: tuple[_core.Cluster | None, str]) -> Iterator[None]:
         if not self._replacements:
             self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
-        self._replacements.append(core)
-        self._use(core, str(core.config))
+        self._replacements.append(replacement)
+        self._use(*replacement)
         try:
             yield
         finally:
-            self._replacements.remove(core)
+            self._replacements.remove(replacement)
             if self._replacements:
-                newest = self._replacements[-1]
-                self._use(newest, str(newest.config))
+                self._use(*self._replacements[-1])
             else:
                 self._use(*self._original)
 

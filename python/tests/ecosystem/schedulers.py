@@ -234,8 +234,9 @@ def start_dask(workers=(0, 1, 1)):
 
 
 def start_dask_worker(machine):
+    """Runs a worker as if each machine were a batch job of its own, as with dask-jobqueue."""
     worker = [sys.executable, "-m", "distributed.cli.dask_worker", "--nthreads=1", "m0:8786"]
-    start(as_user(machine, *worker))
+    start(as_user(machine, "env", f"PBS_JOBID={machine}", *worker))
 
 
 def start_ray(workers=(1,)):

@@ -91,7 +91,7 @@ def run_batch_jobs():
     output(
         2, "sh", "-c", 'sbatch --wait --nodes=2 --output=said --wrap "$0" || cat said >&2', wrapped
     )
-    *counts, snapshot = (schedulers.HOME / "said").read_text().splitlines()
+    *counts, snapshot, _exit_snapshot = (schedulers.HOME / "said").read_text().splitlines()
     return sorted(counts), Path(snapshot).exists(), remains()
 
 
@@ -181,6 +181,66 @@ def use_launchers_and_interfaces():
 
 def test_a_site_chooses_its_launcher_and_its_network():
     run_in_lab(use_launchers_and_interfaces)
+
+
+USES_DEFAULT_SIZE = """
+import mcomp, numpy as np
+with mcomp.scratch():
+    mcomp.put("object", {"ones": np.ones(1 << 20)})
+    assert mcomp.get("object")["ones"].sum() == 1 << 20
+    assert mcomp.snapshot().ls() == ["object"]
+"""
+
+# Keeps connecting to every listening port except sshd's, and holds 300 connections to each open.
+FLOODS_ALL_PORTS = """
+import collections, resource, socket
+resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+held = collections.defaultdict(lambda: collections.deque(maxlen=300))
+print(flush=True)
+while True:
+    for line in open("/proc/net/tcp"):
+        _, local, _, state, *_ = line.split()
+        ip, _, port = local.partition(":")
+        if state == "0A" and int(port, 16) != 2222:
+            address = socket.inet_ntoa(bytes.fromhex(ip)[::-1]), int(port, 16)
+            for _ in range(100):
+                connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+                connection.connect_ex(address)
+                held[address].append(connection)
+"""
+
+
+def start_in_a_container():
+    schedulers.create_user()
+    subprocess.check_call(lab.command_on(0, "mount", "-o", "remount,size=64m", "/dev/shm"))
+    output(0, sys.executable, "-c", USES_DEFAULT_SIZE)
+    line = as_user(0, sys.executable, "-c", "import mcomp; mcomp.scratch(1, '64MiB')")
+    failed = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert not remains()
+    return failed.stderr
+
+
+def test_the_default_size_fits_a_container_and_an_explicit_one_says_what_to_do():
+    error = run_in_lab(start_in_a_container, machines=1)
+    assert "size=" in error
+    assert "--shm-size" in error
+
+
+def start_beside_a_stranger():
+    prepare("ssh")
+    # The stranger runs as root, so it is another user. It ends with the lab.
+    line = lab.command_on(0, sys.executable, "-c", FLOODS_ALL_PORTS)
+    stranger = subprocess.Popen(line, stdout=subprocess.PIPE)
+    stranger.stdout.readline()
+    mcomp = f"{sys.executable} -m mcomp"
+    job = f"{mcomp} write 0xfffff xy -q && {mcomp} snapshot create"
+    for flags in ["--servers=2"], ["--on=m0,m1", "--servers=3", "--replicas=3"]:
+        output(0, *SCRATCH, *flags, "--", "sh", "-c", job)
+    assert stranger.poll() is None
+
+
+def test_another_user_cannot_prevent_a_start_by_connecting():
+    run_in_lab(start_beside_a_stranger)
 
 
 def stop_one_controller_and_lose_another():

@@ -135,7 +135,8 @@ def end_jobs_in_each_way():
         urgent = preempt("m3")
         wait_for_state(urgent, "RUNNING")
         output(0, "scancel", urgent)
-        wait_for_state(preempted, "PREEMPTED")
+        # That job has exited by itself within its grace time.
+        wait_for_state(preempted, "COMPLETED")
         wait_for_state(cancelled, "CANCELLED")
         wait_for_state(killed, "CANCELLED")
         wait_for_state(expired, "TIMEOUT")

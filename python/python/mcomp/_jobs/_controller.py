@@ -10,14 +10,14 @@ import json
 import os
 import signal
 import socket
+import sys
 import threading
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
 from mcomp import _command
-from mcomp._errors import make
-from mcomp._jobs._launchers import Launcher
+from mcomp._errors import Error, make
+from mcomp._jobs._launchers import Launcher, has_hung_up
 
 _ERROR_KINDS = ("usage", "bad_data")
 """The controller's errors that keep their kind. All others mean that the start has failed."""
@@ -78,8 +78,11 @@ class Controller:
                 self._received += part
 
     def _report(self, machine: int, output: str) -> None:
-        line = json.dumps({"machine": machine, "output": output}) + "\n"
-        # The controller might already have abandoned the start and closed the connection.
+        self.send({"machine": machine, "output": output})
+
+    def send(self, message: dict[str, Any]) -> None:
+        """Send a line to the controller, unless it has exited."""
+        line = json.dumps(message) + "\n"
         with self._sending, contextlib.suppress(OSError):
             self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
 
@@ -94,8 +97,15 @@ class Controller:
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _save_and_die)
 
+    def has_exited(self) -> bool:
+        """Return whether the controller has exited, without waiting."""
+        return has_hung_up(self._socket)
+
     def close(self) -> None:
-        """Tell the controller to save and remove the cluster, and wait until it has exited."""
+        """Tell the controller to save and remove the cluster, and wait until it has exited.
+
+        Raises if the exit snapshot has failed.
+        """
         errors = []
         with self._socket:
             with contextlib.suppress(OSError):
@@ -103,13 +113,13 @@ class Controller:
             for line in self._lines():
                 message = _parse(line)
                 if "error" in message and self._is_running:
-                    errors.append(message["error"])
+                    errors.append(make("unavailable", message["error"]))
         _command.wait(self._pid)
         if self in _saving:
             _saving.remove(self)
             _release_sigterm()
-        for error in errors:
-            warnings.warn(error, RuntimeWarning, stacklevel=2)
+        if errors:
+            raise errors[0]
 
 
 def _parse(line: str) -> dict[str, Any]:
@@ -122,10 +132,16 @@ def _save_and_die(*_: object) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         for controller in list(_saving):
-            controller.close()
+            controller.send({"signal": signal.SIGTERM})
+            try:
+                controller.close()
+            except Error as error:
+                print(f"mcomp: {error}", file=sys.stderr, flush=True)
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
+        # The kernel doesn't let a signal kill the first process of a container.
+        os._exit(128 + signal.SIGTERM)
 
 
 def _release_sigterm() -> None:

@@ -6,6 +6,7 @@ variables. So the cluster's owner creates a named actor, the *directory*, which 
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 import sys
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple
 
 from mcomp import _core
 from mcomp._client import open_core
-from mcomp._errors import make
+from mcomp._errors import Error, make
 from mcomp._jobs._launchers import TIMEOUT, LaunchSpec, Membership
 
 LOOKUP_INTERVAL = 1.0
@@ -49,18 +50,21 @@ def directory_prefix() -> str:
 
 
 class JobCluster:
-    """Tracks the newest scratch cluster of this worker's job."""
+    """Tracks the scratch clusters of this worker's job.
+
+    The newest one is the default. We join the older ones too, because a pickled array can refer to
+    any of them.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._expires = 0.0
-        self._directory: str | None = None
+        self._joined: dict[str, _Joined] = {}
         self._core: _core.Cluster | None = None
-        self._membership: Membership | None = None
 
     def core(self) -> _core.Cluster | None:
-        """Return a client for that cluster, or None if the job has none."""
+        """Return a client for the newest cluster, or None if the job has none."""
         # A forked child must not call Ray, so it keeps what its parent has found.
         if os.getpid() != self._pid or "ray" not in sys.modules:
             return self._core
@@ -80,13 +84,22 @@ class JobCluster:
             return
         started = time.monotonic()
         prefix = directory_prefix()
-        names = [name for name in ray.util.list_named_actors() if name.startswith(prefix)]
-        newest = max(names, default=None)
-        has_left = self._membership is not None and self._membership.has_ended()
-        if newest != self._directory or has_left:
-            self._leave()
-            if newest is not None:
-                self._join(newest)
+        names = sorted(name for name in ray.util.list_named_actors() if name.startswith(prefix))
+        for name, joined in list(self._joined.items()):
+            if name not in names or joined.has_left():
+                del self._joined[name]
+                joined.leave()
+        for name in names:
+            if name in self._joined:
+                continue
+            try:
+                self._join(name)
+            except Error:
+                # An older cluster's failure must not affect the tasks that use the default one.
+                if name == names[-1]:
+                    self._core = None
+                    raise
+        self._core = self._joined[max(self._joined)].core if self._joined else None
         self._expires = started + LOOKUP_INTERVAL
 
     def _join(self, directory: str) -> None:
@@ -96,18 +109,32 @@ class JobCluster:
         except (ValueError, ray.exceptions.ActorDiedError):
             # The owner has just closed the cluster.
             return
-        if ray.get_runtime_context().get_node_id() not in entry.nodes:
-            self._membership = entry.join_spec.join()
-        # Any user can reuse the folder's name once it has been deleted.
-        folder = os.path.dirname(entry.config)
-        if not os.path.exists(folder) or os.lstat(folder).st_uid != os.geteuid():
-            raise make("unavailable", f"{folder} was deleted: check that the cluster still runs")
-        self._core = open_core(entry.config)
-        self._directory = directory
+        with contextlib.ExitStack() as on_error:
+            membership = None
+            if ray.get_runtime_context().get_node_id() not in entry.nodes:
+                membership = entry.join_spec.join()
+                on_error.callback(membership.close)
+            # Any user can reuse the folder's name once it has been deleted.
+            folder = os.path.dirname(entry.config)
+            if not os.path.exists(folder) or os.lstat(folder).st_uid != os.geteuid():
+                raise make(
+                    "unavailable", f"{folder} was deleted: check that the cluster still runs"
+                )
+            self._joined[directory] = _Joined(open_core(entry.config), membership)
+            on_error.pop_all()
 
-    def _leave(self) -> None:
-        if self._membership is not None:
-            self._membership.close()
-        self._membership = None
-        self._core = None
-        self._directory = None
+
+class _Joined(NamedTuple):
+    """A scratch cluster that this worker can use."""
+
+    core: _core.Cluster
+
+    membership: Membership | None
+    """The worker's own node daemon, unless the controller has started one on this node."""
+
+    def has_left(self) -> bool:
+        return self.membership is not None and self.membership.has_exited()
+
+    def leave(self) -> None:
+        if self.membership is not None:
+            self.membership.close()

@@ -22,8 +22,9 @@ from mcomp._errors import make
 TIMEOUT = 120
 """Seconds to wait for one step on another machine."""
 
-
+# Lines that a worker's node daemon prints; see cli/src/scratch/client_node.rs.
 _JOINED = b"mcomp node daemon has joined\n"
+ENDED = "the cluster has ended, or a firewall rejects all connections to it"
 
 
 class LaunchSpec:
@@ -79,6 +80,13 @@ def _read(daemon: socket.socket, until: bytes | None = None) -> bytes:
     return output
 
 
+def has_hung_up(connection: socket.socket) -> bool:
+    """Return whether the other end of a Unix socket is closed, without waiting."""
+    hangup = select.poll()
+    hangup.register(connection, select.POLLHUP)
+    return bool(hangup.poll(0))
+
+
 class Membership:
     """A worker's own node daemon, which keeps a scratch cluster usable on the worker's machine.
 
@@ -87,12 +95,17 @@ class Membership:
 
     def __init__(self, daemon: socket.socket) -> None:
         self._daemon = daemon
+        self._last_output = b""
 
-    def has_ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Return whether the node daemon has exited, without waiting."""
-        hangup = select.poll()
-        hangup.register(self._daemon, select.POLLHUP)
-        return bool(hangup.poll(0))
+        return has_hung_up(self._daemon)
+
+    def has_seen_the_end(self) -> bool:
+        """Return whether the node daemon has exited because the cluster has ended."""
+        if self.has_exited():
+            self._last_output += _read(self._daemon)
+        return ENDED.encode() in self._last_output
 
     def close(self) -> None:
         """Stop the node daemon, and wait until it has cleaned up."""

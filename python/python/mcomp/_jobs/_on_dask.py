@@ -16,7 +16,7 @@ from tornado.ioloop import PeriodicCallback
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error, make
-from mcomp._jobs._launchers import Launcher, LaunchSpec
+from mcomp._jobs._launchers import ENDED, Launcher, LaunchSpec
 
 _END_TIMEOUT = 10
 """The longest time, in seconds, that an unresponsive worker can delay the cluster's shutdown."""
@@ -28,7 +28,6 @@ class DaskLauncher(Launcher):
     """Starts each machine's node daemon from one of the Dask workers there."""
 
     def __init__(self, client: Any) -> None:
-
         self._client = client
         # We list the workers with `nthreads`, because `scheduler_info` truncates its list.
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
@@ -81,8 +80,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
 
     async def setup(self, worker: Any) -> None:
         self._end = contextlib.ExitStack()
-        # An exception would end a starting worker, which might have other work to do. A task that
-        # needs the cluster gets an error of its own.
+        # An exception would end a starting worker, which might have other work to do.
         try:
             membership = await asyncio.to_thread(self._join_spec.join)
             self._end.callback(membership.close)
@@ -90,11 +88,14 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
         except (Error, OSError) as error:
             logging.getLogger("distributed.worker").warning("mcomp: %s", error)
             self._end.close()
+            if ENDED not in str(error):
+                # Tasks that need the cluster must fail, instead of using the worker's default one.
+                self._end.enter_context(default_client.disabled())
             return
         self._end.enter_context(default_client.replaced_by(cluster._core))
 
         def end_with_cluster() -> None:
-            if membership.has_ended():
+            if membership.has_seen_the_end():
                 self._end.close()
 
         check = PeriodicCallback(end_with_cluster, _CHECK_INTERVAL_MS)

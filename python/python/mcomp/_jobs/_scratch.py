@@ -39,6 +39,7 @@ class Settings:
     interface: str | None
     snapshots: str | os.PathLike[str] | None
     resume: str | os.PathLike[str] | None
+    compress: bool
     encrypt: bool
 
     def __post_init__(self) -> None:
@@ -68,9 +69,11 @@ class Settings:
         for name in ("launcher", "interface", "snapshots", "resume"):
             value = getattr(self, name)
             if value is not None:
-                flags.append(f"--{name}={os.fsdecode(value)}")
+                flags.append(f"--{name}={os.path.expanduser(os.fsdecode(value))}")
         if self.workers is not None:
             flags.append("--remote-workers")
+        if not self.compress:
+            flags.append("--no-compress")
         if not self.encrypt:
             flags.append("--no-encrypt")
         return flags
@@ -78,7 +81,7 @@ class Settings:
     def __str__(self) -> str:
         arguments = []
         for name, value in vars(self).items():
-            is_default = value is None or (name, value) in (("replicas", 1), ("encrypt", True))
+            is_default = value is None or value is True or (name, value) == ("replicas", 1)
             if not is_default:
                 arguments.append(f"{name}={value!r}")
         return f"mcomp.scratch({', '.join(arguments)})"
@@ -93,15 +96,18 @@ def scratch(settings: Settings) -> Scratch:
     previous = _running[-1] if _running else None
     if previous is None or previous._owner != os.getpid() or previous._is_in_with_block:
         return Scratch(settings)
-    if _is_interactive() and previous._settings == settings and previous._names() is not None:
+    if previous._controller.has_exited():
+        return Scratch(settings)
+    if _is_interactive() and previous._settings == settings:
         previous._is_reused = True
         return previous
-    names = previous._names()
-    if names:
-        problem = (
-            f"a new scratch cluster hides the {len(names)} values of the running one, "
-            f"such as {names[0]!r}"
-        )
+    try:
+        names = previous.ls()
+        hidden = f"{len(names)} values, such as {names[0]!r}" if names else None
+    except Error as error:
+        hidden = f"any values that it still has ({error})"
+    if hidden is not None:
+        problem = f"a new scratch cluster hides the running one with {hidden}"
         if _is_interactive():
             raise make(
                 "usage",
@@ -130,6 +136,7 @@ class Scratch(Cluster):
             sharing = stack.enter_context(contextlib.ExitStack())
             controller = Controller([*settings.flags(), *launcher.flags])
             stack.callback(controller.close)
+            self._controller = controller
             started = controller.start(launcher)
             super().__init__(started["config"])
             self.resumed = started["resumed"]
@@ -156,13 +163,6 @@ class Scratch(Cluster):
 
             stack.enter_context(_on_dask.shared(client, self.config, spec))
 
-    def _names(self) -> list[str] | None:
-        """Return the names in this cluster, or None if it no longer works."""
-        try:
-            return self.ls()
-        except Error:
-            return None
-
     def __enter__(self) -> Scratch:
         self._is_in_with_block = True
         return self
@@ -177,6 +177,11 @@ class Scratch(Cluster):
         """Save a last snapshot if there is a folder for it, stop the servers, and free the memory.
 
         In a forked child, this only closes the child's client, and the cluster keeps running.
+
+        Raises
+        ------
+        ConnectionError
+            If that snapshot fails. The cluster is removed anyway.
         """
         try:
             super().close()

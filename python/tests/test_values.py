@@ -80,6 +80,7 @@ def test_the_ranges_of_one_call_have_one_version(core, monkeypatch):
 )
 @pytest.mark.parametrize("location", ["start", "end"])
 def test_a_shard_is_not_read_with_an_old_index(core, monkeypatch, location, pipeline):
+    monkeypatch.setattr(mcomp.zarr, "_contended_until", {})
     shards = {"shape": (8,), "index_location": location}
     with zarr.config.set({"codec_pipeline.path": f"{codec_pipeline.__name__}.{pipeline}"}):
         array = zarr.create_array(

@@ -111,8 +111,8 @@ def is_public(secret):
 
 
 def remains(machines=None):
-    """The processes and files of mcomp."""
-    found = [path.name for path in lab.FOLDER.glob("mcomp*")]
+    """The processes and files of mcomp on these machines, or else in the whole lab."""
+    found = [] if machines else [path.name for path in lab.FOLDER.glob("mcomp*")]
     for machine in machines or all_machines():
         script = "ls /dev/shm | grep mcomp; pgrep -af '/mcom[p] | --node-daemo[n]'; true"
         found += subprocess.check_output(

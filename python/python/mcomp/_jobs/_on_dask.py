@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Iterator
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
@@ -22,6 +23,8 @@ _END_TIMEOUT = 10
 """The longest time, in seconds, that an unresponsive worker can delay the cluster's shutdown."""
 
 _CHECK_INTERVAL_MS = 500
+
+_setup_locks: WeakKeyDictionary[Any, asyncio.Lock] = WeakKeyDictionary()
 
 
 class DaskLauncher(Launcher):
@@ -80,6 +83,12 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
 
     async def setup(self, worker: Any) -> None:
         self._end = contextlib.ExitStack()
+        # A late worker sets up all plugins concurrently. They must finish in the order in which
+        # they began, so that the newest cluster becomes the default here too.
+        async with _setup_locks.setdefault(worker, asyncio.Lock()):
+            await self._join()
+
+    async def _join(self) -> None:
         # An exception would end a starting worker, which might have other work to do.
         try:
             membership = await asyncio.to_thread(self._join_spec.join)

@@ -182,9 +182,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/meta",
-        "allocator entry mutant | records | history | state | versions | leases placement query \
-         references servers size | growth invariants members removal sessions table | apply locks \
-         names reset | bootstrap image",
+        "allocator entry mutant | records | history | state | size versions | leases placement \
+         query references servers | growth invariants members removal sessions table | apply \
+         locks names reset | bootstrap image",
     ),
     (
         "crates/quorum",
@@ -232,7 +232,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table collect error newest | connect dataset deadline | \
+        "s3 | file stats | allocation_table error newest | connect dataset deadline | collect \
          cut_coordinator members peer_folder prefix_restore | backup gather requests restore | \
          latest | master recovery | schedule | service | metrics | snapshotter",
     ),

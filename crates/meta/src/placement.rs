@@ -62,6 +62,12 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<Placement, CommandError> {
         self.check_parts(spec)?;
+        if spec.size > self.space.size() {
+            return Err(alloc_error(AllocError::TooLarge {
+                size: spec.size,
+                space: self.space.size(),
+            }));
+        }
         let policy = context.fit_policy();
         if let Ok(placement) = self.take_free_memory(spec, policy) {
             return Ok(placement);

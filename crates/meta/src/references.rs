@@ -14,7 +14,7 @@
 //! handles still fail as soon as the allocation is freed, and we can revoke the reference by ending
 //! that generation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::{CommandResult, Owner};
@@ -25,6 +25,17 @@ use crate::records::{AllocationEntry, Retained, SoftReference};
 use crate::state::ApplyContext;
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
+/// The most freed allocations that one command tries to spare individually. Each attempt is a dry
+/// run of the whole placement, during which Raft applies no other entry.
+const MAX_SPARED: usize = 64;
+
+/// A freed allocation that we could take back from its readers.
+struct Candidate {
+    runs: Vec<Run>,
+    /// The allocator forgets this when the slab becomes empty, so a dry run has to restore it.
+    is_slab_closed: bool,
+}
+
 impl MetadataState {
     pub(crate) fn retain(
         &mut self,
@@ -34,10 +45,10 @@ impl MetadataState {
         size: u64,
     ) -> Result<CommandResult, CommandError> {
         // A freed allocation can be mapped again only while another mapping keeps it alive.
-        let own = self.retained.get(&addr).filter(|retained| {
-            retained.generation == generation
-                && retained.count > self.soft_references_to(addr).len() as u64
-        });
+        let own = self
+            .retained
+            .get(&addr)
+            .filter(|retained| retained.generation == generation && self.is_mapped(addr));
         let present = match own.and_then(|retained| retained.freed.as_ref()) {
             Some(runs) => runs.iter().map(|run| run.capacity).sum(),
             None => self.find(addr, Some(generation))?.size,
@@ -134,17 +145,24 @@ impl MetadataState {
         }
     }
 
-    /// Ends all soft references to the memory at `addr`, which makes their readers fail.
-    pub(crate) fn revoke_soft_references(&mut self, addr: u64, context: &mut ApplyContext) {
-        for id in self.soft_references_to(addr) {
+    /// Ends all soft references to the memory at `addrs`, which makes their readers fail.
+    pub(crate) fn revoke_soft_references(&mut self, addrs: &[u64], context: &mut ApplyContext) {
+        let addrs: BTreeSet<&u64> = addrs.iter().collect();
+        let revoked: Vec<(CommandId, u64)> = self
+            .soft_references
+            .iter()
+            .map(|(id, reference)| (*id, reference.addr))
+            .filter(|(_, addr)| addrs.contains(addr))
+            .collect();
+        for (id, addr) in revoked {
             self.change_session(id.session, |session| session.references.remove(&id.number));
             self.end_reference(id, addr, context);
         }
     }
 
     /// Takes freed allocations back from their readers, so that `fits` becomes true. We revoke
-    /// nothing if that is impossible, and spare each reader whose memory isn't needed, the newest
-    /// first.
+    /// nothing if that is impossible. Otherwise we take the shortest oldest-first prefix of them
+    /// that is enough, but spare each of its newest [`MAX_SPARED`] whose memory isn't needed.
     ///
     /// `fits` is a dry run: it must depend only on the allocator, and leave it as it was.
     pub(crate) fn reclaim_until(
@@ -154,51 +172,95 @@ impl MetadataState {
     ) {
         let mut candidates = Vec::new();
         for runs in self.reclaimable() {
-            let is_closed = self.allocator.is_slab_closed(runs[0].addr);
-            self.pretend_free(&runs);
-            candidates.push((runs, is_closed));
+            let is_slab_closed = self.allocator.is_slab_closed(runs[0].addr);
+            candidates.push(Candidate {
+                runs,
+                is_slab_closed,
+            });
         }
-        let is_possible = !candidates.is_empty() && fits(self);
-        let mut needed = Vec::new();
-        for (runs, is_closed) in candidates.into_iter().rev() {
-            self.undo_free(&runs, is_closed);
-            if is_possible && !fits(self) {
-                self.pretend_free(&runs);
-                needed.push((runs, is_closed));
+        let Some(len) = self.shortest_prefix(&candidates, &fits) else {
+            return;
+        };
+        let (oldest, newest) = candidates[..len].split_at(len.saturating_sub(MAX_SPARED));
+        let mut needed: Vec<&Candidate> = oldest.iter().collect();
+        self.pretend_free(&candidates[..len]);
+        for candidate in newest.iter().rev() {
+            self.undo_free([candidate]);
+            if !fits(self) {
+                self.pretend_free([candidate]);
+                needed.push(candidate);
             }
         }
+        let addrs: Vec<u64> = needed.iter().map(|each| each.runs[0].addr).collect();
         // The effects of freeing a slot depend on the rest of its slab, so we first undo it all.
-        for (runs, is_closed) in &needed {
-            self.undo_free(runs, *is_closed);
+        self.undo_free(needed);
+        self.revoke_soft_references(&addrs, context);
+    }
+
+    /// Bisects for the number of leading `candidates` that we must free to make `fits` true.
+    /// Returns `None` if even all of them aren't enough.
+    fn shortest_prefix(
+        &mut self,
+        candidates: &[Candidate],
+        fits: impl Fn(&mut MetadataState) -> bool,
+    ) -> Option<usize> {
+        if candidates.is_empty() {
+            return None;
         }
-        for (runs, _) in needed {
-            self.revoke_soft_references(runs[0].addr, context);
+        self.pretend_free(candidates);
+        let is_possible = fits(self);
+        self.undo_free(candidates);
+        if !is_possible {
+            return None;
+        }
+        // The first `low` candidates stay freed, so each step touches half as many as the last.
+        let mut low = 0;
+        let mut high = candidates.len();
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            self.pretend_free(&candidates[low..middle]);
+            if fits(self) {
+                self.undo_free(&candidates[low..middle]);
+                high = middle;
+            } else {
+                low = middle;
+            }
+        }
+        self.undo_free(&candidates[..low]);
+        Some(high)
+    }
+
+    /// Frees `candidates` in the allocator only, without any effect on the memory.
+    fn pretend_free<'a>(&mut self, candidates: impl IntoIterator<Item = &'a Candidate>) {
+        for candidate in candidates {
+            for run in &candidate.runs {
+                self.allocator.free(*run);
+            }
         }
     }
 
-    /// Frees `runs` in the allocator only, without any effect on the memory.
-    fn pretend_free(&mut self, runs: &[Run]) {
-        for run in runs {
-            self.allocator.free(*run);
+    /// Undoes `pretend_free`.
+    fn undo_free<'a>(&mut self, candidates: impl IntoIterator<Item = &'a Candidate>) {
+        for candidate in candidates {
+            for run in &candidate.runs {
+                self.allocator.reserve(*run).expect("we just freed it");
+            }
+            if candidate.is_slab_closed {
+                self.allocator.close_slab(candidate.runs[0].addr);
+            }
         }
     }
 
-    /// Undoes `pretend_free`. `is_closed` says whether the memory was in a closed slab.
-    fn undo_free(&mut self, runs: &[Run], is_closed: bool) {
-        for run in runs {
-            self.allocator.reserve(*run).expect("we just freed it");
-        }
-        if is_closed {
-            self.allocator.close_slab(runs[0].addr);
-        }
-    }
-
-    fn soft_references_to(&self, addr: u64) -> Vec<CommandId> {
-        self.soft_references
-            .iter()
-            .filter(|(_, reference)| reference.addr == addr)
-            .map(|(id, _)| *id)
-            .collect()
+    /// Whether a program maps the memory at `addr`, that is, holds a reference that isn't soft.
+    fn is_mapped(&self, addr: u64) -> bool {
+        let Some(retained) = self.retained.get(&addr) else {
+            return false;
+        };
+        let soft = self
+            .soft_references
+            .values()
+            .filter(|reference| reference.addr == addr);
+        retained.count > soft.count() as u64
     }
 
     /// Returns the ranges of each freed allocation that only soft references keep alive. The oldest
@@ -220,9 +282,10 @@ impl MetadataState {
         by_generation.into_values().collect()
     }
 
-    /// Fails if the allocation at `addr` is mapped. Call this before moving or shrinking it.
+    /// Fails if the allocation at `addr` is mapped. Call this before moving or shrinking it,
+    /// and revoke its soft references once the command can no longer fail.
     pub(crate) fn check_unmapped(&self, addr: u64) -> Result<(), CommandError> {
-        if !self.retained.contains_key(&addr) {
+        if !self.is_mapped(addr) {
             return Ok(());
         }
         let message = format!(

@@ -171,7 +171,6 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, addr, generation)?;
-        self.revoke_soft_references(addr, context);
         let allocation = self.find(addr, generation)?;
         let old = Run {
             addr,
@@ -204,6 +203,7 @@ impl MetadataState {
                 format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
+        self.revoke_soft_references(&[addr], context);
         mutant!(ShrinkingKeepsGeneration, shrinks = false);
         if shrinks {
             self.renew_generation(addr, context);
@@ -276,7 +276,6 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
-        self.revoke_soft_references(from, context);
         self.check_unmapped(from)?;
         let old = self.find(from, None)?;
         let new = self.find(to, Some(generation))?;
@@ -297,6 +296,7 @@ impl MetadataState {
             );
             return Err(invalid(message));
         }
+        self.revoke_soft_references(&[from], context);
         let old = self
             .allocations
             .get_mut(&from)

@@ -45,7 +45,10 @@ pub enum AllocError {
     #[error("cannot allocate 0 bytes: request at least 1")]
     Zero,
     /// The requested size exceeds the address space.
-    #[error("{size} bytes exceed the address space of {space} bytes: request less, or add servers")]
+    #[error(
+        "{size} bytes exceed the cluster's total size of {space} bytes: request less, or add \
+         servers"
+    )]
     TooLarge {
         /// The requested size in bytes.
         size: u64,

@@ -1,8 +1,8 @@
 //! Cases that need loops or damaged bytes. Sequences of commands are scripts
 //! (`crates/meta/tests/scripts`).
 
-use mcomp_wire::limits;
 use mcomp_wire::meta::SessionOrigin;
+use mcomp_wire::{BLOCK_SIZE, limits};
 
 use super::*;
 use crate::CorruptState;
@@ -460,4 +460,40 @@ fn a_soft_reference_counts_with_its_size_against_its_origin() {
     assert!((30_000..100_000).contains(&added), "{added}");
     let decoded = MetadataState::decode(&harness.state.encode(), harness.state.space()).unwrap();
     assert_eq!(decoded.bytes(), harness.state.bytes());
+}
+
+/// Readers hold 75 isolated blocks, and then two pairs of adjacent blocks. A writer needs a pair.
+#[test]
+fn reclaiming_stops_at_the_first_fit_and_examines_only_64_readers() {
+    let mut harness = Harness::new();
+    harness.state = MetadataState::new(Space::new(256 * BLOCK_SIZE, 1).unwrap());
+    // A session can have only a few unacknowledged commands, so each command gets its own.
+    let mut run = |command: Command| {
+        let mut client = harness.open(60_000);
+        client.request(&mut harness, command).unwrap();
+    };
+    let allocate = |blocks: u64, name: String| {
+        Command::Allocate(AllocationSpec {
+            size: blocks * BLOCK_SIZE,
+            name: Some(name),
+            ..AllocationSpec::default()
+        })
+    };
+    for block in 0..256 {
+        run(allocate(1, format!("v{block}")));
+    }
+    for block in (0..150).step_by(2).chain([152, 153, 156, 157]) {
+        let name = format!("v{block}");
+        run(Command::RetainSoftly { name: name.clone() });
+        run(Command::FreeNamed { name });
+    }
+
+    run(allocate(2, "pair".into()));
+    let spared: Vec<u64> = harness
+        .state
+        .withheld()
+        .map(|run| run.addr / BLOCK_SIZE)
+        .collect();
+    let expected: Vec<u64> = (26..150).step_by(2).chain([156, 157]).collect();
+    assert_eq!(spared, expected);
 }

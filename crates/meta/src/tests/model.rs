@@ -297,10 +297,6 @@ impl Model {
                 let allocation = &self.allocations[&addr];
                 let is_foreign = allocation.lease.is_some() && allocation.owner != Some(client);
                 let is_split = allocation.is_split;
-                if !is_split && !is_foreign {
-                    self.references
-                        .retain(|reference| reference.allocation.addr != addr);
-                }
                 match self
                     .request(
                         client,
@@ -322,11 +318,14 @@ impl Model {
                             size < model.size,
                             "only if it shrinks"
                         );
-                        (model.size, model.generation) = (size, allocation.generation);
+                        model.size = size;
+                        model.generation = allocation.generation;
+                        self.references
+                            .retain(|reference| reference.allocation.addr != addr);
+                        self.forget_revoked();
                     }
                     reply => assert_eq!(reply, Err(Status::Full)),
                 }
-                self.forget_revoked();
             }
             Step::Publish {
                 nth,

@@ -292,7 +292,7 @@ def _is_same(value: Any, kept: Any) -> bool:
         return _is_same([value.categories, value.codes], [kept.categories, kept.codes])
     if isinstance(value, pd.arrays.ArrowExtensionArray):
         # Arrow's own comparison would report each NaN as a change. The values can't have changed,
-        # since they never left Arrow.
+        # since they never left Arrow, and `_tables.describe` checks that they survive its IPC.
         return bool(value.dtype == kept.dtype)
     if isinstance(value, pd.api.extensions.ExtensionArray):
         return bool(value.dtype == kept.dtype and value.equals(kept))

@@ -7,7 +7,7 @@ import importlib
 from collections.abc import Iterator
 from typing import Any
 
-from mcomp._objects._buffers import Buffers, Leaf
+from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 _OLDEST_ARROW = 15
 """The oldest major version we accept. Before 14.0.1, pyarrow loaded pickles found in a schema."""
@@ -23,6 +23,8 @@ class _Sink(list[Any]):
 def describe(table: Any, buffers: Buffers) -> Leaf:
     """Return the JSON description of an Arrow table, and add its bytes to `buffers`."""
     arrow = import_arrow()
+    for index in range(table.num_columns):
+        _check_column(table.select([index]))
     sink = _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
@@ -35,6 +37,54 @@ def describe(table: Any, buffers: Buffers) -> Leaf:
                 )
             )
     return {"kind": "table", "buffer": buffers.add(*sink)}
+
+
+def _check_column(table: Any) -> None:
+    """Raise unless `load` would accept the only column of `table`, and return the same type."""
+    arrow = import_arrow()
+    field = table.field(0)
+    path = f"[{field.name!r}]"
+    if not _survives_ipc(field):
+        raise UnsupportedError(
+            f"Arrow's IPC format cannot represent the type {field.type}: cast the column to "
+            "another type, for example by decoding its dictionary",
+            path,
+        )
+    try:
+        table.validate(full=True)
+    except arrow.ArrowException as error:
+        problem = str(error).removeprefix("Column 0: ")
+        raise UnsupportedError(
+            f"this Arrow column is invalid ({problem}): correct its values", path
+        ) from error
+
+
+def _survives_ipc(field: Any) -> bool:
+    arrow = import_arrow()
+    try:
+        kept = arrow.ipc.read_schema(arrow.schema([field]).serialize())
+    except Exception:
+        # This runs the deserializers of extension types, which can raise anything.
+        return False
+    if next(unknown_extensions(kept), None) is None:
+        return bool(kept.field(0).type == field.type)
+    # Only a reader that has registered the extension gets it back, so we have nothing to compare.
+    return not _has_ambiguous_layers(field.type)
+
+
+def _has_ambiguous_layers(kind: Any) -> bool:
+    """Return whether a type, at any depth, has layers that an IPC field cannot describe.
+
+    A field has room for one extension and one dictionary, and is read with the extension outside.
+    """
+    arrow = import_arrow()
+    if isinstance(kind, arrow.BaseExtensionType):
+        kind = kind.storage_type
+    if isinstance(kind, arrow.DictionaryType):
+        kind = kind.value_type
+    if isinstance(kind, (arrow.BaseExtensionType, arrow.DictionaryType)):
+        return True
+    return any(_has_ambiguous_layers(kind.field(index).type) for index in range(kind.num_fields))
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:

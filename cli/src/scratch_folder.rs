@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_config::{SCRATCH_DIGITS, SCRATCH_PREFIX, is_scratch_name};
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::own_user;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
@@ -32,9 +33,6 @@ use crate::secret_file;
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";
-/// A scratch cluster's name is this prefix followed by random hexadecimal digits.
-const CLUSTER_PREFIX: &str = "scratch-";
-const DIGITS: usize = 12;
 
 const CONFIG: &str = "mcomp.cfg";
 /// The file that the cluster's node daemons keep locked. Don't rename it: a build that looks for
@@ -85,17 +83,14 @@ pub(crate) struct Presence {
 impl ScratchFolder {
     /// Picks the folder for a new cluster, with a name that other users cannot guess.
     pub(crate) fn random() -> io::Result<ScratchFolder> {
-        let cluster = format!("{CLUSTER_PREFIX}{}", random_digits()?);
+        let cluster = format!("{SCRATCH_PREFIX}{}", random_digits()?);
         Ok(ScratchFolder::of(&cluster).expect("the name has the form of a scratch cluster"))
     }
 
     /// Returns the folder for `cluster`, or `None` if that is not a scratch cluster's name.
     pub(crate) fn of(cluster: &str) -> Option<ScratchFolder> {
-        let digits = cluster.strip_prefix(CLUSTER_PREFIX)?;
-        let is_random =
-            digits.len() == DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         let path = Path::new(SHM).join(format!("{FOLDER_PREFIX}{cluster}"));
-        is_random.then(|| ScratchFolder {
+        is_scratch_name(cluster).then(|| ScratchFolder {
             cluster: cluster.to_owned(),
             path,
         })
@@ -128,6 +123,15 @@ impl ScratchFolder {
     /// The path for temporary snapshots, which are deleted with the cluster.
     pub(crate) fn snapshots(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
+    }
+
+    /// If something has just deleted the secret, waits until a node daemon has written it again, or
+    /// has had enough time to.
+    pub(crate) fn await_repair(&self) {
+        let deadline = Instant::now() + 3 * REPAIR_INTERVAL;
+        while !self.secret().exists() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
@@ -390,7 +394,7 @@ fn kill_pagers(pagers: &File) -> io::Result<()> {
 }
 
 fn random_digits() -> io::Result<String> {
-    Ok(Key::random()?.to_hex()[..DIGITS].to_owned())
+    Ok(Key::random()?.to_hex()[..SCRATCH_DIGITS].to_owned())
 }
 
 fn names_in_shm() -> io::Result<Vec<String>> {

@@ -271,7 +271,7 @@ mcomp.put("state", b"late", replace=True)
 
 def terminate_and_let_save(root, after=lambda: True):
     """Sends SIGTERM to a process and all of its descendants, as a batch system can. One of them
-    runs `SAVES_AT_SIGTERM`, and writes its state once `after()` is true.
+    runs `SAVES_AT_SIGTERM`, and writes its state once `after()` is true. Returns the later output.
     """
     assert root.stdout.readline() == "working\n"
     for process in [root, *psutil.Process(root.pid).children(recursive=True)]:
@@ -281,12 +281,11 @@ def terminate_and_let_save(root, after=lambda: True):
     wait_until(after)
     with pytest.raises(subprocess.TimeoutExpired):
         root.wait(0.5)
-    root.communicate("\n", TIMEOUT)
+    return root.communicate("\n", TIMEOUT)[0]
 
 
 def saved_state(folder):
-    (path,) = folder.glob("*.mcs")
-    return mcomp.open_snapshot(path).get("state")
+    return mcomp.open_snapshot(max(folder.glob("*.mcs"))).get("state")
 
 
 @pytest.mark.parametrize("shell", [[], ["sh", "-c", '"$@"; exit', "sh"]], ids=["direct", "shell"])
@@ -312,6 +311,22 @@ subprocess.run([sys.executable, "-c", sys.argv[2]])
     assert saved_state(tmp_path) == b"late"
 
 
+def test_a_terminated_program_waits_for_its_fork_but_not_for_its_resource_tracker(tmp_path):
+    code = """
+import multiprocessing.resource_tracker, os
+mcomp.scratch(1, "1MiB", snapshots=sys.argv[1])
+multiprocessing.resource_tracker.ensure_running()
+sys.stderr = sys.stdout
+if os.fork() == 0:
+    exec(sys.argv[2])
+    os._exit(0)
+os.wait()
+"""
+    with program(code, tmp_path, SAVES_AT_SIGTERM) as owner:
+        assert "still running" not in terminate_and_let_save(owner)
+    assert saved_state(tmp_path) == b"late"
+
+
 def test_a_batch_job_keeps_its_cluster_while_a_process_outlives_its_shell(tmp_path):
     job = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", SAVES_AT_SIGTERM]
     line = ["env", "PBS_JOBID=1", *SCRATCH, f"--snapshots={tmp_path}", "--", *job]
@@ -322,7 +337,8 @@ def test_a_batch_job_keeps_its_cluster_while_a_process_outlives_its_shell(tmp_pa
     assert states == [b"early", b"late"]
 
 
-def test_a_restart_waits_for_the_exit_snapshot_of_a_killed_program(tmp_path):
+@pytest.mark.parametrize("own_folder", [".", "other"])
+def test_a_restart_waits_for_the_exit_snapshot_of_a_killed_program(tmp_path, own_folder):
     code = (
         'mcomp.scratch(1, "1MiB", resume=sys.argv[1]); mcomp.put("state", b"x"); print(); input()'
     )
@@ -332,15 +348,17 @@ def test_a_restart_waits_for_the_exit_snapshot_of_a_killed_program(tmp_path):
         os.kill(controller, signal.SIGSTOP)
     continues = threading.Timer(1, os.kill, [controller, signal.SIGCONT])
     continues.start()
-    with mcomp.scratch(1, "1MiB", resume=tmp_path):
+    with mcomp.scratch(1, "1MiB", resume=tmp_path, snapshots=tmp_path / own_folder):
         assert mcomp.get("state") == b"x"
 
 
-def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tmp_path):
+@pytest.mark.parametrize("pattern", ["base", "base/*.mcs"])
+def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tmp_path, pattern):
     with mcomp.scratch(4, "20MiB", snapshots=tmp_path / "base"):
         mcomp.put("step", 0)
+    (base,) = tmp_path.glob(pattern)
     for step in 0, 1:
-        with mcomp.scratch(1, resume=tmp_path / "base", snapshots=tmp_path / "own"):
+        with mcomp.scratch(1, resume=base, snapshots=tmp_path / "own"):
             assert mcomp.get("step") == step
             mcomp.put("step", step + 1, replace=True)
             # One server has taken over the free memory of four.
@@ -360,6 +378,25 @@ def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):
         command("kill", "0")
 
 
+def test_closing_fails_if_the_controller_was_killed_before_it_could_save(tmp_path):
+    cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
+    os.kill(cluster._controller._pid, signal.SIGKILL)
+    with pytest.raises(ConnectionError, match="no snapshot was saved"):
+        cluster.close()
+    wait_until(lambda: not remains(cluster.config))
+
+
+def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, caplog):
+    with mcomp.scratch(1, "1MiB", resume=tmp_path):
+        with pytest.raises(ValueError, match="already has a scratch cluster"):
+            mcomp.scratch(1, "1MiB", resume=tmp_path)
+        with mcomp.scratch(1, "1MiB"):
+            assert "will not be saved" in caplog.text
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
+        assert "use resume instead" in caplog.text
+    assert command("snapshot", "ls", str(tmp_path)).count("job exit") == 2
+
+
 def test_ctrl_c_ends_the_job_but_not_its_exit_snapshot(tmp_path):
     line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", "echo $$; exec cat"]
     with subprocess.Popen(line, text=True, **PIPES) as controller:
@@ -372,14 +409,25 @@ def test_ctrl_c_ends_the_job_but_not_its_exit_snapshot(tmp_path):
     assert len(list(tmp_path.glob("*.mcs"))) == 1
 
 
-def test_the_cluster_works_after_its_files_were_deleted(tmp_path):
+def delete_files_of(cluster):
     """systemd-logind does this with `RemoveIPC=yes`."""
+    for path in Path("/dev/shm").glob(f"*{cluster.name}*"):
+        # The folder disappears at once, so that the repair can't race with our deletion.
+        doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
+        subprocess.run(["rm", "-r", doomed], check=True)
+
+
+def test_a_job_that_ends_right_after_its_files_were_deleted_is_saved(tmp_path):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        mcomp.put("state", b"kept")
+        delete_files_of(cluster)
+    assert saved_state(tmp_path) == b"kept"
+
+
+def test_the_cluster_works_after_its_files_were_deleted(tmp_path):
     with mcomp.scratch(2, "1MiB", snapshots=tmp_path) as cluster:
         mcomp.put("early", np.arange(1000), split=True)
-        for path in Path("/dev/shm").glob(f"*{cluster.name}*"):
-            # The folder disappears at once, so that the repair can't race with our deletion.
-            doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
-            subprocess.run(["rm", "-r", doomed], check=True)
+        delete_files_of(cluster)
         wait_until(Path(cluster.config).exists)
         code = """
 import numpy as np

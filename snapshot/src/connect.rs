@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
+use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
@@ -21,9 +21,6 @@ use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
 /// Initial and maximum backoff when a snapshot process has reached its connection limit.
 const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
 const MAX_BUSY_DELAY: Duration = Duration::from_millis(200);
-
-/// The start of every scratch cluster's name.
-const SCRATCH_PREFIX: &str = "scratch-";
 
 /// Connects to a server or snapshot process. `name` identifies the peer in error messages.
 pub(crate) fn connect(
@@ -174,7 +171,7 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
 /// The same as for [`file_keys`].
 pub fn keys_for_file(config: &Config, path: &Path) -> Result<Option<FileKeys>, SnapshotError> {
     let mut keys = file_keys(config)?;
-    if config.name().starts_with(SCRATCH_PREFIX)
+    if is_scratch_name(config.name())
         && let Some(keys) = &mut keys
         && let Ok(neighbor) = SnapshotKey::load(&path.with_file_name(SNAPSHOT_KEY_NAME))
     {

@@ -15,7 +15,7 @@ use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{
-    Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
+    Chain, FileError, FileKeys, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
 };
 use mcomp_snapshot::{
     create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store,
@@ -42,7 +42,10 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
     let which = args.folder;
     match &args.command {
         SnapshotCommand::Create(args) => create(globals, which, args),
-        SnapshotCommand::Ls => list(globals, which),
+        SnapshotCommand::Ls(args) => match &args.other {
+            Some(path) => print_list(globals, path, &Folder::open(path)?.list()?, None),
+            None => list(globals, which),
+        },
         SnapshotCommand::Show(args) => show(globals, which, args),
         SnapshotCommand::Verify(args) => verify(globals, which, args),
         SnapshotCommand::Prune(args) => prune(globals, which, args),
@@ -275,12 +278,21 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals, None);
+    print_list(globals, path, &entries, keys.as_ref())
+}
+
+fn print_list(
+    globals: &Globals,
+    path: &Path,
+    entries: &[SnapshotEntry],
+    keys: Option<&FileKeys>,
+) -> anyhow::Result<Exit> {
     if globals.json {
-        output::json(&describe::list_json(path, &entries, keys.as_ref()))?;
+        output::json(&describe::list_json(path, entries, keys))?;
     } else if entries.is_empty() {
         globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
     } else {
-        output::line(describe::list_table(&entries, keys.as_ref()))?;
+        output::line(describe::list_table(entries, keys))?;
     }
     Ok(Exit::DONE)
 }

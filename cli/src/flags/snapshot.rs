@@ -22,6 +22,14 @@ pub(crate) struct SnapshotArgs {
     pub(crate) folder: FolderFlag,
 }
 
+/// Arguments of `mcomp snapshot ls`.
+#[derive(Args, Debug)]
+pub(crate) struct LsArgs {
+    /// List this folder instead, such as that of a finished job. Needs no configuration
+    #[arg(value_name = "FOLDER", conflicts_with = "backup")]
+    pub(crate) other: Option<PathBuf>,
+}
+
 /// The `--backup` flag, which selects the backup instead of the regular snapshot folder.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct FolderFlag {
@@ -50,8 +58,8 @@ Files that cannot be restored are listed with the reason.
 
 Examples:
   mcomp snapshot ls
-  mcomp snapshot ls --json")]
-    Ls,
+  mcomp snapshot ls ./saved --json")]
+    Ls(LsArgs),
     /// Show a snapshot's details and the names that it contains
     #[command(after_help = "\
 Does not read the saved memory; use verify to check it.

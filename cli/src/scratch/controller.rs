@@ -23,11 +23,11 @@ use mcomp_snapshot::create_exit_snapshot;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
+use super::batch;
 use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{Machine, NoAnnouncement, Output};
 use super::plan::{Endpoints, ScratchPlan};
-use super::{batch, snapshots};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::forward::Caught;
 use crate::up::{LaunchError, wait_for_servers};
@@ -116,8 +116,8 @@ pub(super) struct Started {
     pub(super) config: Config,
     /// The snapshot file that the cluster has loaded, if any.
     pub(super) resumed: Option<PathBuf>,
-    /// A message for the user about the outcome of `--resume`.
-    pub(super) note: Option<String>,
+    /// Messages for the user about the cluster's snapshots.
+    pub(super) notes: Vec<String>,
     /// The line with which a Dask or Ray worker starts a node daemon that joins this cluster. It
     /// contains the secret.
     pub(super) join_spec: String,
@@ -235,17 +235,14 @@ impl Controller {
         let mut started = Started {
             config,
             resumed: None,
-            note: None,
+            notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
         };
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
-            started.note = Some(snapshots::describe(&resume));
             let config = started.config.clone();
             let load = move || resume.run(&config);
             self.in_background(load, Controller::check_start)??;
-        } else if self.plan.snapshots.shared_key.is_some() {
-            started.note = Some("found no snapshot to resume from, so the cluster is empty".into());
         }
         Ok(started)
     }
@@ -262,7 +259,11 @@ impl Controller {
             return Ok(None);
         }
         let config = config.clone();
-        let create = move || create_exit_snapshot(&config);
+        let folder = self.plan.folder.clone();
+        let create = move || {
+            folder.await_repair();
+            create_exit_snapshot(&config)
+        };
         let check = |controller: &Controller, event: &ControllerEvent| match event {
             ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
             _ => controller.check_time(),
@@ -624,7 +625,8 @@ impl Controller {
         None
     }
 
-    fn note_sigterm(&mut self) {
+    /// Records that one of the job's processes has received SIGTERM.
+    pub(super) fn note_sigterm(&mut self) {
         self.is_terminating = true;
         // If the channel is full, the batch system is about to be asked anyway.
         let _ = self.sigterms.try_send(Instant::now());

@@ -8,9 +8,10 @@
 //! 2. For each machine, the owner sends `{"machine": 0, "output": …}`, containing everything that
 //!    the node daemon printed, or the reason why it could not be started.
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
-//!    That line also has the fields `resumed`, `note` and `join_spec`; see [`Started`].
+//!    That line also has the fields `resumed`, `notes` and `join_spec`; see [`Started`].
 //! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM.
-//! 5. If the exit snapshot fails, we print that error before we exit.
+//! 5. While the job ends, we print `{"note": …}` for each message to the user. Our last line is
+//!    `{"ended": true}`, or the error of the exit snapshot.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
@@ -30,8 +31,8 @@ use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::controller::{Controller, ControllerEvent, Started};
-use super::job::{STRAGGLER_TIMEOUT, await_stragglers};
 use super::launcher::Output;
+use super::stragglers::{self, JobEnd};
 use crate::exit::{CliError, Exit};
 use crate::output;
 
@@ -74,13 +75,13 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     let Started {
         config,
         resumed,
-        note,
+        notes,
         join_spec,
     } = controller.start()?;
     output::json(&json!({
         "config": config.path(),
         "resumed": resumed.as_deref().map(Path::to_string_lossy),
-        "note": note,
+        "notes": notes,
         "join_spec": join_spec,
     }))?;
     loop {
@@ -90,11 +91,18 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
             _ => {}
         }
     }
+    // Printing fails if the owner has been killed, which must not prevent the exit snapshot.
+    let end = JobEnd {
+        config: &config,
+        owner: Some(pid),
+        tell: &|text| drop(output::json(&json!({"note": text}))),
+    };
     // The owner's children might still be handling the SIGTERM that has ended the owner.
     if controller.is_terminating() {
-        await_stragglers(controller, &config, Some(STRAGGLER_TIMEOUT));
+        end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    controller.save(&config)?;
+    end.save(controller)?;
+    output::json(&json!({"ended": true}))?;
     Ok(Exit::DONE)
 }
 

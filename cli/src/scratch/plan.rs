@@ -121,12 +121,13 @@ impl ScratchPlan {
             return Ok(());
         }
         let text = format!(
-            "its servers need {} ({servers} of size {}), but {} has only {} free: pass a smaller \
-             size= (--size), or give the job more memory (for a container, --shm-size)",
-            format_size(needed),
+            "its servers need {} ({servers} of size {}, plus overhead), but {} has only {} free: \
+             pass a smaller size= (--size), or give the job more memory (for a container, \
+             --shm-size)",
+            format_size(needed.div_ceil(MIB).saturating_mul(MIB)),
             format_size(self.size_bytes),
             free.limit,
-            format_size(free.bytes),
+            format_size(free.bytes / MIB * MIB),
         );
         Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
     }

@@ -1,12 +1,16 @@
 //! The snapshot folder that the user gave a scratch cluster, and the snapshot it resumes from.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, Metadata, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_config::{Config, is_scratch_name};
+use mcomp_net::own_user;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, ensure_snapshot_key};
-use rustix::fs::Access;
+use rustix::fs::{Access, Mode, OFlags};
 
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
@@ -27,57 +31,112 @@ pub(super) struct Snapshots {
     /// The fingerprint of the folder's signing key, if the snapshot master must see the same folder
     /// as we do. Otherwise the next job would find no snapshot here, and silently start afresh.
     pub(super) shared_key: Option<String>,
+    /// What the user should know about these snapshots once the cluster has started.
+    pub(super) notes: Vec<String>,
     _lock: Option<File>,
 }
 
 impl Snapshots {
-    /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from.
-    pub(super) fn find(args: &ScratchArgs) -> anyhow::Result<Snapshots> {
+    /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from. `outer` is
+    /// the configuration that our parent process would use without us.
+    pub(super) fn find(args: &ScratchArgs, outer: Option<&Config>) -> anyhow::Result<Snapshots> {
         let folder = args.snapshots.as_deref().map(local_path).transpose()?;
-        match (args.resume.as_deref(), folder) {
-            (Some(source), folder) => Snapshots::resuming(&local_path(source)?, folder),
-            (None, Some(folder)) => {
-                // Only the snapshot master needs this folder, so it might not exist on our machine.
-                let _ = fs::create_dir_all(&folder);
-                Ok(Snapshots {
-                    _lock: lock(&folder, File::try_lock_shared, LOCK_TIMEOUT)?,
-                    folder: Some(folder),
-                    ..Snapshots::default()
-                })
-            }
-            (None, None) => Ok(Snapshots::default()),
+        let source = args.resume.as_deref().map(local_path).transpose()?;
+        let outer_folder = outer
+            .filter(|outer| is_scratch_name(outer.name()) && outer.snapshot().key_file.is_some())
+            .map(|outer| &outer.snapshot().dir);
+        if let Some(outer_folder) = outer_folder
+            && folder.as_ref().or(source.as_ref()) == Some(outer_folder)
+        {
+            let text = format!(
+                "this job already has a scratch cluster that saves to {}: use either the command \
+                 `mcomp scratch` or the function `mcomp.scratch`, and only once",
+                outer_folder.display()
+            );
+            return Err(CliError::usage(text).into());
         }
+        let mut snapshots = match (source, folder) {
+            (Some(source), folder) => Snapshots::resuming(&source, folder)?,
+            (None, Some(folder)) => Snapshots::starting_empty(folder)?,
+            (None, None) => Snapshots::default(),
+        };
+        if let Some(outer_folder) = outer_folder {
+            snapshots.notes.push(format!(
+                "this new cluster hides the job's scratch cluster, so its values will not be \
+                 saved to {}",
+                outer_folder.display()
+            ));
+        }
+        Ok(snapshots)
+    }
+
+    fn starting_empty(folder: PathBuf) -> anyhow::Result<Snapshots> {
+        // Only the snapshot master needs this folder, so it might not exist on our machine.
+        let _ = fs::create_dir_all(&folder);
+        let mut notes = Vec::new();
+        if matches!(Resume::find(&folder), Ok(Some(_))) {
+            notes.push(format!(
+                "the cluster is empty, and its snapshots will supersede the older ones in {}: to \
+                 continue from those, use resume instead of snapshots",
+                folder.display()
+            ));
+        }
+        Ok(Snapshots {
+            _lock: lock(&folder, File::try_lock_shared, LOCK_TIMEOUT)?,
+            folder: Some(folder),
+            notes,
+            ..Snapshots::default()
+        })
     }
 
     fn resuming(source: &Path, folder: Option<PathBuf>) -> anyhow::Result<Snapshots> {
         // This also rejects a mistyped file name before we create a folder with that name.
-        let from_file = if source.is_dir() {
-            None
-        } else {
-            Resume::find(source)?
-        };
-        let folder = match (folder, source.parent()) {
-            (Some(folder), _) => folder,
-            (None, Some(parent)) if from_file.is_some() => parent.to_owned(),
-            (None, _) => source.to_owned(),
-        };
-        let shared_key = prepare_folder(&folder)?;
+        let is_file = !source.is_dir() && Resume::find(source)?.is_some();
+        let source_folder = source.parent().filter(|_| is_file).unwrap_or(source);
+        let folder = folder.unwrap_or_else(|| source_folder.to_owned());
+        create_folder(&folder)?;
         let lock = lock(&folder, File::try_lock, LOCK_TIMEOUT)?;
-        let resume = match from_file {
-            Some(resume) => Some(resume),
-            // A requeued job continues its own work, even if it began with another folder's.
-            None => match Resume::find(&folder)? {
-                Some(resume) => Some(resume),
-                None => Resume::find(source)?,
-            },
+        let resume = if is_same_folder(&folder, source_folder) {
+            Resume::find(source)?
+        } else if let Some(own) = Resume::find(&folder)? {
+            // A requeued job continues its own work, even if it began with another job's.
+            Some(own)
+        } else if is_file {
+            Resume::find(source)?
+        } else {
+            find_in_other_folder(source)?
+        };
+        let note = match &resume {
+            Some(resume) => describe(resume),
+            None => format!(
+                "found no snapshot in {}, so the cluster is empty",
+                source.display()
+            ),
         };
         Ok(Snapshots {
+            // We create the key only now, because a new one would hide that the real one is missing.
+            shared_key: Some(prepare_folder(&folder)?),
             folder: Some(folder),
             resume,
-            shared_key: Some(shared_key),
+            notes: vec![note],
             _lock: lock,
         })
     }
+}
+
+fn is_same_folder(first: &Path, second: &Path) -> bool {
+    first.canonicalize().ok() == second.canonicalize().ok()
+}
+
+/// Chooses a snapshot from a folder to which we won't write. We first wait for any job that is
+/// still saving there. If it keeps running, we take its latest snapshot, but never start empty.
+fn find_in_other_folder(folder: &Path) -> anyhow::Result<Option<Resume>> {
+    let has_ended = lock(folder, File::try_lock, LOCK_TIMEOUT).map(drop);
+    let resume = Resume::find(folder)?;
+    if resume.is_none() {
+        has_ended?;
+    }
+    Ok(resume)
 }
 
 /// Makes a snapshot path absolute. Rejects those that we would mistake for a new local folder.
@@ -96,16 +155,21 @@ fn local_path(path: &Path) -> Result<PathBuf, CliError> {
 /// that snapshot with its own.
 ///
 /// Returns `None` if we can't lock files there, as on Lustre without the mount option `flock`.
+/// We use only a private lock file, because anyone who can open it could keep our jobs from starting.
 fn lock(
     folder: &Path,
     try_lock: fn(&File) -> Result<(), TryLockError>,
     timeout: Duration,
 ) -> Result<Option<File>, CliError> {
-    let mut options = File::options();
-    options.read(true).write(true).create(true).truncate(false);
-    let Ok(file) = options.open(folder.join(LOCK_NAME)) else {
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(folder.join(LOCK_NAME), flags, Mode::RUSR | Mode::WUSR);
+    let Ok(file) = opened.map(File::from) else {
         return Ok(None);
     };
+    let is_private = |found: Metadata| found.uid() == own_user() && found.mode() & 0o077 == 0;
+    if !file.metadata().is_ok_and(is_private) {
+        return Ok(None);
+    }
     let deadline = Instant::now() + timeout;
     loop {
         match try_lock(&file) {
@@ -130,19 +194,28 @@ fn lock(
 /// fingerprint. We do this at startup, so that a bad path fails the job before it has done any
 /// work.
 pub(super) fn prepare_folder(folder: &Path) -> anyhow::Result<String> {
-    let created =
-        fs::create_dir_all(folder).and_then(|()| Ok(rustix::fs::access(folder, Access::WRITE_OK)?));
+    create_folder(folder)?;
+    Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
+}
+
+fn create_folder(folder: &Path) -> Result<(), CliError> {
+    let created = match fs::create_dir_all(folder) {
+        Ok(()) => rustix::fs::access(folder, Access::WRITE_OK).map_err(io::Error::from),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            Err(ErrorKind::NotADirectory.into())
+        }
+        Err(error) => Err(error),
+    };
     created.map_err(|error| {
         CliError::io(
             format_args!("use {} for snapshots", folder.display()),
             &error,
         )
-    })?;
-    Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
+    })
 }
 
 /// Tells the user which snapshot a job has resumed from, and what is special about it.
-pub(super) fn describe(resume: &Resume) -> String {
+fn describe(resume: &Resume) -> String {
     let mut text = format!("resumed from {}", resume.path().display());
     if resume.is_mid_step() {
         text += ", which was saved when a job ended, possibly in the middle of a step";
@@ -171,5 +244,10 @@ mod tests {
         // A process that another test has just forked can hold our closed files for a moment.
         let _resuming = super::lock(folder.path(), File::try_lock, LOCK_TIMEOUT).unwrap();
         assert!(lock(File::try_lock_shared).is_err());
+
+        // The holder might be another user if the file isn't private.
+        let exposed = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+        fs::set_permissions(folder.path().join(LOCK_NAME), exposed).unwrap();
+        assert!(lock(File::try_lock).unwrap().is_none());
     }
 }

@@ -11,6 +11,18 @@ use crate::ownership::{SkipReason, SkippedFile};
 use crate::scalar::Scalar;
 use crate::store::StoreEndpoint;
 
+/// The start of every scratch cluster's name.
+pub const SCRATCH_PREFIX: &str = "scratch-";
+/// The number of random hexadecimal digits that follow [`SCRATCH_PREFIX`].
+pub const SCRATCH_DIGITS: usize = 12;
+
+/// Whether `name` has the form that `mcomp scratch` gives to its temporary clusters.
+pub fn is_scratch_name(name: &str) -> bool {
+    name.strip_prefix(SCRATCH_PREFIX).is_some_and(|digits| {
+        digits.len() == SCRATCH_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    })
+}
+
 /// A validated cluster configuration. Parsing guarantees that:
 ///
 /// - `k`, the memory per server, is a positive multiple of 4 KiB, and `n * k` is at most 2^60.

@@ -40,7 +40,7 @@ mod suggest;
 
 pub use config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
-    ServerEntry, SnapshotConfig, Spin,
+    SCRATCH_DIGITS, SCRATCH_PREFIX, ServerEntry, SnapshotConfig, Spin, is_scratch_name,
 };
 pub use draft::Draft;
 pub use duration::{format_duration, parse_duration};

@@ -160,7 +160,7 @@ def scratch(
         A folder of snapshots to start from, or one file in it. This implies `snapshots`. We choose
         the newest snapshot that a program took, or else the newest one that was saved at a job's
         end. If the folder is empty or missing, the cluster starts empty. If `snapshots` names
-        another folder that already has snapshots, that folder is used instead of this one.
+        another folder that already has snapshots, we resume from that folder instead.
     compress : bool, default True
         Whether to compress snapshots. Random rows are several times faster to read from an
         uncompressed one.

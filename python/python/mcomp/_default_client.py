@@ -18,7 +18,7 @@ class DefaultClient(Client):
 
     def __init__(self) -> None:
         super().__init__()
-        self._replacements: list[tuple[_core.Cluster | None, str]] = []
+        self._replacements: dict[object, tuple[_core.Cluster | None, str]] = {}
         # The client, $MCOMP_CONFIG and $MCOMP_SEEDS from before the first replacement. We restore
         # them when the last replacement is removed.
         self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
@@ -39,14 +39,15 @@ class DefaultClient(Client):
     def _replaced(self, replacement: tuple[_core.Cluster | None, str]) -> Iterator[None]:
         if not self._replacements:
             self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
-        self._replacements.append(replacement)
+        block = object()
+        self._replacements[block] = replacement
         self._use(*replacement)
         try:
             yield
         finally:
-            self._replacements.remove(replacement)
+            del self._replacements[block]
             if self._replacements:
-                self._use(*self._replacements[-1])
+                self._use(*list(self._replacements.values())[-1])
             else:
                 self._use(*self._original)
 

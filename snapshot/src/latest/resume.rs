@@ -30,7 +30,7 @@ use crate::file::{
 use crate::prefix_restore::PrefixRestore;
 use crate::restore::{Restore, RestoreOptions};
 
-const USE_ANOTHER: &str = "resume from another file, which `mcomp snapshot ls` lists";
+const USE_ANOTHER: &str = "resume from another file, which `mcomp snapshot ls FOLDER` lists";
 
 /// An authenticated snapshot from which a job can resume.
 #[derive(Debug)]
@@ -73,17 +73,22 @@ impl Resume {
         if is_absent && !path.to_string_lossy().ends_with(SUFFIX) {
             return Ok(None);
         }
-        if !path.metadata().map_err(unreadable)?.is_dir() {
-            return Resume::open(path, None).map(Some);
-        }
-        let Some((chosen, newer_exit_snapshot)) = choose(&path)? else {
+        let choice = if path.metadata().map_err(unreadable)?.is_dir() {
+            choose(&path)?
+        } else {
+            Some((path, None))
+        };
+        let Some((chosen, newer_exit_snapshot)) = choice else {
             return Ok(None);
         };
-        Resume::open(chosen, newer_exit_snapshot).map(Some)
+        match Resume::open(chosen.clone(), newer_exit_snapshot) {
+            Ok(resume) => Ok(Some(resume)),
+            Err(error) => Err(with_remedy(&chosen, error)),
+        }
     }
 
     fn open(path: PathBuf, newer_exit_snapshot: Option<PathBuf>) -> Result<Resume, SnapshotError> {
-        let chain = Chain::open(&path).map_err(|error| with_remedy(&path, error.into()))?;
+        let chain = Chain::open(&path)?;
         let key_path = path.with_file_name(SNAPSHOT_KEY_NAME);
         let keys = SnapshotKey::load(&key_path)?.file_keys();
         match chain.authenticate(Some(&keys), Unsigned::Reject) {
@@ -95,7 +100,7 @@ impl Resume {
                 );
                 return Err(SnapshotError::CannotResume { path, reason });
             }
-            Err(error) => return Err(with_remedy(&path, error.into())),
+            Err(error) => return Err(error.into()),
             Ok(_) => {}
         }
         let newest = chain.newest();

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import signal
 import socket
@@ -35,6 +36,9 @@ class Controller:
         self._sending = threading.Lock()
         self._received = b""
         self._is_running = False
+        # The controller warns if its cluster would hide one that the job saves.
+        if outer := os.getenv("MCOMP_CONFIG"):
+            flags = [*flags, f"--config={outer}"]
         with far:
             self._pid = _command.spawn(
                 [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far
@@ -47,6 +51,8 @@ class Controller:
             # The socket also carries stderr. We collect those lines to explain a failed start.
             message = _parse(line)
             if "config" in message:
+                for note in message["notes"]:
+                    _log(note)
                 self._is_running = True
                 return message
             if "error" in message:
@@ -106,20 +112,30 @@ class Controller:
 
         Raises if the exit snapshot has failed.
         """
-        errors = []
+        failure: str | None = None
+        if self in _saving:
+            failure = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
         with self._socket:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_WR)
             for line in self._lines():
                 message = _parse(line)
-                if "error" in message and self._is_running:
-                    errors.append(make("unavailable", message["error"]))
+                if "note" in message:
+                    _log(message["note"])
+                elif "ended" in message:
+                    failure = None
+                elif "error" in message and self._is_running:
+                    failure = message["error"]
         _command.wait(self._pid)
         if self in _saving:
             _saving.remove(self)
             _release_sigterm()
-        if errors:
-            raise errors[0]
+        if failure is not None:
+            raise make("unavailable", failure)
+
+
+def _log(note: str) -> None:
+    logging.getLogger("mcomp").warning("mcomp: %s", note)
 
 
 def _parse(line: str) -> dict[str, Any]:

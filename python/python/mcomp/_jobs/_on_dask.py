@@ -12,17 +12,20 @@ from weakref import WeakKeyDictionary
 
 from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
-from tornado.ioloop import PeriodicCallback
 
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error, make
-from mcomp._jobs._launchers import ENDED, Launcher, LaunchSpec
+from mcomp._jobs._launchers import ENDED, Launcher, LaunchSpec, Membership
 
 _END_TIMEOUT = 10
 """The longest time, in seconds, that an unresponsive worker can delay the cluster's shutdown."""
 
-_CHECK_INTERVAL_MS = 500
+_CHECK_INTERVAL = 0.5
+"""Seconds between two checks of a worker's node daemon."""
+
+_RETRY_INTERVAL = 10
+"""Seconds until we try again to start a node daemon."""
 
 _setup_locks: WeakKeyDictionary[Any, asyncio.Lock] = WeakKeyDictionary()
 
@@ -83,33 +86,42 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
 
     async def setup(self, worker: Any) -> None:
         self._end = contextlib.ExitStack()
+        self._membership: Membership | None = None
+        self._end.callback(self._leave)
         # A late worker sets up all plugins concurrently. They must finish in the order in which
         # they began, so that the newest cluster becomes the default here too.
         async with _setup_locks.setdefault(worker, asyncio.Lock()):
-            await self._join()
-
-    async def _join(self) -> None:
-        # An exception would end a starting worker, which might have other work to do.
-        try:
-            membership = await asyncio.to_thread(self._join_spec.join)
-            self._end.callback(membership.close)
-            cluster = self._end.enter_context(Cluster(self.name))
-        except (Error, OSError) as error:
-            logging.getLogger("distributed.worker").warning("mcomp: %s", error)
-            self._end.close()
-            if ENDED not in str(error):
+            # An exception would end a starting worker, which might have other work to do.
+            try:
+                self._membership = await asyncio.to_thread(self._join_spec.join)
+                cluster = self._end.enter_context(Cluster(self.name))
+                self._end.enter_context(default_client.replaced_by(cluster._core))
+            except (Error, OSError) as error:
+                logging.getLogger("distributed.worker").warning("mcomp: %s", error)
+                if ENDED in str(error):
+                    return
                 # Tasks that need the cluster must fail, instead of using the worker's default one.
                 self._end.enter_context(default_client.disabled())
-            return
-        self._end.enter_context(default_client.replaced_by(cluster._core))
+        self._end.callback(asyncio.create_task(self._end_with_cluster()).cancel)
 
-        def end_with_cluster() -> None:
-            if membership.has_seen_the_end():
-                self._end.close()
+    async def _end_with_cluster(self) -> None:
+        """Wait for the end of the cluster. Only a node daemon notices it, so keep one running."""
+        while self._membership is None or not self._membership.has_seen_the_end():
+            if self._membership is None or self._membership.has_exited():
+                self._leave()
+                try:
+                    self._membership = await asyncio.to_thread(self._join_spec.join)
+                except (Error, OSError) as error:
+                    if ENDED in str(error):
+                        break
+                    await asyncio.sleep(_RETRY_INTERVAL)
+            await asyncio.sleep(_CHECK_INTERVAL)
+        self._end.close()
 
-        check = PeriodicCallback(end_with_cluster, _CHECK_INTERVAL_MS)
-        self._end.callback(check.stop)
-        check.start()
+    def _leave(self) -> None:
+        if self._membership is not None:
+            self._membership.close()
+            self._membership = None
 
     def teardown(self, worker: Any) -> None:
         self._end.close()

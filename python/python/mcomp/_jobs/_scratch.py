@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import dataclasses
-import logging
 import operator
 import os
 import sys
@@ -46,8 +45,14 @@ class Settings:
         if self.servers is not None and not hasattr(self.servers, "__index__"):
             raise TypeError(
                 f"servers has type {type(self.servers).__name__}: "
-                "pass a number, and list the machines with on="
+                "pass a number, the memory as size=, and the machines as on="
             )
+        if isinstance(self.size, float) and self.size.is_integer():
+            self.size = int(self.size)
+        for name in ("launcher", "interface", "snapshots", "resume"):
+            value = getattr(self, name)
+            if not (value is None or isinstance(value, (str, bytes, os.PathLike))):
+                raise TypeError(f"{name} has type {type(value).__name__}: pass a string")
         # A stray None must not turn encryption off.
         if not isinstance(self.encrypt, bool):
             raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
@@ -78,11 +83,24 @@ class Settings:
             flags.append("--no-encrypt")
         return flags
 
+    def is_like(self, other: Settings) -> bool:
+        """Return whether both describe the same cluster, even if their paths are spelled apart."""
+        return self._normalized() == other._normalized()
+
+    def _normalized(self) -> dict[str, Any]:
+        arguments = dict(vars(self))
+        for name in ("snapshots", "resume"):
+            if arguments[name] is not None:
+                arguments[name] = os.path.abspath(os.path.expanduser(arguments[name]))
+        return arguments
+
     def __str__(self) -> str:
         arguments = []
         for name, value in vars(self).items():
             is_default = value is None or value is True or (name, value) == ("replicas", 1)
-            if not is_default:
+            if _is_dask(value):
+                arguments.append(f"{name}=<the same Client>")
+            elif not is_default:
                 arguments.append(f"{name}={value!r}")
         return f"mcomp.scratch({', '.join(arguments)})"
 
@@ -98,23 +116,28 @@ def scratch(settings: Settings) -> Scratch:
         return Scratch(settings)
     if previous._controller.has_exited():
         return Scratch(settings)
-    if _is_interactive() and previous._settings == settings:
+    if _is_interactive() and previous._settings.is_like(settings):
         previous._is_reused = True
         return previous
     try:
         names = previous.ls()
-        hidden = f"{len(names)} values, such as {names[0]!r}" if names else None
+        hidden = f"its values, such as {names[0]!r}" if names else None
     except Error as error:
         hidden = f"any values that it still has ({error})"
     if hidden is not None:
-        problem = f"a new scratch cluster hides the running one with {hidden}"
         if _is_interactive():
             raise make(
                 "usage",
-                f"{problem}: keep them with {previous._settings}, "
-                "or discard them by calling close() on its result",
+                f"a scratch cluster with other arguments is running, and a new one would hide "
+                f"{hidden}: keep them with {previous._settings}, or first remove() them or "
+                "close() the running cluster",
             )
-        warnings.warn(f"{problem}: close that one first", RuntimeWarning, stacklevel=3)
+        warnings.warn(
+            f"a scratch cluster is already running, and the new one hides {hidden}: close the "
+            "older cluster first",
+            RuntimeWarning,
+            stacklevel=3,
+        )
     return Scratch(settings)
 
 
@@ -140,8 +163,6 @@ class Scratch(Cluster):
             started = controller.start(launcher)
             super().__init__(started["config"])
             self.resumed = started["resumed"]
-            if started["note"] is not None:
-                logging.getLogger("mcomp").warning("mcomp: %s", started["note"])
             if settings.snapshots is not None or settings.resume is not None:
                 controller.save_on_sigterm()
             sharing.enter_context(default_client.replaced_by(self._core))

@@ -68,6 +68,10 @@ def test_a_full_memory_a_dead_server_and_a_restore():
         array = mcomp.put("first", np.ones(100_000))
         with pytest.raises(MemoryError, match=r"remove\(\)"):
             mcomp.put("second", np.ones(100_000))
+        for options in {}, {"split": True}, {"server": 0}:
+            with pytest.raises(MemoryError, match=r"total size of 1048576 .*size=") as raised:
+                mcomp.create("huge", (10_000, 10_000), **options)
+            assert "remove()" not in str(raised.value)
 
         command("kill", "0")
         with pytest.raises(ConnectionError, match="mcomp up"):

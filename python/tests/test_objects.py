@@ -149,8 +149,10 @@ def test_get_waits_and_put_replaces_only_on_demand(name):
         mcomp.get(name, wait=0.01)
     threading.Timer(0.1, mcomp.put, (name, "first")).start()
     assert mcomp.get(name, wait=60) == "first"
-    with pytest.raises(FileExistsError):
+    with pytest.raises(FileExistsError, match="replace=True"):
         mcomp.put(name, "second")
+    with pytest.raises(FileExistsError, match=r"attach\(\) to it, or remove\(\) it first$"):
+        mcomp.create(name, 3)
 
 
 def test_put_makes_no_copy_of_a_large_value(name):
@@ -224,6 +226,35 @@ def test_tables_return_without_a_copy(name):
     found = returned(name, {"table": table})["table"]
     assert pa.total_allocated_bytes() - before < 1000
     assert not found["n"].chunk(0).buffers()[1].is_mutable
+
+
+def test_an_arrow_column_that_would_not_return_is_rejected(name):
+    class Unregistered(pa.ExtensionType):
+        def __arrow_ext_serialize__(self):
+            return b""
+
+    def dictionary_of(values):
+        return pa.DictionaryArray.from_arrays([0], values)
+
+    bins = pd.DataFrame({"a": pd.cut([1, 2, 3], 2)})
+    periods = pa.array(pd.period_range("2020", periods=1, freq="D").array)
+    unregistered = pa.ExtensionArray.from_storage(Unregistered(pa.int64(), "test.x"), pa.array([1]))
+    for column in [
+        pa.array(bins["a"]),
+        dictionary_of(periods),
+        dictionary_of(pa.array([bytes(16)], pa.uuid())),
+        dictionary_of(dictionary_of(["a"])),
+        pa.ListArray.from_arrays([0, 1], dictionary_of(periods)),
+        pa.ListArray.from_arrays([0, 1], dictionary_of(unregistered)),
+        pa.array([b"\xff"]).view(pa.string()),
+    ]:
+        frame = pd.DataFrame({"a": pd.arrays.ArrowExtensionArray(column)})
+        for value in pa.table({"good": range(len(column)), "a": column}), frame:
+            with pytest.raises(TypeError, match=r"value\['a'\]: .*Arrow.*allow_pickle"):
+                mcomp.put(name, value)
+    assert_same_frame(returned(name, bins), bins)
+    table = pa.Table.from_pandas(bins)
+    assert returned(name, table, allow_pickle=True).equals(table)
 
 
 def assert_same_frame(found, frame):

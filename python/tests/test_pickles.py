@@ -178,8 +178,63 @@ def test_an_outage_delays_only_one_view_and_placeholders_map_later(array, monkey
     np.asarray(views[4])[:] += 1
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(views[5].__setitem__, range(8), [0] * 8))
-    mcomp.sync(view[...])
+    mcomp.sync(view)
     assert array[1].tolist() == [0] * 8 + [5] * 1016
+
+
+@pytest.fixture
+def placeholder(array, monkeypatch):
+    """Returns a function that unpickles row 1 of `array` while that cannot be mapped."""
+    pickled = pickle.dumps(array.mapped()[1])
+
+    def refuse(*_):
+        raise mcomp._errors.make("map", "out of address space")
+
+    def load():
+        with monkeypatch.context() as failure:
+            failure.setattr(mcomp.Array, "mapped", refuse)
+            view = pickle.loads(pickled)
+        assert not isinstance(view, np.ndarray)
+        return view
+
+    return load
+
+
+def test_the_failure_of_one_mapping_is_not_an_outage(array, placeholder):
+    placeholder()
+    assert isinstance(copy_by_pickle(array.mapped()), np.ndarray)
+
+
+def test_a_placeholder_prints_and_pickles_like_its_view(placeholder):
+    assert str(placeholder()) == f"{placeholder()}" == str(DATA[1])
+    view = placeholder()
+    view.flags.writeable = False
+    assert not copy_by_pickle(view).flags.writeable
+
+
+def test_our_functions_accept_a_placeholder(array, name, placeholder):
+    mcomp.sync(placeholder())
+    with mcomp.pin(placeholder()):
+        pass
+    other = f"{name}.copy"
+    assert np.array_equal(mcomp.put(other, placeholder())[...], DATA[1])
+    mcomp.write((name, 0), placeholder())
+    assert np.array_equal(array[0], DATA[1])
+    mcomp.fill(other)
+    with mcomp.batch() as batch:
+        batch.write(other, placeholder())
+    assert np.array_equal(mcomp.get(other), DATA[1])
+
+    # The set forces a pickle, which must hold the elements rather than a reference.
+    for extra in None, {1}:
+        mcomp.put(other, [placeholder(), extra], replace=True, allow_pickle=extra is not None)
+        array[1] = 0
+        assert np.array_equal(mcomp.get(other, allow_pickle=True)[0], DATA[1])
+        array.read(0, out=placeholder())
+    mcomp.remove(other)
+    array[0] = 7
+    mcomp.read_into(name, placeholder())
+    assert (placeholder() == 7).all()
 
 
 def test_unpickled_clusters_share_the_client_that_they_close(name):

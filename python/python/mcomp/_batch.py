@@ -6,6 +6,7 @@ import functools
 import operator
 from typing import TYPE_CHECKING, Any, Protocol
 
+from mcomp import _pickles
 from mcomp._errors import Error, make
 from mcomp._places import Place, find, handle_of, locate
 
@@ -136,7 +137,7 @@ class Batch:
         >>> mcomp.read(text)
         b'hi'
         """
-        data = memoryview(data).tobytes()
+        data = memoryview(_pickles.unwrap(data)).tobytes()
         handle, addr, _ = locate(self._core, place, len(data), self._find)
         self._items.append(("write", handle, addr, data))
 

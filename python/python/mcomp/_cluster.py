@@ -263,9 +263,10 @@ class Cluster:
         bytearray(b'hell')
         """
         # Fast path: for a small read from a local server, `locate` would dominate the time.
-        if type(place) is int:
+        if type(place) is int and not isinstance(into, _pickles.Placeholder):
             (self._client.opened or self._core).read_into(place, into)
             return
+        into = _pickles.unwrap(into)
         handle, addr, _ = locate(self._core, place, memoryview(into).nbytes)
         handle.read_into(addr, into)
 
@@ -295,6 +296,7 @@ class Cluster:
         >>> list(mcomp.read("text"))
         [0, 104, 105, 0]
         """
+        data = _pickles.unwrap(data)
         handle, addr, _ = locate(self._core, place, memoryview(data).nbytes)
         handle.write(addr, data)
 

@@ -168,6 +168,9 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
-    if kind in _REMEDIES:
+    if kind == "full" and "exceed the cluster's total size" in message:
+        # Removing values cannot help. The protocol has no separate status for this case.
+        message = f"{message}. With scratch(), pass a larger size= or more servers"
+    elif kind in _REMEDIES:
         message = f"{message}. {_REMEDIES[kind]}"
     return make(kind, message, is_unknown)

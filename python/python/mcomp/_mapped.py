@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _pickles
-from mcomp._errors import Error, NotFoundError, make
+from mcomp._errors import Error, make
 
 if TYPE_CHECKING:
     _PlainCopies = np.ndarray[Any, Any]
@@ -46,13 +46,13 @@ _BINARY_OPERATORS = (
 )  # fmt: skip
 _OTHER_SPECIAL_METHODS = (
     "abs", "array", "bool", "complex", "contains", "copy", "deepcopy", "divmod", "dlpack",
-    "dlpack_device", "eq", "float", "ge", "getitem", "gt", "index", "int", "invert", "iter", "le",
-    "len", "lt", "ne", "neg", "pos", "rdivmod", "setitem",
+    "dlpack_device", "eq", "float", "format", "ge", "getitem", "gt", "index", "int", "invert",
+    "iter", "le", "len", "lt", "ne", "neg", "pos", "rdivmod", "setitem", "str",
 )  # fmt: skip
 """The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
 
 _OUTAGE_SECONDS = 30
-"""How long unpickling returns placeholders after we have failed to map a cluster's memory."""
+"""How long unpickling returns placeholders after we have failed to reach a cluster."""
 
 _outage_ends: dict[_pickles.Identity, float] = {}
 """When unpickling may try each such cluster again, by `time.monotonic`.
@@ -86,14 +86,13 @@ class _Place(NamedTuple):
         return self.source._to_reference().location[0]
 
     def map(self) -> MappedArray:
-        """Map the view, and record in `_outage_ends` whether that worked."""
+        """Map the view, and record in `_outage_ends` whether its cluster replied."""
         try:
             whole = self.source.mapped(self.mode)
-        except NotFoundError:
-            # The cluster has replied, and only this array is gone.
-            raise
-        except Error:
-            _outage_ends[self.cluster] = time.monotonic() + _OUTAGE_SECONDS
+        except Error as error:
+            # Other errors come without a wait, and might concern only this array.
+            if error.kind in ("timeout", "unavailable"):
+                _outage_ends[self.cluster] = time.monotonic() + _OUTAGE_SECONDS
             raise
         _outage_ends.pop(self.cluster, None)
         assert isinstance(whole, MappedArray)
@@ -170,7 +169,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         return _plain_if_copy(super().ravel(*arguments, **keywords))
 
 
-class UnmappedView:
+class UnmappedView(_pickles.Placeholder):
     """A placeholder for a pickled view that this process did not map while unpickling it.
 
     It knows its shape and dtype, and pickles like the view. Any other use maps the view and is
@@ -195,6 +194,9 @@ class UnmappedView:
         return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
 
     def __reduce__(self) -> Any:
+        if self._view is not None:
+            # The view might have been made read-only since we mapped it.
+            return self._view.__reduce__()
         return _map_again, tuple(self._place)
 
     def __dask_tokenize__(self) -> bytes:
@@ -338,7 +340,7 @@ def _with_views(value: Any) -> Any:
         return {key: _with_views(item) for key, item in value.items()}
     if type(value) in (tuple, list):
         return type(value)(map(_with_views, value))
-    return value._mapped() if isinstance(value, UnmappedView) else value
+    return _pickles.unwrap(value)
 
 
 def _forward(name: str) -> None:

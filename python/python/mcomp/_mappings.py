@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mcomp import _core, _display
+from mcomp import _core, _display, _pickles
 from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
 
@@ -79,7 +79,7 @@ def sync(memory: Any) -> None:
     >>> memory[0] = 1
     >>> mcomp.sync(memory)
     """
-    mapping = _mapping_of(memory)
+    mapping = _mapping_of(_pickles.unwrap(memory))
     if mapping is not None:
         mapping.sync()
 
@@ -111,6 +111,7 @@ def pin(memory: Any) -> Iterator[None]:
     ...     file.readinto(row)
     512
     """
+    memory = _pickles.unwrap(memory)
     mapping = _mapping_of(memory)
     if mapping is None:
         yield

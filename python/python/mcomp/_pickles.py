@@ -18,6 +18,7 @@ import os
 import stat
 import sys
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -207,3 +208,17 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
             f"{path} is a different snapshot from the one that was pickled: open it again",
         )
     return _open_snapshots.setdefault((path, fingerprint), dataset)
+
+
+class Placeholder:
+    """The base class of `_mapped.UnmappedView`, for modules that must not import NumPy."""
+
+    __slots__ = ()
+
+    _mapped: Callable[[], Any]
+    """Maps the view and returns it, or raises."""
+
+
+def unwrap(value: Any) -> Any:
+    """Return the mapped view that a placeholder stands for, or any other value as it is."""
+    return value._mapped() if isinstance(value, Placeholder) else value

@@ -14,7 +14,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _core, _values
+from mcomp import _core, _pickles, _values
 from mcomp._errors import UsageError, make
 from mcomp._objects import _codec, _copies
 from mcomp._places import no_such_name
@@ -37,6 +37,7 @@ def put(
 ) -> Array | None:
     """Implement `Cluster.put`."""
     _values.check_name(name)
+    value = _pickles.unwrap(value)
     is_list = _is_list_of_numbers(value)
     if is_list or _is_array(value):
         from mcomp import _array

@@ -187,11 +187,11 @@ def store(
     chooses. With `flexible`, it uses any other free memory if that placement has no room.
     """
     if not replace and core.find(name) is not None:
-        text = (
-            f"{name!r} already exists: "
-            "attach() to it, remove() it, or overwrite it with put(replace=True)"
-        )
-        raise make("exists", text)
+        if data is None:
+            remedy = "attach() to it, or remove() it first"
+        else:
+            remedy = "attach() to it, remove() it, or overwrite it with put(replace=True)"
+        raise make("exists", f"{name!r} already exists: {remedy}")
     # Until `publish` gives it the name, the allocation is ephemeral, so it is freed if this process
     # dies. The unique label lets us discard it even if `allocate` raised without returning it.
     draft = "draft", os.urandom(16).hex()

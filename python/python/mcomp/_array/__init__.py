@@ -418,6 +418,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         view = self._whole.select(index)
         if out is None:
             return self._read(view, self._zeros(view))
+        out = _pickles.unwrap(out)
         if not isinstance(out, np.ndarray):
             raise TypeError(f"out has type {type(out).__name__}: pass a NumPy array")
         if out.shape != view.shape or out.dtype != view.dtype:

@@ -42,6 +42,7 @@ import sys
 from collections import Counter, OrderedDict
 from typing import Any
 
+from mcomp import _pickles
 from mcomp._errors import Error, make
 from mcomp._objects import _tables, _tensors
 from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
@@ -185,7 +186,7 @@ class _Encoder:
     def leaf(self, value: Any) -> int:
         """Return the index of a value's leaf, adding the leaf the first time we see the value."""
         if id(value) not in self._seen:
-            self._leaves.append(self._describe(value))
+            self._leaves.append(self._describe(_pickles.unwrap(value)))
             self._seen[id(value)] = len(self._leaves) - 1, value
         return self._seen[id(value)][0]
 
@@ -251,6 +252,7 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Pickle a mapped array by value. A reference would let an immutable object change."""
+        value = _pickles.unwrap(value)
         if _is_instance(value, "numpy", "ndarray"):
             from mcomp._array import _transfer
 

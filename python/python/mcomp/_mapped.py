@@ -16,6 +16,7 @@ import math
 import sys
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, SupportsIndex
 
@@ -338,7 +339,7 @@ def _with_views(value: Any) -> Any:
     """Replace each `UnmappedView` among the arguments of a NumPy function by its mapped view."""
     if type(value) is dict:
         return {key: _with_views(item) for key, item in value.items()}
-    if type(value) in (tuple, list):
+    if type(value) in (tuple, list, deque):
         return type(value)(map(_with_views, value))
     return _pickles.unwrap(value)
 

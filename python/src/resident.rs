@@ -1,7 +1,8 @@
 //! Keeps the pages that we read from local servers within the memory limit of a Dask worker.
 //!
-//! A worker can start inside a process that has already connected, and its tasks can reach a
-//! cluster in many ways. So instead of hooking into its start, we look for a worker before reads.
+//! A Dask worker can start inside a process that is already connected to a cluster, and its tasks
+//! can obtain a connection in many ways. So instead of hooking into the worker's startup, we check
+//! before reads whether this process contains a worker.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,13 +10,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pyo3::exceptions::PyImportError;
 use pyo3::prelude::*;
 
-/// How often reads look for a worker, in milliseconds. Starting a worker takes longer than this.
+/// The interval, in milliseconds, at which reads check whether this process contains a Dask worker.
+/// A worker takes longer than this to start, so we notice it before its first task reads anything.
 const INTERVAL_MS: u64 = 10;
 
-/// The number of the interval, counted from 1970, in which we last looked.
+/// When we last checked for a Dask worker, as Unix time in units of [`INTERVAL_MS`].
 static LAST_INTERVAL: AtomicU64 = AtomicU64::new(0);
 
-/// Asks `mcomp._resident` for the limit and applies it, unless we have done so very recently.
+/// Updates the limit on how much server memory stays resident in this process, using the value from
+/// `mcomp._resident.limit()`. Does so at most once per [`INTERVAL_MS`].
 pub(crate) fn refresh_limit(py: Python<'_>) -> PyResult<()> {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

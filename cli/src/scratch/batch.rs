@@ -8,7 +8,7 @@ use std::env;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The variables in which Slurm, PBS, LSF and Grid Engine pass a job its ID.
+/// The environment variables in which Slurm, PBS, LSF and Grid Engine pass a job its ID.
 const JOB_ID_VARIABLES: [&str; 4] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID"];
 
 /// Returns the ID of our batch job, or `None` outside of a batch system.
@@ -16,14 +16,15 @@ pub(super) fn job_id() -> Option<String> {
     JOB_ID_VARIABLES.iter().find_map(|name| env::var(name).ok())
 }
 
-/// Asks Slurm how long after a SIGTERM that we have just received it will kill our job.
+/// Asks Slurm how long it waits between the SIGTERM that we have just received and its SIGKILL.
 ///
-/// Returns `None` if the job is still running, as it is after `--signal` or at the start of a
-/// preemption's grace time. Slurm then sends another SIGTERM when it really ends the job. Also
-/// returns `None` outside of Slurm, and if Slurm doesn't reply.
+/// Returns `None` if that SIGTERM was only an advance warning, such as the one requested with
+/// `sbatch --signal` or the one that announces a preemption. Slurm then sends another SIGTERM when
+/// it really ends the job. Also returns `None` outside of Slurm, or if Slurm doesn't reply.
 pub(super) fn kill_delay() -> Option<Duration> {
     let job = env::var("SLURM_JOB_ID").ok()?;
-    // In a job array, one task's ID also selects all of its siblings, so we look for our own line.
+    // In a job array, our job ID can also select the array's other tasks, so `squeue` might print
+    // several lines. We look for the line with exactly our ID.
     let states = output_of("squeue", &["--noheader", "--format=%A %T", "--jobs", &job])?;
     let ending = format!("{job} COMPLETING");
     if !states.lines().any(|line| line.trim() == ending) {
@@ -32,7 +33,8 @@ pub(super) fn kill_delay() -> Option<Duration> {
     parse_kill_wait(&output_of("scontrol", &["show", "config"])?)
 }
 
-/// Extracts `KillWait` from the output of `scontrol show config`; see slurm.conf(5).
+/// Extracts `KillWait`, Slurm's delay between SIGTERM and SIGKILL, from the output of
+/// `scontrol show config`.
 fn parse_kill_wait(config: &str) -> Option<Duration> {
     for line in config.lines() {
         if let ["KillWait", "=", seconds, "sec"] = line.split_whitespace().collect::<Vec<_>>()[..] {

@@ -1,13 +1,14 @@
 //! A node daemon without servers, which lets one Dask or Ray worker use a running scratch cluster.
 //!
-//! A worker can arrive at any time, on a machine that the controller has never heard of and might
-//! not be reachable from. So this daemon has no connection to the controller. It gets the
-//! configuration in its launch spec, and keeps the cluster's folder on its machine until the worker
-//! closes our stdin or the cluster has ended.
+//! A worker can arrive at any time, on a machine that the cluster's controller doesn't know and
+//! that might be unable to reach the controller. So this daemon has no connection to the
+//! controller. The worker passes it the cluster's configuration and secret, and it writes them to
+//! the cluster's folder in /dev/shm, where clients look for them. It maintains that folder until
+//! the worker closes our stdin or the cluster has shut down.
 //!
 //! Every worker has its own daemon, because workers on one machine can belong to different batch
-//! jobs, and each job's processes are killed together. The daemons share the folder, and the last
-//! one removes it.
+//! jobs, and each job's processes are killed together. The daemons on a machine share the cluster's
+//! folder, and the last one to exit removes it.
 
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpStream};
@@ -24,9 +25,11 @@ use crate::output;
 use crate::scratch_folder::{REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent};
 
-/// The line that tells the worker that the folder is ready.
+/// The line that we print to tell the Dask or Ray worker that it can connect, because the cluster's
+/// configuration and secret are now in /dev/shm on this machine.
 const READY: &str = "mcomp node daemon has joined";
-/// Our last line if the cluster is gone. Any other output is an error message.
+/// The line that we print before exiting if the cluster is gone. Any output other than this line
+/// and [`READY`] is an error message.
 const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -44,7 +47,8 @@ pub(super) fn run(
     }
     let stop = events.sender();
     thread::Builder::new().name("stdin".into()).spawn(move || {
-        // The worker sends nothing more, so this returns when it has closed the socket or exited.
+        // The worker that started us writes nothing more to our stdin, so this read returns only
+        // when the worker closes its end or exits.
         let _ = io::stdin().read(&mut [0]);
         let _ = stop.send(ProcessEvent::Signal { signal: SIGHUP });
     })?;
@@ -68,8 +72,9 @@ pub(super) fn run(
     }
 }
 
-/// Returns the addresses of all snapshot processes and servers. The snapshot processes come first,
-/// in random order, so that the probes of many workers spread out and rarely reach a server.
+/// Returns the addresses that we connect to in order to check whether the cluster is still running.
+/// The check stops at the first live address. We list the snapshot processes first, in random
+/// order, so that the checks of many workers are spread out and rarely disturb a server.
 fn addresses_to_probe(config: &Config) -> Vec<SocketAddr> {
     let mut addresses = Vec::new();
     for server in config.servers() {
@@ -79,15 +84,17 @@ fn addresses_to_probe(config: &Config) -> Vec<SocketAddr> {
     for server in config.servers() {
         addresses.push(&server.address);
     }
-    // A scratch cluster's configuration contains only IP addresses.
+    // A scratch cluster's configuration contains no host names, so every address parses as an IP
+    // address and port.
     addresses
         .into_iter()
         .filter_map(|address| address.to_string().parse().ok())
         .collect()
 }
 
-/// Whether all of `addresses` refuse a connection. A timeout proves nothing, because the network
-/// might recover, and the kernel accepts connections for a process that is merely stopped.
+/// Whether the cluster has shut down, which we conclude only if all of its `addresses` refuse a
+/// connection. A timeout doesn't count, because the network might recover. A suspended process
+/// isn't mistaken for a dead one either, because the kernel still accepts its connections.
 fn has_ended(addresses: &[SocketAddr]) -> bool {
     addresses.iter().all(|address| {
         TcpStream::connect_timeout(address, PROBE_TIMEOUT)

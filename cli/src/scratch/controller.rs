@@ -39,17 +39,18 @@ const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for connecting to one of a node daemon's addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long we keep retrying a node daemon that drops or ignores our connections, which it does
-/// while other users flood its port. It gives up on us after 20 s.
+/// How long we keep retrying a node daemon that drops or ignores our connections, which can happen
+/// while other users flood its port. The node daemon itself waits only 20 s for us to connect.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long before the batch system's SIGKILL we start to remove the cluster.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// Ctrl-C reaches the job and us at once, and the job's exit can overtake our copy of the signal.
-/// So a SIGINT this soon after the exit is no request to cancel the exit snapshot.
+/// How long after the job's exit we ignore SIGINT. Ctrl-C sends SIGINT to both the job and us, and
+/// we might see the job exit before we see our own signal. That late signal must not be mistaken
+/// for a second Ctrl-C, which would cancel the exit snapshot.
 const SIGINT_DELAY: Duration = Duration::from_secs(1);
-/// How long we wait for the node daemons to clean up. Their launchers then get `EXIT_TIMEOUT` to
-/// exit.
+/// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
+/// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -72,7 +73,8 @@ pub(super) enum ControllerEvent {
     Signal(Caught),
     /// The program that owns the cluster has received SIGTERM.
     OwnerTerminated,
-    /// The batch system is ending our job, and we must remove the cluster at this time.
+    /// The batch system is about to kill our job. We must start to remove the cluster at the given
+    /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,
@@ -116,10 +118,10 @@ pub(super) struct Started {
     pub(super) config: Config,
     /// The snapshot file that the cluster has loaded, if any.
     pub(super) resumed: Option<PathBuf>,
-    /// Messages for the user about the cluster's snapshots.
+    /// Messages about the cluster's snapshots, to be shown to the user.
     pub(super) notes: Vec<String>,
-    /// The line with which a Dask or Ray worker starts a node daemon that joins this cluster. It
-    /// contains the secret.
+    /// The line that a Dask or Ray worker writes to the stdin of a new node daemon, to make that
+    /// daemon join this cluster. It contains the cluster's secret.
     pub(super) join_spec: String,
 }
 
@@ -131,11 +133,14 @@ pub(super) struct Controller {
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
-    /// Events for the caller that arrived while we were stopping the node daemons.
+    /// Events that arrived while we were stopping the node daemons. [`Controller::next`] returns
+    /// them before any new events.
     deferred: VecDeque<ControllerEvent>,
-    /// Passes the time of each SIGTERM to the thread that asks the batch system what it means.
+    /// Sends the arrival time of each SIGTERM to a background thread, which asks the batch system
+    /// whether the signal is only a warning or will be followed by SIGKILL.
     sigterms: SyncSender<Instant>,
-    /// When we must remove the cluster, if the batch system is ending our job.
+    /// When we must start to remove the cluster, in order to finish before the batch system's
+    /// SIGKILL. `None` unless we know that a SIGKILL is coming.
     cleanup_at: Option<Instant>,
     is_out_of_time: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
@@ -201,7 +206,7 @@ impl Controller {
         LaunchSpec::new(launcher, self.plan.network_of(machine), &self.keyring)
     }
 
-    /// The name of the machine with this index.
+    /// Returns the name of the machine at index `machine` in `node_daemons`.
     pub(super) fn name(&self, machine: usize) -> &str {
         &self.node_daemons[machine].machine.name
     }
@@ -211,8 +216,8 @@ impl Controller {
         self.launch()?;
         let endpoints = self.prepare()?;
         self.fit_size()?;
-        // Snapshot files are stored on the snapshot master's machine, and programs can only read
-        // them there. So we prefer a master on this machine.
+        // One server, the snapshot master, stores the snapshot files on its machine, and programs
+        // can only read them there. So we prefer a server on this machine for that role.
         let master = endpoints
             .iter()
             .position(|[server, _]| is_local(*server))
@@ -247,13 +252,15 @@ impl Controller {
         Ok(started)
     }
 
-    /// Whether the cluster has a snapshot folder that outlives it.
+    /// Whether we take an exit snapshot when the job ends. We do if the user gave a snapshot
+    /// folder.
     pub(super) fn saves_at_exit(&self) -> bool {
         self.plan.snapshots.folder.is_some()
     }
 
-    /// Takes the exit snapshot and returns its path, or returns `None` if snapshots are temporary.
-    /// Ctrl-C cancels the snapshot, but SIGTERM doesn't, because it is the usual reason for it.
+    /// Takes the cluster's exit snapshot and returns its path, or returns `None` if the user gave
+    /// no snapshot folder. Ctrl-C cancels the snapshot. SIGTERM doesn't, because SIGTERM is usually
+    /// the very reason why we are saving.
     pub(super) fn save(&mut self, config: &Config) -> Result<Option<PathBuf>, CliError> {
         if !self.saves_at_exit() {
             return Ok(None);
@@ -286,8 +293,8 @@ impl Controller {
         }
     }
 
-    /// Asks the local node daemon to kill the process `job` if the controller dies, or with `None`,
-    /// no longer to do so.
+    /// Asks the local node daemon to kill the process `job` if the controller dies. Passing `None`
+    /// cancels that request.
     pub(super) fn watch(&mut self, job: Option<Pid>) {
         if let Some(connection) = self
             .node_daemons
@@ -301,7 +308,8 @@ impl Controller {
         }
     }
 
-    /// When we will remove the cluster, if the batch system is ending our job.
+    /// Returns when we will start to remove the cluster, which is shortly before the batch system's
+    /// SIGKILL. Returns `None` unless we know that a SIGKILL is coming.
     pub(super) fn cleanup_at(&self) -> Option<Instant> {
         self.cleanup_at
     }
@@ -329,7 +337,8 @@ impl Controller {
             let cleanup_at = self.cleanup_at.filter(|_| !self.is_out_of_time);
             if cleanup_at.is_some_and(|at| at <= Instant::now()) {
                 self.is_out_of_time = true;
-                // The job keeps its last seconds, which it might need to finish its own files.
+                // The local node daemon would normally kill the job when we disconnect. We cancel
+                // that, because the job might need the seconds until SIGKILL to write its files.
                 self.watch(None);
                 self.stop_node_daemons();
                 return Some(ControllerEvent::OutOfTime);
@@ -416,9 +425,9 @@ impl Controller {
         }
     }
 
-    /// Asks every node daemon to create the cluster's folder and reserve ports, and returns the
-    /// addresses for all servers. This is the first time that the other machines learn the folder's
-    /// random name.
+    /// Asks every node daemon to create the cluster's folder in /dev/shm and to reserve ports.
+    /// Returns the addresses of each server and its snapshot process. The folder's name is random,
+    /// and this request is the first to reveal it to the other machines.
     fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
@@ -442,7 +451,8 @@ impl Controller {
         Ok(endpoints)
     }
 
-    /// Makes the servers' size fit the free memory that each node daemon has reported.
+    /// Checks that the servers fit into the free memory that each node daemon has reported. If the
+    /// user didn't choose the servers' memory size, we reduce it as needed.
     fn fit_size(&mut self) -> Result<(), CliError> {
         for (at, node_daemon) in self.node_daemons.iter().enumerate() {
             if let Some(DaemonMessage::Prepared {
@@ -537,8 +547,8 @@ impl Controller {
         }
     }
 
-    /// Waits until the newly started servers work. We need no timeout here, because the check has
-    /// its own.
+    /// Waits until the newly started servers are ready for requests. We set no timeout here,
+    /// because `wait_for_servers` has its own.
     fn await_servers(&mut self, config: &Config) -> anyhow::Result<()> {
         let config = config.clone();
         let wait = move || wait_for_servers(&config);
@@ -628,7 +638,8 @@ impl Controller {
     /// Records that one of the job's processes has received SIGTERM.
     pub(super) fn note_sigterm(&mut self) {
         self.is_terminating = true;
-        // If the channel is full, the batch system is about to be asked anyway.
+        // If the channel is full, an earlier SIGTERM is still queued, and the background thread
+        // will query the batch system for that one. So we can drop this notification.
         let _ = self.sigterms.try_send(Instant::now());
     }
 
@@ -701,8 +712,8 @@ impl Drop for Controller {
     }
 }
 
-/// Asks the batch system about each SIGTERM, given by its time, until one turns out to end our job.
-/// Then tells the main thread when to remove the cluster.
+/// Receives the arrival time of each SIGTERM, and asks the batch system whether a SIGKILL will
+/// follow. Once the answer is yes, tells the main thread when to remove the cluster, and returns.
 fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
     for received in sigterms {
         if let Some(delay) = batch::kill_delay() {

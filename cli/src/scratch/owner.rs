@@ -10,8 +10,8 @@
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
 //!    That line also has the fields `resumed`, `notes` and `join_spec`; see [`Started`].
 //! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM.
-//! 5. While the job ends, we print `{"note": …}` for each message to the user. Our last line is
-//!    `{"ended": true}`, or the error of the exit snapshot.
+//! 5. During shutdown, we print `{"note": …}` for each message to the user. Our last line is
+//!    `{"ended": true}`, or an error if the cluster's exit snapshot has failed.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
@@ -36,7 +36,7 @@ use super::stragglers::{self, JobEnd};
 use crate::exit::{CliError, Exit};
 use crate::output;
 
-/// A line from the owning program.
+/// A JSON message on our stdin from the program that owns the cluster, which is our parent process.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OwnerMessage {
@@ -91,13 +91,15 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
             _ => {}
         }
     }
-    // Printing fails if the owner has been killed, which must not prevent the exit snapshot.
+    // We ignore errors when printing notes. Printing fails if the owning program has been killed,
+    // and we must still take the exit snapshot in that case.
     let end = JobEnd {
         config: &config,
         owner: Some(pid),
         tell: &|text| drop(output::json(&json!({"note": text}))),
     };
-    // The owner's children might still be handling the SIGTERM that has ended the owner.
+    // After a SIGTERM, the owning program's children might still be saving their work to the
+    // cluster, so we wait for them before the exit snapshot.
     if controller.is_terminating() {
         end.await_stragglers(controller, stragglers::TIMEOUT);
     }

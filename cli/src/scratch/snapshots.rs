@@ -15,30 +15,36 @@ use rustix::fs::{Access, Mode, OFlags};
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
 
-/// The file in a snapshot folder that a controller keeps locked until it has saved its cluster.
+/// The name of the lock file in a snapshot folder. A scratch cluster's controller holds the lock
+/// until it has saved the cluster's exit snapshot.
 const LOCK_NAME: &str = ".mcomp.lock";
-/// How long we wait for that lock. The controller of a killed job might still be saving.
+/// How long we wait for another job to release its lock on a snapshot folder. Even if that job has
+/// been killed, its controller might still be writing the exit snapshot.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The controller's view of the snapshot settings.
+/// Where a scratch cluster saves its snapshots, and which snapshot it loads at startup.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// The folder that outlives the cluster, or `None` if snapshots are temporary.
+    /// The user's snapshot folder, which outlives the cluster. `None` if the user gave no folder,
+    /// in which case snapshots are deleted together with the cluster.
     pub(super) folder: Option<PathBuf>,
     /// The snapshot to load at startup.
     pub(super) resume: Option<Resume>,
-    /// The fingerprint of the folder's signing key, if the snapshot master must see the same folder
-    /// as we do. Otherwise the next job would find no snapshot here, and silently start afresh.
+    /// The fingerprint of the signing key in `folder`, set only with `--resume`. The machine that
+    /// writes the snapshots compares it with the key that it finds at the same path, to verify that
+    /// both machines see the same folder. If they saw different folders, the next job would find no
+    /// snapshot on this machine, and would silently start with an empty cluster.
     pub(super) shared_key: Option<String>,
-    /// What the user should know about these snapshots once the cluster has started.
+    /// Messages about the snapshots, which we show to the user once the cluster has started.
     pub(super) notes: Vec<String>,
     _lock: Option<File>,
 }
 
 impl Snapshots {
     /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from. `outer` is
-    /// the configuration that our parent process would use without us.
+    /// the configuration of the cluster that our parent process already uses, if any. We need it to
+    /// detect a scratch cluster that is started inside another one.
     pub(super) fn find(args: &ScratchArgs, outer: Option<&Config>) -> anyhow::Result<Snapshots> {
         let folder = args.snapshots.as_deref().map(local_path).transpose()?;
         let source = args.resume.as_deref().map(local_path).transpose()?;
@@ -71,7 +77,8 @@ impl Snapshots {
     }
 
     fn starting_empty(folder: PathBuf) -> anyhow::Result<Snapshots> {
-        // Only the snapshot master needs this folder, so it might not exist on our machine.
+        // We ignore errors, because the folder only has to exist on the machine that writes the
+        // snapshots, which might not be this one.
         let _ = fs::create_dir_all(&folder);
         let mut notes = Vec::new();
         if matches!(Resume::find(&folder), Ok(Some(_))) {
@@ -90,7 +97,8 @@ impl Snapshots {
     }
 
     fn resuming(source: &Path, folder: Option<PathBuf>) -> anyhow::Result<Snapshots> {
-        // This also rejects a mistyped file name before we create a folder with that name.
+        // If `source` looks like a snapshot file but doesn't exist, `Resume::find` fails here,
+        // before we would create a folder with the mistyped name.
         let is_file = !source.is_dir() && Resume::find(source)?.is_some();
         let source_folder = source.parent().filter(|_| is_file).unwrap_or(source);
         let folder = folder.unwrap_or_else(|| source_folder.to_owned());
@@ -99,7 +107,8 @@ impl Snapshots {
         let resume = if is_same_folder(&folder, source_folder) {
             Resume::find(source)?
         } else if let Some(own) = Resume::find(&folder)? {
-            // A requeued job continues its own work, even if it began with another job's.
+            // The output folder already contains a snapshot, so this job has run before and was
+            // requeued. It continues from its own snapshot rather than from `source` again.
             Some(own)
         } else if is_file {
             Resume::find(source)?
@@ -114,7 +123,8 @@ impl Snapshots {
             ),
         };
         Ok(Snapshots {
-            // We create the key only now, because a new one would hide that the real one is missing.
+            // `prepare_folder` creates a signing key if there is none. We call it only after
+            // choosing the snapshot, so that a lost key is reported instead of being replaced.
             shared_key: Some(prepare_folder(&folder)?),
             folder: Some(folder),
             resume,
@@ -128,8 +138,9 @@ fn is_same_folder(first: &Path, second: &Path) -> bool {
     first.canonicalize().ok() == second.canonicalize().ok()
 }
 
-/// Chooses a snapshot from a folder to which we won't write. We first wait for any job that is
-/// still saving there. If it keeps running, we take its latest snapshot, but never start empty.
+/// Chooses a snapshot from a folder that belongs to another job. We first wait for the folder's
+/// lock, because that job might still be saving. If the wait times out, we use the snapshots that
+/// exist so far. If there are none yet, we fail rather than start with an empty cluster.
 fn find_in_other_folder(folder: &Path) -> anyhow::Result<Option<Resume>> {
     let has_ended = lock(folder, File::try_lock, LOCK_TIMEOUT).map(drop);
     let resume = Resume::find(folder)?;
@@ -139,7 +150,8 @@ fn find_in_other_folder(folder: &Path) -> anyhow::Result<Option<Resume>> {
     Ok(resume)
 }
 
-/// Makes a snapshot path absolute. Rejects those that we would mistake for a new local folder.
+/// Makes a snapshot path absolute. Rejects URLs and paths with an unexpanded `~/`, which we would
+/// otherwise treat as relative paths and create as local folders.
 fn local_path(path: &Path) -> Result<PathBuf, CliError> {
     let text = path.to_string_lossy();
     match std::path::absolute(path) {
@@ -150,12 +162,13 @@ fn local_path(path: &Path) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Locks a snapshot folder until the returned file is closed. A job that resumes needs the folder
-/// to itself: it would otherwise miss a snapshot that is still being written, and later supersede
-/// that snapshot with its own.
+/// Locks a snapshot folder until the returned file is closed. A job that resumes needs an exclusive
+/// lock. Without it, the job could miss a snapshot that another job is still writing, and later
+/// supersede that snapshot with its own.
 ///
-/// Returns `None` if we can't lock files there, as on Lustre without the mount option `flock`.
-/// We use only a private lock file, because anyone who can open it could keep our jobs from starting.
+/// Returns `None`, and the job runs without a lock, if we can't lock files in the folder, as on
+/// Lustre without the mount option `flock`. We also return `None` if the lock file belongs to
+/// another user or is accessible to others, who could hold the lock to keep our jobs from starting.
 fn lock(
     folder: &Path,
     try_lock: fn(&File) -> Result<(), TryLockError>,
@@ -214,7 +227,8 @@ fn create_folder(folder: &Path) -> Result<(), CliError> {
     })
 }
 
-/// Tells the user which snapshot a job has resumed from, and what is special about it.
+/// Builds the message that tells the user which snapshot the job has resumed from. It warns if the
+/// snapshot might have caught the program mid-computation, or if a newer snapshot was passed over.
 fn describe(resume: &Resume) -> String {
     let mut text = format!("resumed from {}", resume.path().display());
     if resume.is_mid_step() {

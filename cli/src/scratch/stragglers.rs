@@ -1,8 +1,9 @@
 //! Waits for *stragglers*, the processes of a job that outlive its main process on this machine.
 //!
 //! SIGTERM kills a shell script at once, while the programs that it started might still be saving
-//! their work. So we keep the cluster for them, and take the exit snapshot afterwards. The wait is
-//! bounded, because a straggler might be a daemon that never exits.
+//! their work. So we keep the cluster running for them, and only then take the *exit snapshot*, the
+//! cluster's final snapshot. The wait is bounded, because a straggler might be a daemon that never
+//! exits.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -15,27 +16,30 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
 use super::controller::{Controller, ControllerEvent};
 use crate::exit::CliError;
 
-/// How long we normally wait.
+/// How long we normally wait for a job's remaining processes to exit after its main process has.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long we wait after SIGTERM in a batch job, whose grace time can be several minutes.
+/// How long we wait for a batch job's remaining processes to exit after SIGTERM. Batch systems can
+/// allow several minutes between SIGTERM and SIGKILL, which the processes might use to save work.
 pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long we wait before we tell the user, and take a precautionary snapshot.
+/// How long a job's remaining processes can keep running before we tell the user that we are
+/// waiting for them. If SIGKILL could arrive at any moment, we also take a snapshot at that point.
 const PATIENCE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The end of a job: the wait for its stragglers, and its exit snapshot.
+/// The last steps of a job after its main process has finished: waiting for its remaining processes
+/// to exit, and taking the cluster's exit snapshot.
 pub(super) struct JobEnd<'a> {
     pub(super) config: &'a Config,
-    /// The PID of the Python program that owns the cluster, if there is one.
+    /// The PID of the Python program that started the cluster with `mcomp.scratch()`, if any.
     pub(super) owner: Option<i32>,
     /// Shows a message to the user.
     pub(super) tell: &'a dyn Fn(&str),
 }
 
 impl JobEnd<'_> {
-    /// Waits until no straggler is left, `timeout` has passed, or the user interrupts us. If the
-    /// batch system sets a deadline, we wait for half of the time until then instead, and leave the
-    /// other half for the exit snapshot.
+    /// Waits until the job's remaining processes have exited, `timeout` has passed, or the user
+    /// interrupts us. If we learn when the batch system will kill the job, we ignore `timeout` and
+    /// wait for at most half of the remaining time, leaving the other half for the exit snapshot.
     pub(super) fn await_stragglers(&self, controller: &mut Controller, timeout: Duration) {
         let start = Instant::now();
         let mut halfway = None;
@@ -54,7 +58,8 @@ impl JobEnd<'_> {
             if !is_announced && now >= start + PATIENCE {
                 is_announced = true;
                 (self.tell)(&format!("waiting for process {pid} of the job"));
-                // SIGKILL can follow at any time, so we save what we have.
+                // If the job has received SIGTERM and we don't know when SIGKILL will follow, we
+                // take a snapshot now, in case we are killed while we wait.
                 if controller.is_terminating()
                     && controller.cleanup_at().is_none()
                     && let Err(error) = self.save(controller)
@@ -65,7 +70,8 @@ impl JobEnd<'_> {
         }
     }
 
-    /// Takes an exit snapshot, unless the cluster's snapshots are temporary.
+    /// Takes an exit snapshot, which saves the cluster's state at the end of the job, and tells the
+    /// user its path. Does nothing if the user gave no snapshot folder.
     pub(super) fn save(&self, controller: &mut Controller) -> Result<(), CliError> {
         if let Some(path) = controller.save(self.config)? {
             (self.tell)(&format!("saved an exit snapshot to {}", path.display()));
@@ -79,11 +85,13 @@ impl JobEnd<'_> {
         pids.find(|pid| self.is_straggler(*pid))
     }
 
-    /// We recognize the job's processes by `$MCOMP_CONFIG`. Unlike the process tree, the
-    /// environment still identifies a process after its parent has exited.
+    /// Whether process `pid` belongs to the job, so that we should wait for it. We recognize such
+    /// processes by their `$MCOMP_CONFIG`, which points to our cluster. Unlike the process tree,
+    /// the environment still identifies a process after its parent has exited.
     fn is_straggler(&self, pid: u32) -> bool {
         let command = proc_file(pid, "cmdline");
-        // Pagers belong to the cluster.
+        // Pagers, the daemons that serve mapped memory, are started with `--on-demand`. They are
+        // part of the cluster rather than the job, so we don't wait for them.
         if contains(&command, b"\0--on-demand\0") {
             return false;
         }
@@ -93,11 +101,13 @@ impl JobEnd<'_> {
                 format!("\nPPid:\t{owner}\n").as_bytes(),
             )
         {
-            // A forked child shows the environment with which the owner was started.
+            // The owning program set `$MCOMP_CONFIG` after it started, so /proc doesn't show the
+            // variable for its forked children. We recognize them by their identical command line.
             if !command.is_empty() && command == proc_file(owner, "cmdline") {
                 return true;
             }
-            // These helpers of multiprocessing exit only after the owner, which waits for us.
+            // The helper processes of Python's multiprocessing exit only after the owning program
+            // does. That program is waiting for us, so we must not wait for them.
             if contains(&command, b"resource_tracker") || contains(&command, b".forkserver") {
                 return false;
             }
@@ -109,8 +119,9 @@ impl JobEnd<'_> {
     }
 }
 
-/// Waits a moment, and returns whether a signal has told us to stop waiting. SIGTERM doesn't,
-/// because a batch system sends it repeatedly.
+/// Waits up to [`POLL_INTERVAL`] for a signal, and returns whether the user wants us to stop
+/// waiting for the job's processes. SIGTERM doesn't count, because batch systems send it
+/// repeatedly.
 fn is_interrupted(controller: &mut Controller) -> bool {
     match controller.next_before(Instant::now() + POLL_INTERVAL) {
         Some(ControllerEvent::Signal(caught)) => [SIGHUP, SIGINT, SIGQUIT].contains(&caught.signal),
@@ -118,7 +129,8 @@ fn is_interrupted(controller: &mut Controller) -> bool {
     }
 }
 
-/// Reads a file of a process. It is empty if the process has exited or belongs to another user.
+/// Reads `/proc/PID/NAME`. Returns no bytes if the process has exited or we aren't allowed to read
+/// the file.
 fn proc_file(pid: impl ToString, name: &str) -> Vec<u8> {
     fs::read(Path::new("/proc").join(pid.to_string()).join(name)).unwrap_or_default()
 }

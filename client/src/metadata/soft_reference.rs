@@ -1,4 +1,5 @@
-//! Soft references, which let a reader finish although a writer replaces the value that it reads.
+//! Soft references, which let a reader finish reading a value even if a writer replaces it
+//! meanwhile.
 
 use std::sync::Arc;
 
@@ -16,10 +17,12 @@ use crate::{Cluster, Error, Status};
 #[derive(Debug)]
 pub struct SoftReference {
     session: Arc<Session>,
-    /// The number of the command that took the reference.
+    /// The session's sequence number for the command that created this reference. The servers
+    /// identify the reference by it.
     taken_by: u64,
     allocation: Allocation,
-    /// The generation that servers accept for as long as the reference exists.
+    /// The generation number that we send with reads instead of the allocation's own. Servers keep
+    /// accepting it after the allocation is freed, until the reference is dropped or revoked.
     generation: u64,
 }
 
@@ -27,8 +30,9 @@ impl Session {
     /// Looks up a name and takes a [`SoftReference`] to its allocation, in one atomic step. Returns
     /// `None` if the name is unused.
     ///
-    /// Taking and dropping the reference each add an entry to the metadata log. So try an ordinary
-    /// [handle](Cluster::open) first, and fall back to this if the value was replaced meanwhile.
+    /// Taking and dropping the reference each add an entry to the replicated metadata log, which is
+    /// slow. So first try to read through an ordinary [handle](Cluster::open), and use a soft
+    /// reference only if a writer replaced the value during that read.
     pub fn retain_softly(self: &Arc<Session>, name: &str) -> Result<Option<SoftReference>, Error> {
         let command = Command::RetainSoftly {
             name: name.to_owned(),
@@ -57,22 +61,23 @@ impl Session {
 }
 
 impl SoftReference {
-    /// Returns the allocation that had the name when the reference was taken.
+    /// Returns the referenced allocation, as it was when [`Session::retain_softly`] looked it up.
     pub fn allocation(&self) -> &Allocation {
         &self.allocation
     }
 
-    /// Returns a handle from `cluster` for reading the allocation. It works for as long as the
-    /// reference exists.
+    /// Returns a handle for reading the allocation through `cluster`. Reads succeed even after the
+    /// allocation is freed, but fail once this reference is dropped or the cluster revokes it.
     pub fn open(&self, cluster: &Cluster) -> Result<Cluster, Error> {
         let own = self.session.cluster();
         own.check_listed(&self.allocation)?;
         for server in self.allocation.servers(own.k()) {
             own.await_server(&self.allocation, server, ReadyTimeout::Full)?;
         }
-        // A server can skip zeroing memory that has been released again, and a lagging replica
-        // would then return the previous owner's bytes. Ordinary handles rule that out by looking
-        // up their allocation again. Ours might have been freed, so we look up the reference.
+        // A server can skip zeroing a new allocation that has already been freed again, so a
+        // lagging replica could return the bytes of the memory's previous owner. Ordinary handles
+        // rule that out by checking that their allocation still exists. Our allocation is allowed
+        // to have been freed, so we check that the soft reference still exists instead.
         if own.replicas() > 1 && !self.exists()? {
             return Err(Error::Metadata {
                 status: Status::NotFound,
@@ -89,8 +94,9 @@ impl SoftReference {
         })
     }
 
-    /// Asks the servers whether the reference's session has ended, for example because this program
-    /// was stopped for a while. In that case, a failed read is no sign that memory is short.
+    /// Asks the servers whether the session that holds this reference has expired, for example
+    /// because this program was suspended for a while. After a failed read, this tells an expired
+    /// reference apart from one that was revoked because the cluster ran short of memory.
     pub fn has_expired(&self) -> Result<bool, Error> {
         match self.session.command(Command::KeepAlive) {
             Ok(_) => Ok(false),

@@ -3,9 +3,10 @@
 //!
 //! We try these steps in order:
 //!
-//! 1. Place the allocation as requested: each part on its server, or else as one contiguous range.
-//! 2. If the request is *flexible*, assemble it from whatever ranges are free.
-//! 3. Take back the freed allocations whose readers are in the way, and start over.
+//! 1. Place the allocation as requested: each part on the server that the request names for it, or
+//!    as one contiguous range on any server if the request lists no parts.
+//! 2. If the request has the `flexible` flag, assemble the allocation from any free ranges.
+//! 3. Reclaim freed allocations that only readers' soft references keep alive, and start over.
 //!
 //! A failed attempt leaves no trace, because the allocator's behavior depends only on what is
 //! currently allocated.
@@ -77,7 +78,8 @@ impl MetadataState {
             .map_err(|error| self.mention_withheld(error))
     }
 
-    /// Whether `take_free_memory` would succeed.
+    /// Whether the allocation `spec` fits into the memory that is currently free. We find out by
+    /// reserving the memory and freeing it again.
     fn has_room(&mut self, spec: &AllocationSpec, policy: FitPolicy) -> bool {
         let Ok(placed) = self.take_free_memory(spec, policy) else {
             return false;
@@ -88,7 +90,8 @@ impl MetadataState {
         true
     }
 
-    /// Reserves memory that is free now. `policy` applies only if the allocator chooses the server.
+    /// Reserves memory for `spec` from what is currently free, without revoking any references.
+    /// `policy` selects the server in cases where the request leaves that choice to the allocator.
     fn take_free_memory(
         &mut self,
         spec: &AllocationSpec,
@@ -116,9 +119,9 @@ impl MetadataState {
         self.take_scattered(spec)
     }
 
-    /// Assembles an allocation from the largest free ranges. A request for several parts is divided
-    /// among the servers as evenly as their free memory allows. Any other request gets as few
-    /// extents as possible.
+    /// Assembles an allocation from the largest free ranges, after the requested placement has
+    /// failed. If `spec` asked to be split into several parts, we spread it over the servers as
+    /// evenly as their free memory allows. Otherwise we use as few ranges as possible.
     fn take_scattered(&mut self, spec: &AllocationSpec) -> Result<Placement, CommandError> {
         let size = spec.size;
         let free = self.space.size() - self.allocator.taken_bytes();
@@ -143,12 +146,14 @@ impl MetadataState {
         } else {
             leading_bytes(ranges, capacity)
         };
-        // In address order, each server's extents are adjacent in the contents, and form one shard.
+        // Sorting by address groups the ranges by server, so each server ends up storing one
+        // contiguous part of the allocation's contents.
         runs.sort_by_key(|run| run.addr);
         let mut extents = Vec::new();
         let mut left = size;
         for run in runs {
-            // Each run consists of the first blocks, at least one, of a different free range.
+            // Reserving can't fail, because each run is a non-empty prefix of a free range, and no
+            // two runs come from the same range.
             self.allocator.reserve(run).expect("the range is free");
             let size = run.capacity.min(left);
             extents.push(Extent {
@@ -167,7 +172,8 @@ impl MetadataState {
         for server in (0..self.space.n()).filter(|server| !avoid.contains(server)) {
             largest.push((self.allocator.largest_free_run_on(server), Reverse(server)));
         }
-        // The allocator only knows the largest range, so we allocate each one to find the next.
+        // The allocator only reports a server's largest free range. To find the next largest, we
+        // temporarily allocate each range that we find, and free them all afterwards.
         let mut ranges = Vec::new();
         while ranges.len() < limits::MAX_EXTENTS
             && let Some((bytes, Reverse(server))) = largest.pop()
@@ -253,7 +259,8 @@ impl MetadataState {
     }
 
     /// Allocates whole blocks for each part, given as (server, size). Even a small last part gets
-    /// its own block rather than a slab slot, so that the extents can be mapped contiguously.
+    /// its own block instead of sharing one with other small allocations, so that a program can map
+    /// all parts into one contiguous address range.
     fn take_extents(&mut self, parts: &[(u32, u64)]) -> Result<Placement, CommandError> {
         let mut extents: Vec<Extent> = Vec::with_capacity(parts.len());
         for &(server, size) in parts {
@@ -294,8 +301,8 @@ impl MetadataState {
         full(message)
     }
 
-    /// If freed memory is still mapped and so cannot be reused yet, adds its size to an
-    /// out-of-memory error.
+    /// Extends an out-of-memory error's message with the number of bytes that have been freed but
+    /// cannot be reused yet, because programs still map them.
     fn mention_withheld(&self, mut error: CommandError) -> CommandError {
         let freed: u64 = self.withheld().map(|run| run.capacity).sum();
         let reclaimable: u64 = self
@@ -324,9 +331,9 @@ fn alloc_error(error: AllocError) -> CommandError {
     }
 }
 
-/// Takes `bytes` from `ranges`, as evenly from all servers as possible (max-min fairness). We visit
-/// the fullest server first, so that the others divide what it can't take. `k` is the number of
-/// bytes per server.
+/// Selects `bytes` bytes from the free `ranges`, spread over the servers as evenly as possible
+/// (max-min fairness). We start with the server that has the least free memory, so that the others
+/// can make up for any shortfall. `k` is the size of each server's address range.
 fn even_shares(ranges: Vec<Run>, bytes: u64, k: u64) -> Vec<Run> {
     let mut by_server = BTreeMap::<u64, Vec<Run>>::new();
     for range in ranges {

@@ -10,9 +10,9 @@
 //!
 //! A reader that races with a writer takes a *soft* reference. Like its namesake in Java, it keeps
 //! freed memory alive only until another command needs the room, so a stopped reader can't make a
-//! writer fail. The reader accesses the memory under a generation of its own. That way, other
-//! handles still fail as soon as the allocation is freed, and we can revoke the reference by ending
-//! that generation.
+//! writer fail. Servers check a generation number on every access, and each soft reference gets its
+//! own. That way, other handles still fail as soon as the allocation is freed, and we can revoke
+//! the reference by invalidating its generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,14 +25,17 @@ use crate::records::{AllocationEntry, Retained, SoftReference};
 use crate::state::ApplyContext;
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
-/// The most freed allocations that one command tries to spare individually. Each attempt is a dry
-/// run of the whole placement, during which Raft applies no other entry.
+/// Before revoking soft references to make room, we test for each freed allocation whether we could
+/// do without its memory. This limits the number of such tests per command, because each one is a
+/// dry run of the whole allocation request, during which Raft can apply no other entry.
 const MAX_SPARED: usize = 64;
 
-/// A freed allocation that we could take back from its readers.
+/// A freed allocation whose memory we could reclaim by revoking its readers' soft references.
 struct Candidate {
     runs: Vec<Run>,
-    /// The allocator forgets this when the slab becomes empty, so a dry run has to restore it.
+    /// Whether the allocation is in a slab (a block shared by small allocations) that is closed to
+    /// new allocations. The allocator clears that flag when the slab becomes empty, so we have to
+    /// restore it after a trial free.
     is_slab_closed: bool,
 }
 
@@ -122,7 +125,8 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Ends the reference that command `id` took, after it has been removed from its session.
+    /// Releases the reference that command `id` took, and frees the memory if this was the last
+    /// reference to a freed allocation. The caller has already removed it from its session.
     pub(crate) fn end_reference(&mut self, id: CommandId, addr: u64, context: &mut ApplyContext) {
         if let Some(reference) = self.soft_references.remove(&id) {
             self.change_session(id.session, |session| {
@@ -145,7 +149,8 @@ impl MetadataState {
         }
     }
 
-    /// Ends all soft references to the memory at `addrs`, which makes their readers fail.
+    /// Revokes all soft references to the allocations at `addrs`. Further reads through those
+    /// references fail.
     pub(crate) fn revoke_soft_references(&mut self, addrs: &[u64], context: &mut ApplyContext) {
         let addrs: BTreeSet<&u64> = addrs.iter().collect();
         let revoked: Vec<(CommandId, u64)> = self
@@ -160,11 +165,14 @@ impl MetadataState {
         }
     }
 
-    /// Takes freed allocations back from their readers, so that `fits` becomes true. We revoke
-    /// nothing if that is impossible. Otherwise we take the shortest oldest-first prefix of them
-    /// that is enough, but spare each of its newest [`MAX_SPARED`] whose memory isn't needed.
+    /// Makes room for a request by reclaiming freed allocations that only soft references keep
+    /// alive. `fits` reports whether the request would now succeed. If it would fail even with all
+    /// of that memory, we revoke no references.
     ///
-    /// `fits` is a dry run: it must depend only on the allocator, and leave it as it was.
+    /// We select allocations, oldest first, until the request fits. Then we recheck the last
+    /// [`MAX_SPARED`] that we selected, and leave alone any whose memory turns out to be unneeded.
+    ///
+    /// `fits` must be a dry run that depends only on the allocator and leaves it unchanged.
     pub(crate) fn reclaim_until(
         &mut self,
         context: &mut ApplyContext,
@@ -192,13 +200,15 @@ impl MetadataState {
             }
         }
         let addrs: Vec<u64> = needed.iter().map(|each| each.runs[0].addr).collect();
-        // The effects of freeing a slot depend on the rest of its slab, so we first undo it all.
+        // Undo all trial frees before revoking the references, which frees the memory for real. A
+        // real free releases a whole block if nothing else is allocated in it, so it must not see
+        // neighboring allocations as free when we have only pretended to free them.
         self.undo_free(needed);
         self.revoke_soft_references(&addrs, context);
     }
 
-    /// Bisects for the number of leading `candidates` that we must free to make `fits` true.
-    /// Returns `None` if even all of them aren't enough.
+    /// Finds by binary search the smallest `n` for which freeing `candidates[..n]` makes `fits`
+    /// return true. Returns `None` if even freeing all candidates isn't enough.
     fn shortest_prefix(
         &mut self,
         candidates: &[Candidate],
@@ -213,7 +223,8 @@ impl MetadataState {
         if !is_possible {
             return None;
         }
-        // The first `low` candidates stay freed, so each step touches half as many as the last.
+        // Between iterations, `candidates[..low]` remain marked as free in the allocator. Each
+        // iteration then only has to free half as many candidates as the previous one.
         let mut low = 0;
         let mut high = candidates.len();
         while high - low > 1 {
@@ -230,7 +241,8 @@ impl MetadataState {
         Some(high)
     }
 
-    /// Frees `candidates` in the allocator only, without any effect on the memory.
+    /// Marks the memory of `candidates` as free in the allocator, for a dry run. The memory's
+    /// contents and the references to it are unaffected.
     fn pretend_free<'a>(&mut self, candidates: impl IntoIterator<Item = &'a Candidate>) {
         for candidate in candidates {
             for run in &candidate.runs {
@@ -239,7 +251,7 @@ impl MetadataState {
         }
     }
 
-    /// Undoes `pretend_free`.
+    /// Reverses [`Self::pretend_free`] by marking the memory of `candidates` as allocated again.
     fn undo_free<'a>(&mut self, candidates: impl IntoIterator<Item = &'a Candidate>) {
         for candidate in candidates {
             for run in &candidate.runs {
@@ -251,7 +263,8 @@ impl MetadataState {
         }
     }
 
-    /// Whether a program maps the memory at `addr`, that is, holds a reference that isn't soft.
+    /// Whether any program has mapped the allocation at `addr`. Mappings hold ordinary references,
+    /// so this is the case if the allocation has more references than just its soft ones.
     fn is_mapped(&self, addr: u64) -> bool {
         let Some(retained) = self.retained.get(&addr) else {
             return false;
@@ -263,8 +276,9 @@ impl MetadataState {
         retained.count > soft.count() as u64
     }
 
-    /// Returns the ranges of each freed allocation that only soft references keep alive. The oldest
-    /// allocation comes first, because its readers are the most likely to have been stopped.
+    /// Returns the memory ranges of each freed allocation that only soft references keep alive. The
+    /// oldest allocation comes first, because its readers are the most likely to be stalled rather
+    /// than still reading.
     pub(crate) fn reclaimable(&self) -> Vec<Vec<Run>> {
         let mut counts = BTreeMap::<u64, u64>::new();
         for reference in self.soft_references.values() {
@@ -282,8 +296,9 @@ impl MetadataState {
         by_generation.into_values().collect()
     }
 
-    /// Fails if the allocation at `addr` is mapped. Call this before moving or shrinking it,
-    /// and revoke its soft references once the command can no longer fail.
+    /// Fails if a program has mapped the allocation at `addr`. Call this before moving or shrinking
+    /// the allocation. Soft references don't make this check fail, so the caller must revoke them,
+    /// but only once its command is certain to succeed.
     pub(crate) fn check_unmapped(&self, addr: u64) -> Result<(), CommandError> {
         if !self.is_mapped(addr) {
             return Ok(());

@@ -1,4 +1,4 @@
-"""The scheduler plugin that runs the tasks of `Array.to_dask` on the machines with their chunks.
+"""A Dask scheduler plugin that runs each `Array.to_dask` task on the machine storing its chunk.
 
 It has its own module because it needs `distributed`, which `to_dask` does not require.
 """
@@ -14,7 +14,10 @@ from distributed.core import Status
 
 
 class ChunkPlacement(SchedulerPlugin):
-    """Makes each task that contains a `source_type` (`_dask.ChunkSource`) prefer its hosts."""
+    """Makes each task that reads an array chunk prefer the machine that stores the chunk.
+
+    We recognize such a task by an argument of type `source_type`, which is `_dask.ChunkSource`.
+    """
 
     name = "mcomp-chunks"
     idempotent = True
@@ -27,7 +30,10 @@ class ChunkPlacement(SchedulerPlugin):
         self._scheduler = scheduler
 
     def update_graph(self, scheduler: Scheduler, *, tasks: list[Any], **_: Any) -> None:
-        """Place the reads of a new graph. Dask calls this before it assigns any of the tasks."""
+        """Set the preferred hosts of the chunk-reading tasks in a newly submitted graph.
+
+        Dask calls this before it assigns any of the tasks to a worker.
+        """
         for key in tasks:
             task: Any = scheduler.tasks[key]
             if task.state != "released" or task.dependencies:
@@ -41,10 +47,11 @@ class ChunkPlacement(SchedulerPlugin):
                 task.loose_restrictions = _MayRunElsewhere(scheduler, key, source.chunk_bytes)
 
     def transition(self, key: Any, start: str, finish: str, *_: Any, **__: Any) -> None:
-        """Drop the preference of a read that has found no running worker at all.
+        """Remove our host preference from a task for which Dask has found no running worker.
 
-        When a worker arrives, Dask offers it only the waiting tasks whose restrictions it meets,
-        even if those are loose. The read would wait forever if no worker came to its machine.
+        When a new worker arrives, Dask offers it only the waiting tasks whose host restrictions it
+        meets, even if those are just preferences. The task would therefore wait forever unless a
+        worker started on its preferred machine.
         """
         if finish != "no-worker":
             return
@@ -53,7 +60,10 @@ class ChunkPlacement(SchedulerPlugin):
             task.host_restrictions = None
 
     def _find_source(self, node: Any) -> Any:
-        """Return the first chunk source in a task, which might be a fused one, or None."""
+        """Return the first `ChunkSource` among a task's arguments, or None if there is none.
+
+        The search is recursive, because Dask might have fused several tasks into one.
+        """
         if isinstance(node, DataNode):
             return node.value if isinstance(node.value, self._source_type) else None
         if not isinstance(node, Task):
@@ -70,9 +80,11 @@ class ChunkPlacement(SchedulerPlugin):
 class _MayRunElsewhere:
     """A value for a task's `loose_restrictions` flag that is computed whenever Dask tests it.
 
-    Dask thinks that a task without dependencies is free to move, so with a constant True, idle
-    workers would steal reads and pull their chunks across the network. With a constant False, they
-    could never help, however slow the tasks are. We apply the rule that Dask uses for its own data.
+    The flag lets a task run on other machines than its preferred one. Dask assumes that moving a
+    task without dependencies costs nothing, so with a constant True, idle workers would steal our
+    read tasks and pull their chunks across the network. With a constant False, idle workers could
+    never help an overloaded one. So we allow a steal only if it saves more time than the transfer
+    costs, as Dask does for tasks that depend on its own data.
     """
 
     scheduler: Scheduler
@@ -82,9 +94,11 @@ class _MayRunElsewhere:
     def __bool__(self) -> bool:
         worker = self.scheduler.tasks[self.key].processing_on
         if worker is None or worker.status != Status.running:
-            # Dask assigns a new task to another machine only if the preferred one has no worker.
+            # The task isn't assigned to a running worker, so this is no steal. True is safe here,
+            # because Dask picks another machine only if the preferred one has no worker.
             return True
-        # A steal pays off if the worker's backlog exceeds the transfer plus one and a half tasks.
+        # Let another worker steal the task if the current worker's queue would take longer than
+        # transferring the chunk plus running 1.5 average tasks.
         task_seconds = worker.occupancy / len(worker.processing)
         transfer_seconds = self.chunk_bytes / self.scheduler.bandwidth
         return bool(worker.occupancy > transfer_seconds + 1.5 * task_seconds)

@@ -53,17 +53,24 @@ _OTHER_SPECIAL_METHODS = (
 """The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
 
 _OUTAGE_SECONDS = 30
-"""How long unpickling returns placeholders after we have failed to reach a cluster."""
+"""How long we avoid contacting a cluster during unpickling, after we have failed to reach it.
+
+In that time, unpickling a mapped array returns an `UnmappedView`, which maps it on first use.
+"""
 
 _outage_ends: dict[_pickles.Identity, float] = {}
-"""When unpickling may try each such cluster again, by `time.monotonic`.
+"""For each unreachable cluster, the `time.monotonic` time at which unpickling may contact it again.
 
-A Dask worker unpickles in its event loop, so it would otherwise stall for one timeout per view.
+A Dask worker unpickles in its event loop. Without this delay, every array that it unpickles would
+block the loop for a full connection timeout.
 """
 
 
 class Source(Protocol):
-    """The `mcomp.Array` that was mapped. It is pickled by reference."""
+    """The interface that we need from the `mcomp.Array` behind a mapping.
+
+    Pickling such an array stores a reference to it, not its contents.
+    """
 
     @property
     def name(self) -> str: ...
@@ -73,7 +80,10 @@ class Source(Protocol):
 
 
 class _Place(NamedTuple):
-    """Everything needed to map a view again. `offset` is in bytes from the start of the source."""
+    """Describes a view of a mapped array, so that another process can map the same elements.
+
+    `offset` is in bytes from the start of the `source` array.
+    """
 
     source: Source
     mode: str
@@ -87,11 +97,16 @@ class _Place(NamedTuple):
         return self.source._to_reference().location[0]
 
     def map(self) -> MappedArray:
-        """Map the view, and record in `_outage_ends` whether its cluster replied."""
+        """Map the view into this process.
+
+        If the cluster is unreachable, we record that in `_outage_ends`, so that unpickling doesn't
+        wait for the same cluster again right away. A success clears that record.
+        """
         try:
             whole = self.source.mapped(self.mode)
         except Error as error:
-            # Other errors come without a wait, and might concern only this array.
+            # Only these two kinds of error mean that the cluster is unreachable. Other errors are
+            # returned promptly and might affect only this array, so they don't count as an outage.
             if error.kind in ("timeout", "unavailable"):
                 _outage_ends[self.cluster] = time.monotonic() + _OUTAGE_SECONDS
             raise
@@ -177,7 +192,8 @@ class UnmappedView(_pickles.Placeholder):
     forwarded to it. If the mapping fails, that use raises, and the next one tries again.
     """
 
-    # With slots, an assignment such as `view.flat = 0` raises instead of being lost.
+    # Without `__slots__`, an assignment such as `view.flat = 0` would silently set an attribute on
+    # this placeholder instead of writing to the array. With it, the assignment raises.
     __slots__ = ("__weakref__", "_place", "_view")
     __hash__ = None  # type: ignore[assignment]
 
@@ -196,7 +212,8 @@ class UnmappedView(_pickles.Placeholder):
 
     def __reduce__(self) -> Any:
         if self._view is not None:
-            # The view might have been made read-only since we mapped it.
+            # Pickle the mapped array rather than `_place`, because the user might have made the
+            # array read-only since we mapped it.
             return self._view.__reduce__()
         return _map_again, tuple(self._place)
 
@@ -204,8 +221,9 @@ class UnmappedView(_pickles.Placeholder):
         return _pickles.new_token()
 
     def __getattr__(self, name: str) -> Any:
-        # Libraries probe arbitrary objects with `hasattr`. That only counts as a use, and so can
-        # raise, for the public attributes of an ndarray, such as `data` or `strides`.
+        # Libraries probe arbitrary objects with `hasattr`, which shouldn't make us contact the
+        # cluster. So we map the view, which can raise, only for the public attributes of an
+        # ndarray, such as `data` or `strides`.
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(f"an unmapped view has no attribute {name!r}")
         return getattr(self._mapped(), name)
@@ -279,15 +297,17 @@ def _map_again(
     try:
         return place.map()
     except Exception:
-        # Even an unexpected exception belongs to the task that uses the view, not to its worker.
+        # An exception during unpickling could bring down a Dask or Ray worker. We defer every error
+        # until the view is first used, so that it only fails the task that needs the view.
         return UnmappedView(place)
 
 
 def _is_dask_scheduler() -> bool:
-    """Return whether our caller is a Dask scheduler, which usually just pickles the view again.
+    """Return whether the code unpickling a mapped array is a Dask scheduler in its own process.
 
-    Waiting for an unreachable cluster would block the scheduler's event loop. If its process also
-    contains a client or a worker, though, it might pass objects on to them without pickling.
+    Such a scheduler usually just pickles the array again, so we don't map it there: waiting for an
+    unreachable cluster would block the scheduler's event loop. If the process also contains a Dask
+    client or worker, we return False, because the scheduler might hand them the object directly.
     """
     distributed = sys.modules.get("distributed")
     for kind in ("Client", "Worker"):
@@ -345,7 +365,7 @@ def _with_views(value: Any) -> Any:
 
 
 def _forward(name: str) -> None:
-    """Give `UnmappedView` a method that maps the view and calls its method of the same name."""
+    """Add the method `name` to `UnmappedView`. It maps the array and forwards the call to it."""
 
     def call(self: UnmappedView, *arguments: Any, **keywords: Any) -> Any:
         return getattr(self._mapped(), name)(*arguments, **keywords)

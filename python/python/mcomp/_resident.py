@@ -9,21 +9,25 @@ from __future__ import annotations
 
 import sys
 
-# Dask starts to spill at 60 % of a worker's memory limit and pauses it at 80 %, so our share has to
-# be well below that difference.
+# The fraction of a Dask worker's memory limit that resident pages of local servers may occupy. Dask
+# spills to disk at 60 % of the limit and pauses the worker at 80 %, so we stay well below that gap.
 _SHARE = 0.1
 _UNLIMITED = 2**64 - 1
 
 
 def limit() -> int | None:
-    """Return the limit in bytes, or None to keep the previous one."""
+    """Return how many bytes of local servers' memory may stay resident in this process.
+
+    Returns None if we can't tell right now, in which case the caller keeps the previous limit.
+    """
     module = sys.modules.get("distributed.worker")
     if module is None:
         return _UNLIMITED
     try:
-        # `get_worker()` only works in a task's own thread, not in the threads that a task starts.
+        # We list all Dask workers in this process, because `distributed.get_worker()` only works in
+        # a task's own thread, not in the threads that a task starts.
         limits = [worker.memory_manager.memory_limit for worker in module.Worker._instances]
     except (AttributeError, RuntimeError):
-        # Another thread is in the middle of importing the module or of creating a worker.
+        # Another thread is still importing `distributed.worker` or creating a Dask worker.
         return None
     return min((int(size * _SHARE) for size in limits if size), default=_UNLIMITED)

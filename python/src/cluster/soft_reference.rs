@@ -31,13 +31,14 @@ impl SoftReference {
 
 #[pymethods]
 impl SoftReference {
-    /// The allocation that had the name when the reference was taken.
+    /// The allocation that this reference keeps readable, as it was when the reference was created.
     #[getter]
     fn allocation(&self) -> Allocation {
         self.reference().allocation().clone().into()
     }
 
-    /// Returns a handle for reading the allocation. It works for as long as the reference exists.
+    /// Returns a handle for reading the allocation. Reads succeed even after the allocation is
+    /// freed, but fail once this object is destroyed or the cluster revokes the reference.
     fn open(&self, py: Python<'_>) -> PyResult<Cluster> {
         let client = call(py, || self.reference().open(&self.cluster.client))?;
         Ok(Cluster {
@@ -46,7 +47,8 @@ impl SoftReference {
         })
     }
 
-    /// Whether the reference ended together with this process's session.
+    /// Whether this process's session with the cluster has expired, which also invalidates the
+    /// reference.
     fn has_expired(&self, py: Python<'_>) -> PyResult<bool> {
         call(py, || self.reference().has_expired())
     }

@@ -1,5 +1,5 @@
 //! Creates and loads a *snapshot key*, which signs snapshot files and grants no access to any
-//! cluster. It lets a later cluster, which has another secret, authenticate the files.
+//! cluster. It lets a later cluster authenticate the files even though its own secret is different.
 //!
 //! The key often lies next to the snapshots, in a folder that other users might be able to write
 //! to. We therefore trust it only if it is a regular file that belongs to this user and that nobody
@@ -18,14 +18,16 @@ use super::error::io_error;
 use super::temp::{Publish, TempFile};
 use super::{Dir, FileError, FileKeys, calls};
 
-/// The name of the snapshot key in a folder from which jobs resume.
+/// The file name of the key that signs snapshots, when it is stored in the snapshot folder so that
+/// later jobs can resume from there.
 pub const SNAPSHOT_KEY_NAME: &str = "mcomp.snapshot-key";
 
-/// A key file has 64 hexadecimal digits and a newline. We read a little more, to notice other
-/// contents.
+/// The most bytes that we read from a key file. A valid file contains 64 hexadecimal digits and a
+/// newline. We read more than that, so that we can reject a file with trailing garbage.
 const MAX_BYTES: u64 = 128;
 
-/// The key in a snapshot key file, stored as the node key of a keyring that has no other keys.
+/// The key that signs snapshot files. We wrap it in a [`Keyring`], as the only key and under
+/// [`Role::Node`], so that we can reuse the code that derives file keys from a cluster's keyring.
 #[derive(Debug)]
 pub(crate) struct SnapshotKey(Keyring);
 
@@ -78,7 +80,7 @@ impl SnapshotKey {
     }
 
     /// Loads the key, first creating it and its folder if necessary. If several processes race to
-    /// create it, they all get the key of the first one.
+    /// create the key file, one of them wins, and they all load the winner's key.
     pub(crate) fn load_or_create(path: &Path) -> Result<SnapshotKey, FileError> {
         let dir = Dir::open_or_create(parent_of(path))?;
         if path.symlink_metadata().is_err() {

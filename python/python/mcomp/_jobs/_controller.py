@@ -21,7 +21,10 @@ from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, has_hung_up
 
 _ERROR_KINDS = ("usage", "bad_data")
-"""The controller's errors that keep their kind. All others mean that the start has failed."""
+"""The error kinds that we pass on unchanged when `mcomp scratch` fails to start a cluster.
+
+We report every other kind as "unavailable".
+"""
 
 _saving: list[Controller] = []
 """The controllers that must save their cluster before SIGTERM ends this process."""
@@ -36,7 +39,8 @@ class Controller:
         self._sending = threading.Lock()
         self._received = b""
         self._is_running = False
-        # The controller warns if its cluster would hide one that the job saves.
+        # If this program already uses a cluster, pass on its configuration. `mcomp scratch` warns
+        # if that is a scratch cluster with snapshots, which won't include the new cluster's data.
         if outer := os.getenv("MCOMP_CONFIG"):
             flags = [*flags, f"--config={outer}"]
         with far:
@@ -48,7 +52,8 @@ class Controller:
         """Wait until the cluster is ready, and return the message that describes it."""
         said = ""
         for line in self._lines():
-            # The socket also carries stderr. We collect those lines to explain a failed start.
+            # The controller's stderr arrives on the same socket as its JSON messages. We collect
+            # the non-JSON lines in `said`, for the error message in case the startup fails.
             message = _parse(line)
             if "config" in message:
                 for note in message["notes"]:
@@ -71,7 +76,8 @@ class Controller:
     def _lines(self) -> Iterator[str]:
         """Yield the controller's output lines. We treat a connection reset as the end of output.
 
-        We don't use `makefile`, because a signal handler might call this while it is waiting.
+        We buffer the lines ourselves instead of using `socket.makefile`, which is not reentrant.
+        Our SIGTERM handler might call this method while an earlier call is waiting for data.
         """
         with contextlib.suppress(OSError):
             while True:
@@ -95,8 +101,9 @@ class Controller:
     def save_on_sigterm(self) -> None:
         """Delay this process's death by SIGTERM until the controller has saved the cluster.
 
-        A batch system kills the whole job as soon as its main process has exited. We leave the
-        signal alone if the program handles or ignores it. Only the main thread can set a handler.
+        A batch system kills the whole job, including the controller, as soon as the job's main
+        process has exited. We install no handler if the program already handles or ignores SIGTERM,
+        or if we aren't on the main thread, where Python doesn't allow it.
         """
         _saving.append(self)
         is_main = threading.current_thread() is threading.main_thread()
@@ -110,7 +117,7 @@ class Controller:
     def close(self) -> None:
         """Tell the controller to save and remove the cluster, and wait until it has exited.
 
-        Raises if the exit snapshot has failed.
+        Raises an error if the cluster's exit snapshot could not be saved.
         """
         failure: str | None = None
         if self in _saving:
@@ -144,7 +151,8 @@ def _parse(line: str) -> dict[str, Any]:
 
 
 def _save_and_die(*_: object) -> None:
-    # A preemption sends a second SIGTERM at the end of the grace time.
+    # Ignore further SIGTERMs while we save. When Slurm preempts a job, it sends one as a warning
+    # and another when the grace period is over.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         for controller in list(_saving):
@@ -156,12 +164,13 @@ def _save_and_die(*_: object) -> None:
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
-        # The kernel doesn't let a signal kill the first process of a container.
+        # We only get here as PID 1 of a container, for which the kernel ignores a SIGTERM that has
+        # no handler. Exit with the status that a shell would report for that signal.
         os._exit(128 + signal.SIGTERM)
 
 
 def _release_sigterm() -> None:
-    """Remove our handler if no controller needs it any more."""
+    """Restore the default SIGTERM action once no cluster is left that we must save on SIGTERM."""
     is_main = threading.current_thread() is threading.main_thread()
     if not _saving and is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

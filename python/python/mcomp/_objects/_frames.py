@@ -1,11 +1,11 @@
-"""Splitting a pandas DataFrame or Series into values that an object stores exactly.
+"""Splits a pandas DataFrame or Series into simpler values that mcomp can store without loss.
 
 We don't use Arrow's conversion of whole frames, because it silently changes labels, dtypes and
 missing values. Instead each column and each axis becomes a *part*, a list of ndarrays, Arrow tables
 and plain values. We rebuild every part before we store it, and reject the frame if the result
 differs. So a feature of pandas that we don't know causes an error instead of a changed frame.
-Decimals only keep their numeric value: Arrow gives a column one scale and has no negative zero, so
-1.5 next to 1.25 returns as 1.50.
+The one change that we accept is to `Decimal` cells, which keep only their numeric value.
+Arrow uses one scale per column and has no negative zero, so 1.5 next to 1.25 comes back as 1.50.
 
 The part of a column is one of the following. Each TABLE has a single column.
 
@@ -51,11 +51,15 @@ _DIVIDED_UNIT = re.compile(r"/\W*\d")
 _MISSING = {str(value): value for value in (math.nan, pd.NA, pd.NaT)}
 
 _CONVERSION_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, NotImplementedError)
-"""What pandas and Arrow raise for a value that they cannot convert."""
+"""The exceptions that pandas and Arrow raise for a value that they cannot convert."""
 
 
 def split(frame: Any) -> list[tuple[str, Any]]:
-    """Return the parts of a DataFrame or Series, each with the suffix that selects it in Python."""
+    """Split a DataFrame or Series into storable parts: its metadata, axes and columns.
+
+    Returns (suffix, part) pairs. The suffix, such as ``.index`` or ``['price']``, is the Python
+    syntax for accessing that part of the frame, and is used in error messages.
+    """
     if type(frame) not in (pd.DataFrame, pd.Series):
         base = "Series" if isinstance(frame, pd.Series) else "DataFrame"
         raise UnsupportedError(
@@ -82,7 +86,11 @@ def split(frame: Any) -> list[tuple[str, Any]]:
 
 
 def join(kind: str, parts: list[Any]) -> Any:
-    """Rebuild a "frame" or a "series" from untrusted parts, without copying NumPy columns."""
+    """Rebuild a DataFrame or Series from the parts that `split` produced.
+
+    `kind` is "frame" or "series". The parts come from storage, so they might be malformed. NumPy
+    columns are not copied.
+    """
     attrs, allows_duplicate_labels, axis, labels, *columns = parts
     try:
         index = _join_axis(axis)
@@ -109,7 +117,10 @@ def join(kind: str, parts: list[Any]) -> Any:
 def _checked(
     suffix: str, value: Any, to_part: Callable[[Any], Any], from_part: Callable[[Any], Any]
 ) -> tuple[str, Any]:
-    """Convert a column or an axis to its part, and verify that the part converts back."""
+    """Convert a column or an axis to its stored form with `to_part`, and return it with `suffix`.
+
+    Raises `UnsupportedError` unless `from_part` restores the original value from that form.
+    """
     try:
         part = to_part(value)
         if _is_same(value, from_part(part)):
@@ -139,7 +150,10 @@ def _split_axis(axis: Any) -> list[Any]:
 
 
 def _frequency_of(axis: Any) -> str | None:
-    """Return the alias of an axis's frequency, or raise if the alias doesn't fully describe it."""
+    """Return the frequency of a time index as a pandas string such as "D", or None if it has none.
+
+    Raises if the string would lose some of the frequency's settings, such as custom holidays.
+    """
     if not isinstance(axis, (pd.DatetimeIndex, pd.TimedeltaIndex)) or axis.freq is None:
         return None
     try:
@@ -160,8 +174,9 @@ def _join_axis(part: Any) -> Any:
             return pd.RangeIndex(start, stop, step, name=name)
         case ["multi", names, levels, codes, sortorder]:
             levels = [_join_axis(level) for level in levels]
-            # We must verify the untrusted codes, but we discard that index, because verifying also
-            # rewrites the codes of a NaN level, which `groupby(dropna=False)` produces.
+            # The stored codes might be invalid, so we build the index once just to let pandas
+            # verify them. We return a second, unverified index, because verification rewrites the
+            # codes that point to a NaN in a level, as produced by `groupby(dropna=False)`.
             pd.MultiIndex(levels, codes, sortorder, names)
             return pd.MultiIndex(levels, codes, sortorder, names, verify_integrity=False)
         case ["index", name, column, frequency]:
@@ -189,7 +204,11 @@ def _split_column(values: Any) -> list[Any]:
 
 
 def _split_objects(cells: Any) -> list[Any]:
-    """Return the part for Python objects. A list is the least compact form, so it comes last."""
+    """Return the stored form of a column with dtype `object`.
+
+    We use the first encoding that restores the cells exactly: an Arrow table, then a column with a
+    pandas time dtype. The fallback is a plain list, which takes the most space.
+    """
     for to_part in _split_with_arrow, _split_boxed:
         with contextlib.suppress(ImportError, *_CONVERSION_ERRORS):
             part = to_part(cells)
@@ -245,7 +264,11 @@ def _join_column(part: Any) -> Any:
 
 
 def _typed_column(table: Any) -> Any:
-    """Return a table's column, or raise if Arrow has replaced its type by the storage type."""
+    """Return the only column of an Arrow table.
+
+    Raises if the column has an extension type that isn't registered in this process, because Arrow
+    would silently return the underlying storage type instead.
+    """
     unknown = next(unknown_extensions(table.schema), None)
     if unknown is not None:
         raise make(
@@ -257,10 +280,11 @@ def _typed_column(table: Any) -> Any:
 
 
 def _is_same(value: Any, kept: Any) -> bool:
-    """Compare an axis, a column or a cell with its rebuilt copy.
+    """Return whether `kept`, the rebuilt copy of an axis, column or cell, is the same as `value`.
 
-    This is stricter than `equals` in pandas, which takes 1, 1.0 and True for the same value, and
-    ignores the dtype of an axis and the time zone of a cell. Decimals only need to be equal.
+    This is stricter than `equals` in pandas, which treats 1, 1.0 and True as the same value, and
+    ignores the dtype of an axis and the time zone of a cell. We do compare `Decimal` cells by
+    numeric value only, so 1.5 and 1.50 count as the same.
     """
     if value is kept:
         return True
@@ -291,13 +315,15 @@ def _is_same(value: Any, kept: Any) -> bool:
     if isinstance(value, pd.Categorical):
         return _is_same([value.categories, value.codes], [kept.categories, kept.codes])
     if isinstance(value, pd.arrays.ArrowExtensionArray):
-        # Arrow's own comparison would report each NaN as a change. The values can't have changed,
-        # since they never left Arrow, and `_tables.describe` checks that they survive its IPC.
+        # We only compare dtypes, because Arrow's comparison treats NaN as unequal to itself. The
+        # values can't have changed, since we never converted them out of Arrow, and
+        # `_tables.describe` separately checks that they survive Arrow's serialization.
         return bool(value.dtype == kept.dtype)
     if isinstance(value, pd.api.extensions.ExtensionArray):
         return bool(value.dtype == kept.dtype and value.equals(kept))
     if isinstance(value, pd.offsets.BaseOffset):
-        # Offsets compare equal even if their NumPy calendars have different working days.
+        # pandas considers two date offsets equal even if their business-day calendars have
+        # different working days, so we compare the calendars' `weekmask` too.
         if getattr(value, "calendar", None) is None:
             return bool(value == kept)
         return bool(value == kept) and _is_same(value.calendar.weekmask, kept.calendar.weekmask)

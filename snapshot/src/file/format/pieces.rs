@@ -8,8 +8,8 @@
 //! they form a Merkle tree. In an unsigned file it is a CRC-32 that includes the chunk's CRC and
 //! the piece's number, so a damaged or misplaced record matches no piece.
 //!
-//! Smaller chunks would serve the same purpose, but readers and the writer keep the whole chunk
-//! table in memory. An index is only read when it is needed.
+//! Smaller chunks would also allow small reads, but they would enlarge the chunk table, which
+//! readers and the writer keep in memory. A piece index is only read when it is needed.
 
 use std::ops::Range;
 
@@ -18,14 +18,16 @@ use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
 use super::bytes::DIGEST_BYTES;
 use super::chunk::{Codec, EncodedChunk, FRAME_BYTES};
 
-/// Size of a piece of an uncompressed chunk. BLAKE3 needs 8 KiB to fill the lanes of AVX2, so
-/// smaller pieces would slow down the writer.
+/// An uncompressed chunk is checksummed in pieces of this size. BLAKE3 needs 8 KiB of input to use
+/// all AVX2 lanes, so smaller pieces would slow down writing a snapshot.
 const RAW_PIECE_BYTES: usize = 8 << 10;
 
-/// Size of the end offset at the start of each record.
+/// Size of the first field of an index record: the offset at which the record's piece ends in the
+/// chunk's encoded data.
 const END_BYTES: usize = size_of::<u32>();
 
-/// How a chunk is divided into pieces, and how they are checksummed.
+/// Describes how a snapshot chunk is divided into *pieces*, small parts that can be verified and
+/// decoded on their own, and how those pieces are checksummed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pieces {
     pub(crate) codec: Codec,
@@ -46,29 +48,32 @@ impl Pieces {
         }
     }
 
-    /// Returns the number of pieces, which is at most 128.
+    /// Returns the number of pieces that the chunk is divided into, which is at most 128.
     pub(crate) fn count(self) -> usize {
         (self.length as usize).div_ceil(self.piece_bytes())
     }
 
-    /// Returns the size of the chunk's index, if it has one.
+    /// Returns the size in bytes of the chunk's piece index, which has one record per piece. The
+    /// result is meaningless for a chunk that is stored without an index.
     pub(crate) fn index_bytes(self) -> usize {
         self.count() * self.record_bytes()
     }
 
-    /// Returns the pieces that contain these offsets of the chunk's memory.
+    /// Returns the numbers of the pieces that overlap `memory`, a byte range of the uncompressed
+    /// chunk.
     pub(crate) fn covering(self, memory: &Range<usize>) -> Range<usize> {
         memory.start / self.piece_bytes()..memory.end.div_ceil(self.piece_bytes())
     }
 
-    /// Returns the offsets of the chunk's memory that these pieces contain.
+    /// Returns the byte range of the uncompressed chunk that the given range of pieces covers.
     pub(crate) fn memory_of(self, pieces: &Range<usize>) -> Range<usize> {
         let end = pieces.end * self.piece_bytes();
         pieces.start * self.piece_bytes()..end.min(self.length as usize)
     }
 
-    /// Builds the index of a chunk's encoded data, `stored`. Returns `None` if the chunk has a
-    /// single piece, or if its zstd frames don't have the size of a piece.
+    /// Builds the piece index, which lists each piece's end offset and checksum, for the chunk's
+    /// encoded data `stored`. Returns `None` if the chunk has a single piece, or if it is
+    /// compressed and its zstd frames don't each decompress to exactly one piece.
     pub(crate) fn build_index(self, stored: &[u8]) -> Option<Vec<u8>> {
         if self.count() == 1 {
             return None;
@@ -92,8 +97,8 @@ impl Pieces {
         rest.is_empty().then_some(index)
     }
 
-    /// Returns where `index` places these pieces in the chunk's encoded data. The caller must check
-    /// the range, since the index might be damaged.
+    /// Looks up in `index` which byte range of the chunk's encoded data holds `pieces`. The caller
+    /// must bounds-check the result, since the index might be damaged.
     pub(crate) fn stored_range(self, index: &[u8], pieces: &Range<usize>) -> Range<usize> {
         let end_of = |piece: usize| {
             let end = self.record(index, piece).first_chunk();
@@ -102,8 +107,8 @@ impl Pieces {
         pieces.start.checked_sub(1).map_or(0, end_of)..end_of(pieces.end - 1)
     }
 
-    /// Whether `stored`, the bytes at [`Pieces::stored_range`], match the checksums of these
-    /// pieces.
+    /// Whether the encoded bytes of `pieces` match their checksums in `index`. `stored` must be the
+    /// part of the chunk's data that [`Pieces::stored_range`] returns for those pieces.
     pub(crate) fn are_intact(self, index: &[u8], pieces: Range<usize>, mut stored: &[u8]) -> bool {
         for piece in pieces {
             let stored_bytes = self.stored_range(index, &(piece..piece + 1)).len();
@@ -142,7 +147,8 @@ impl Pieces {
         }
     }
 
-    /// Computes a piece's checksum. Only the first [`Pieces::checksum_bytes`] of the result count.
+    /// Computes a piece's checksum: a BLAKE3 hash in a signed file, or else a CRC-32 padded with
+    /// zeros. Only the first [`Pieces::checksum_bytes`] bytes are stored in the index.
     fn checksum(self, piece: usize, stored: &[u8]) -> [u8; DIGEST_BYTES] {
         if self.is_signed {
             return blake3::hash(stored).into();

@@ -120,7 +120,7 @@ impl Globals {
             .is_ok_and(|seeds| !seeds.is_empty())
     }
 
-    pub(crate) fn search(&self) -> Search {
+    fn search(&self) -> Search {
         let mut search = Search::of_process(self.config_path.clone());
         search.overrides.base_dir = self.base_dir.clone();
         if let Some(timeout) = self.timeout {

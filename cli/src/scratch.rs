@@ -43,8 +43,6 @@ mod stragglers;
 
 use std::sync::mpsc::channel;
 
-use mcomp_config::Config;
-
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
 use crate::globals::Globals;
@@ -57,9 +55,7 @@ pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit>
         return node_daemon::run(globals, args.host.as_deref());
     }
     let machines = launcher::machines(args)?;
-    let outer = Config::load(&globals.search()).ok();
-    let snapshots = Snapshots::find(args, outer.as_ref())?;
-    let plan = ScratchPlan::new(args, machines.len(), snapshots)?;
+    let plan = ScratchPlan::new(args, machines.len(), Snapshots::find(args)?)?;
     let (sender, events) = channel();
     job::catch_signals(sender.clone())
         .map_err(|error| CliError::io("listen for signals", &error))?;

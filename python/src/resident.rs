@@ -29,7 +29,8 @@ pub(crate) fn refresh_limit(py: Python<'_>) -> PyResult<()> {
     }
     LAST_INTERVAL.store(interval, Ordering::Relaxed);
     let module = match py.import("mcomp._resident") {
-        // The import fails while the interpreter shuts down, when a destructor might still read.
+        // Imports fail while the interpreter shuts down, but a destructor might still read from the
+        // cluster then. We keep the previous limit, so that the read doesn't fail.
         Err(error) if error.is_instance_of::<PyImportError>(py) => return Ok(()),
         imported => imported?,
     };

@@ -388,8 +388,7 @@ def test_closing_fails_if_the_controller_was_killed_before_it_could_save(tmp_pat
 
 def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, caplog):
     with mcomp.scratch(1, "1MiB", resume=tmp_path):
-        with pytest.raises(ValueError, match="already has a scratch cluster"):
-            mcomp.scratch(1, "1MiB", resume=tmp_path)
+        assert "found no snapshot" in caplog.text
         with mcomp.scratch(1, "1MiB"):
             assert "will not be saved" in caplog.text
     with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
@@ -566,9 +565,11 @@ def test_a_worker_that_cannot_join_does_not_use_another_cluster(cluster, client)
 
     client.run(break_the_command)
     try:
-        with mcomp.scratch(1, "1MiB", workers=client):
+        with mcomp.scratch(1, "1MiB", workers=client) as new:
             error = client.submit(lambda: mcomp.ls(), pure=False).exception()
             assert "could-not-join" in str(error)
+            client.run(repair_the_command)
+            wait_until(lambda: set(client.run(os.getenv, "MCOMP_CONFIG").values()) == {new.config})
     finally:
         client.run(repair_the_command)
     assert defaults_of_workers(client) == {(cluster.name, cluster.config)}

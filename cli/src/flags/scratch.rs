@@ -80,6 +80,9 @@ pub(crate) struct ScratchArgs {
         conflicts_with = "on"
     )]
     pub(crate) machine: Vec<String>,
+    /// The $MCOMP_CONFIG of the --owner process
+    #[arg(long, value_name = "FILE", hide = true, requires = "owner")]
+    pub(crate) owner_config: Option<PathBuf>,
     /// Avoid loopback addresses, because workers on other machines will join
     #[arg(long, hide = true)]
     pub(crate) remote_workers: bool,

@@ -1,5 +1,6 @@
 //! The snapshot folder that the user gave a scratch cluster, and the snapshot it resumes from.
 
+use std::env;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -7,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::{Config, Search, is_scratch_name};
 use mcomp_net::own_user;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, ensure_snapshot_key};
 use rustix::fs::{Access, Mode, OFlags};
 
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
+use crate::scratch_folder::ScratchFolder;
 
 /// The name of the lock file in a snapshot folder. A scratch cluster's controller holds the lock
 /// until it has saved the cluster's exit snapshot.
@@ -42,31 +44,18 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from. `outer` is
-    /// the configuration of the cluster that our parent process already uses, if any. We need it to
-    /// detect a scratch cluster that is started inside another one.
-    pub(super) fn find(args: &ScratchArgs, outer: Option<&Config>) -> anyhow::Result<Snapshots> {
+    /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from.
+    pub(super) fn find(args: &ScratchArgs) -> anyhow::Result<Snapshots> {
         let folder = args.snapshots.as_deref().map(local_path).transpose()?;
         let source = args.resume.as_deref().map(local_path).transpose()?;
-        let outer_folder = outer
-            .filter(|outer| is_scratch_name(outer.name()) && outer.snapshot().key_file.is_some())
-            .map(|outer| &outer.snapshot().dir);
-        if let Some(outer_folder) = outer_folder
-            && folder.as_ref().or(source.as_ref()) == Some(outer_folder)
-        {
-            let text = format!(
-                "this job already has a scratch cluster that saves to {}: use either the command \
-                 `mcomp scratch` or the function `mcomp.scratch`, and only once",
-                outer_folder.display()
-            );
-            return Err(CliError::usage(text).into());
-        }
         let mut snapshots = match (source, folder) {
             (Some(source), folder) => Snapshots::resuming(&source, folder)?,
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
             (None, None) => Snapshots::default(),
         };
-        if let Some(outer_folder) = outer_folder {
+        if let Some(outer_folder) = outer_folder(args)
+            && snapshots.folder.as_ref() != Some(&outer_folder)
+        {
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
                  saved to {}",
@@ -134,6 +123,18 @@ impl Snapshots {
     }
 }
 
+/// If our parent process already uses a scratch cluster that saves its snapshots, returns the
+/// folder for them.
+fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
+    let inherited = || env::var_os("MCOMP_CONFIG").map(PathBuf::from);
+    let path = args.owner_config.clone().or_else(inherited)?;
+    // The variable might name a cluster that was killed, and whose files are still there.
+    ScratchFolder::remove_all_dead();
+    let outer = Config::load(&Search::of_process(Some(path))).ok()?;
+    let saves = is_scratch_name(outer.name()) && outer.snapshot().key_file.is_some();
+    saves.then(|| outer.snapshot().dir.clone())
+}
+
 fn is_same_folder(first: &Path, second: &Path) -> bool {
     first.canonicalize().ok() == second.canonicalize().ok()
 }
@@ -193,8 +194,9 @@ fn lock(
             }
             Err(TryLockError::WouldBlock) => {
                 let text = format!(
-                    "another job is running or saving its last snapshot in {}: wait until it has \
-                     ended, or give each job its own folder",
+                    "another scratch cluster is using the snapshot folder {}: wait until it has \
+                     ended, or give each job its own folder. If this job has started that cluster \
+                     itself, don't start a second one",
                     folder.display()
                 );
                 return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));

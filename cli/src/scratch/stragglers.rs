@@ -22,7 +22,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// allow several minutes between SIGTERM and SIGKILL, which the processes might use to save work.
 pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a job's remaining processes can keep running before we tell the user that we are
-/// waiting for them. If SIGKILL could arrive at any moment, we also take a snapshot at that point.
+/// waiting for them. If the job has received SIGTERM, we also take a snapshot at that point.
 const PATIENCE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -58,10 +58,9 @@ impl JobEnd<'_> {
             if !is_announced && now >= start + PATIENCE {
                 is_announced = true;
                 (self.tell)(&format!("waiting for process {pid} of the job"));
-                // If the job has received SIGTERM and we don't know when SIGKILL will follow, we
-                // take a snapshot now, in case we are killed while we wait.
+                // After SIGTERM we take a snapshot now, because the job might be killed before the
+                // wait and a later snapshot have finished.
                 if controller.is_terminating()
-                    && controller.cleanup_at().is_none()
                     && let Err(error) = self.save(controller)
                 {
                     (self.tell)(&error.to_string());

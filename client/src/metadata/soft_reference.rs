@@ -74,10 +74,10 @@ impl SoftReference {
         for server in self.allocation.servers(own.k()) {
             own.await_server(&self.allocation, server, ReadyTimeout::Full)?;
         }
-        // A server can skip zeroing a new allocation that has already been freed again, so a
-        // lagging replica could return the bytes of the memory's previous owner. Ordinary handles
-        // rule that out by checking that their allocation still exists. Our allocation is allowed
-        // to have been freed, so we check that the soft reference still exists instead.
+        // If an allocation is freed before a lagging replica has zeroed its memory, that replica
+        // might never zero it, and a read could return the previous owner's bytes. Ordinary handles
+        // rule that out by checking that their allocation still exists. Ours is allowed to have
+        // been freed, so we check that the soft reference still exists instead.
         if own.replicas() > 1 && !self.exists()? {
             return Err(Error::Metadata {
                 status: Status::NotFound,

@@ -25,9 +25,11 @@ use crate::records::{AllocationEntry, Retained, SoftReference};
 use crate::state::ApplyContext;
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
-/// Before revoking soft references to make room, we test for each freed allocation whether we could
-/// do without its memory. This limits the number of such tests per command, because each one is a
-/// dry run of the whole allocation request, during which Raft can apply no other entry.
+/// The maximum number of dry runs per command that try to avoid a revocation.
+///
+/// A freed allocation keeps its memory while it has soft references. Before revoking them to make
+/// room, we test whether the request would fit without that memory. Each test repeats the whole
+/// request, during which Raft can apply no other entry.
 const MAX_SPARED: usize = 64;
 
 /// A freed allocation whose memory we could reclaim by revoking its readers' soft references.
@@ -200,9 +202,9 @@ impl MetadataState {
             }
         }
         let addrs: Vec<u64> = needed.iter().map(|each| each.runs[0].addr).collect();
-        // Undo all trial frees before revoking the references, which frees the memory for real. A
-        // real free releases a whole block if nothing else is allocated in it, so it must not see
-        // neighboring allocations as free when we have only pretended to free them.
+        // Revoking the references frees the memory for real, so undo all trial frees first.
+        // Otherwise, we could release a whole block that looks empty only because we have pretended
+        // to free its other allocations.
         self.undo_free(needed);
         self.revoke_soft_references(&addrs, context);
     }

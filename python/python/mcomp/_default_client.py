@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from mcomp import _core
 from mcomp._client import Client
@@ -23,33 +23,49 @@ class DefaultClient(Client):
         # them when the last replacement is removed.
         self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
 
-    def replaced_by(self, core: _core.Cluster) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def replaced_by(self, core: _core.Cluster) -> Iterator[None]:
         """Make `core` the default client during a `with` block, also for new child processes.
 
         Several of these `with` blocks can be active at once, and they can exit in any order. The
         default is always the client of the most recently entered block that is still active.
         """
-        return self._replaced((core, str(core.config)))
-
-    def disabled(self) -> contextlib.AbstractContextManager[None]:
-        """Like `replaced_by`, but makes every use of the default client fail."""
-        return self._replaced((None, _NO_CONFIG))
+        with self._replaced((core, str(core.config))):
+            yield
 
     @contextlib.contextmanager
-    def _replaced(self, replacement: tuple[_core.Cluster | None, str]) -> Iterator[None]:
+    def reserved(self) -> Iterator[Callable[[_core.Cluster], None]]:
+        """Like `replaced_by`, for a client that doesn't exist yet.
+
+        Yields a function that supplies the client. Until then, every use of the default fails.
+        """
+        with self._replaced((None, _NO_CONFIG)) as block:
+
+            def supply(core: _core.Cluster) -> None:
+                if block in self._replacements:
+                    self._replacements[block] = core, str(core.config)
+                    self._use_newest()
+
+            yield supply
+
+    @contextlib.contextmanager
+    def _replaced(self, replacement: tuple[_core.Cluster | None, str]) -> Iterator[object]:
         if not self._replacements:
             self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
         block = object()
         self._replacements[block] = replacement
-        self._use(*replacement)
+        self._use_newest()
         try:
-            yield
+            yield block
         finally:
             del self._replacements[block]
-            if self._replacements:
-                self._use(*list(self._replacements.values())[-1])
-            else:
-                self._use(*self._original)
+            self._use_newest()
+
+    def _use_newest(self) -> None:
+        if self._replacements:
+            self._use(*list(self._replacements.values())[-1])
+        else:
+            self._use(*self._original)
 
     def _own(self) -> _core.Cluster | None:
         """Return the value last assigned to `opened`, bypassing any getter in a subclass."""

@@ -52,6 +52,9 @@ _OTHER_SPECIAL_METHODS = (
 )  # fmt: skip
 """The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
 
+_SLOW_SECONDS = 1
+"""If mapping an array takes longer than this and then fails, the cluster counts as unreachable."""
+
 _OUTAGE_SECONDS = 30
 """How long we avoid contacting a cluster during unpickling, after we have failed to reach it.
 
@@ -102,12 +105,14 @@ class _Place(NamedTuple):
         If the cluster is unreachable, we record that in `_outage_ends`, so that unpickling doesn't
         wait for the same cluster again right away. A success clears that record.
         """
+        start = time.monotonic()
         try:
             whole = self.source.mapped(self.mode)
         except Error as error:
-            # Only these two kinds of error mean that the cluster is unreachable. Other errors are
-            # returned promptly and might affect only this array, so they don't count as an outage.
-            if error.kind in ("timeout", "unavailable"):
+            # An error that came without a wait might affect only this array. A slow one means that
+            # a server or the pager doesn't respond, so the next array would have to wait too.
+            is_slow = time.monotonic() - start > _SLOW_SECONDS
+            if is_slow or error.kind in ("timeout", "unavailable"):
                 _outage_ends[self.cluster] = time.monotonic() + _OUTAGE_SECONDS
             raise
         _outage_ends.pop(self.cluster, None)

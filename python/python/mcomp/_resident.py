@@ -1,8 +1,8 @@
-"""Limits the resident memory that reads from local servers leave behind in a Dask worker.
+"""Limits how much of the local servers' memory stays resident in a Dask worker.
 
-Dask pauses or kills a worker according to its resident memory, which includes the pages of a local
-server that the worker has read. The native module calls `limit` before reads, and keeps those pages
-below the result.
+Pages that a worker has read from a server on the same machine count toward its resident memory,
+which Dask uses to decide when to pause or kill it. The native module calls `limit` before reading,
+and keeps the total size of those pages below the returned value.
 """
 
 from __future__ import annotations

@@ -39,10 +39,10 @@ class Controller:
         self._sending = threading.Lock()
         self._received = b""
         self._is_running = False
-        # If this program already uses a cluster, pass on its configuration. `mcomp scratch` warns
-        # if that is a scratch cluster with snapshots, which won't include the new cluster's data.
+        # Tell `mcomp scratch` which cluster this program already uses. If that one saves snapshots,
+        # the command warns that they won't include the new cluster's data.
         if outer := os.getenv("MCOMP_CONFIG"):
-            flags = [*flags, f"--config={outer}"]
+            flags = [*flags, f"--owner-config={outer}"]
         with far:
             self._pid = _command.spawn(
                 [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far

@@ -8,7 +8,6 @@ import logging
 import os
 from collections.abc import Iterator
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
@@ -24,10 +23,8 @@ _END_TIMEOUT = 10
 _CHECK_INTERVAL = 0.5
 """Seconds between two checks of a worker's node daemon."""
 
-_RETRY_INTERVAL = 10
+_RETRY_INTERVAL = 3
 """Seconds until we try again to start a node daemon."""
-
-_setup_locks: WeakKeyDictionary[Any, asyncio.Lock] = WeakKeyDictionary()
 
 
 class DaskLauncher(Launcher):
@@ -87,35 +84,44 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
     async def setup(self, worker: Any) -> None:
         self._end = contextlib.ExitStack()
         self._membership: Membership | None = None
+        self._cluster: Cluster | None = None
+        self._has_ended = False
         self._end.callback(self._leave)
-        # A late worker sets up all plugins concurrently. They must finish in the order in which
-        # they began, so that the newest cluster becomes the default here too.
-        async with _setup_locks.setdefault(worker, asyncio.Lock()):
-            # An exception would end a starting worker, which might have other work to do.
-            try:
-                self._membership = await asyncio.to_thread(self._join_spec.join)
-                cluster = self._end.enter_context(Cluster(self.name))
-                self._end.enter_context(default_client.replaced_by(cluster._core))
-            except (Error, OSError) as error:
-                logging.getLogger("distributed.worker").warning("mcomp: %s", error)
-                if ENDED in str(error):
-                    return
-                # Tasks that need the cluster must fail, instead of using the worker's default one.
-                self._end.enter_context(default_client.disabled())
-        self._end.callback(asyncio.create_task(self._end_with_cluster()).cancel)
+        # A late worker sets up all plugins concurrently. We reserve the default before the first
+        # `await`, so that the newest cluster wins. If we can't join, tasks that need the cluster
+        # fail, instead of using another one.
+        self._supply_default = self._end.enter_context(default_client.reserved())
+        await self._join()
+        if self._has_ended:
+            self._end.close()
+        else:
+            self._end.callback(asyncio.create_task(self._stay_joined()).cancel)
 
-    async def _end_with_cluster(self) -> None:
-        """Wait for the end of the cluster. Only a node daemon notices it, so keep one running."""
-        while self._membership is None or not self._membership.has_seen_the_end():
-            if self._membership is None or self._membership.has_exited():
-                self._leave()
-                try:
-                    self._membership = await asyncio.to_thread(self._join_spec.join)
-                except (Error, OSError) as error:
-                    if ENDED in str(error):
-                        break
-                    await asyncio.sleep(_RETRY_INTERVAL)
-            await asyncio.sleep(_CHECK_INTERVAL)
+    async def _join(self) -> None:
+        """Start a node daemon. We only log a failure, because an exception would end the worker."""
+        self._leave()
+        try:
+            self._membership = await asyncio.to_thread(self._join_spec.join)
+            if self._cluster is None:
+                self._cluster = self._end.enter_context(Cluster(self.name))
+                self._supply_default(self._cluster._core)
+        except (Error, OSError) as error:
+            logging.getLogger("distributed.worker").warning("mcomp: %s", error)
+            self._has_ended = ENDED in str(error)
+            self._leave()
+
+    async def _stay_joined(self) -> None:
+        """Keep a node daemon running until the cluster has ended, and then deactivate."""
+        while not self._has_ended:
+            if self._membership is None:
+                await asyncio.sleep(_RETRY_INTERVAL)
+                await self._join()
+            elif not self._membership.has_exited():
+                await asyncio.sleep(_CHECK_INTERVAL)
+            elif self._membership.has_seen_the_end():
+                self._has_ended = True
+            else:
+                await self._join()
         self._end.close()
 
     def _leave(self) -> None:

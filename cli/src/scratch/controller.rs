@@ -89,7 +89,11 @@ enum ConnectError {
     NoAnnouncement(#[from] NoAnnouncement),
     #[error(transparent)]
     Thread(io::Error),
-    #[error("cannot connect to {}: allow TCP between the machines, or choose another network with interface= (--interface)", describe_attempts(.0))]
+    #[error(
+        "cannot connect to {}: allow TCP between the machines, or choose another network with \
+         interface= (--interface)",
+        describe_attempts(.0)
+    )]
     Unreachable(Vec<(SocketAddr, io::Error)>),
 }
 

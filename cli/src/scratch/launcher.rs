@@ -169,7 +169,8 @@ impl Machine {
     /// keeps the secret out of process listings.
     fn script_for_custom_launcher(&self, program: &Path, launch_spec: &str) -> String {
         format!(
-            "trap '' USR1 USR2 INT TERM; printf '%s\\n' {} | /bin/sh -c {} {} {} {} --host={}; exit\n",
+            "trap '' USR1 USR2 INT TERM; printf '%s\\n' {} | /bin/sh -c {} {} {} {} \
+             --host={}; exit\n",
             shell_word(launch_spec.trim_end()),
             shell_word(SSH_SCRIPT),
             shell_word(&program.to_string_lossy()),

@@ -23,7 +23,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a job's remaining processes can keep running before we tell the user that we are
 /// waiting for them. If the job has received SIGTERM, we also take a snapshot at that point.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The last steps of a job after its main process has finished: waiting for its remaining processes
@@ -55,7 +55,7 @@ impl JobEnd<'_> {
                 ));
                 return;
             }
-            if !is_announced && now >= start + PATIENCE {
+            if !is_announced && now >= start + ANNOUNCE_AFTER {
                 is_announced = true;
                 (self.tell)(&format!("waiting for process {pid} of the job"));
                 // After SIGTERM we take a snapshot now, because the job might be killed before the

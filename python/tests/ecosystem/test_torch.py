@@ -47,7 +47,7 @@ def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
 SCHEDULERS = {
     "steps": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [2, 5, 5]),
     "cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10),
-    "plateau": lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, patience=0),
+    "plateau": lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer),
     "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step),
     "sequence": lambda optimizer: lr_scheduler.SequentialLR(
         optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.MultiStepLR(optimizer, [3])], [2]

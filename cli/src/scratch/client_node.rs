@@ -28,8 +28,8 @@ use crate::up::{Events, ProcessEvent};
 /// The line that we print to tell the Dask or Ray worker that it can connect, because the cluster's
 /// configuration and secret are now in /dev/shm on this machine.
 const READY: &str = "mcomp node daemon has joined";
-/// The line that we print before exiting if the cluster is gone. Any output other than this line
-/// and [`READY`] is an error message.
+/// The line that we print before exiting if the cluster is gone. The worker treats any output
+/// other than this line or [`READY`] as an error message.
 const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 

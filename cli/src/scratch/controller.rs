@@ -108,7 +108,8 @@ fn describe_attempts(attempts: &[(SocketAddr, io::Error)]) -> String {
 /// What the controller knows about the node daemon on one machine.
 struct NodeDaemon {
     machine: Machine,
-    /// The process that runs the node daemon, such as ssh, if we started it ourselves.
+    /// The child process (for example, ssh) through which we started the node daemon. `None` if we
+    /// didn't start the daemon.
     process: Option<Child>,
     connection: Option<Outgoing>,
     /// The node daemon's reply to our latest request, once it has arrived.
@@ -517,8 +518,8 @@ impl Controller {
         self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
     }
 
-    /// Waits until every node daemon either satisfies `is_done` or is gone. Fails if one is gone,
-    /// if the timeout expires, or if we are interrupted.
+    /// Waits until every node daemon either satisfies `is_done` or is gone, and then fails if any
+    /// is gone. Also fails if the timeout expires, or if we are interrupted.
     fn await_all(
         &mut self,
         timeout: Duration,

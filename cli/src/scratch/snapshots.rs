@@ -33,10 +33,10 @@ pub(super) struct Snapshots {
     pub(super) folder: Option<PathBuf>,
     /// The snapshot to load at startup.
     pub(super) resume: Option<Resume>,
-    /// The fingerprint of the signing key in `folder`, set only with `--resume`. The machine that
-    /// writes the snapshots compares it with the key that it finds at the same path, to verify that
-    /// both machines see the same folder. If they saw different folders, the next job would find no
-    /// snapshot on this machine, and would silently start with an empty cluster.
+    /// The fingerprint of the key file in `folder` that signs the snapshots. `None` without
+    /// `--resume`. The machine that writes the snapshots checks that its key file at that path has
+    /// the same fingerprint, which shows that both machines see the same folder. If they didn't,
+    /// the next job would find no snapshot here, and would silently start with an empty cluster.
     pub(super) shared_key: Option<String>,
     /// Messages about the snapshots, which we show to the user once the cluster has started.
     pub(super) notes: Vec<String>,
@@ -123,8 +123,8 @@ impl Snapshots {
     }
 }
 
-/// If our parent process already uses a scratch cluster that saves its snapshots, returns the
-/// folder for them.
+/// Returns the snapshot folder of the scratch cluster that our parent process uses, if there is
+/// such a cluster and it saves snapshots.
 fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
     let inherited = || env::var_os("MCOMP_CONFIG").map(PathBuf::from);
     let path = args.owner_config.clone().or_else(inherited)?;

@@ -101,7 +101,8 @@ impl JobEnd<'_> {
             )
         {
             // The owning program set `$MCOMP_CONFIG` after it started, so /proc doesn't show the
-            // variable for its forked children. We recognize them by their identical command line.
+            // variable for its forked children. We recognize them because they have the same
+            // command line as the owning program.
             if !command.is_empty() && command == proc_file(owner, "cmdline") {
                 return true;
             }

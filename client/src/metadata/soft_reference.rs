@@ -75,9 +75,9 @@ impl SoftReference {
             own.await_server(&self.allocation, server, ReadyTimeout::Full)?;
         }
         // If an allocation is freed before a lagging replica has zeroed its memory, that replica
-        // might never zero it, and a read could return the previous owner's bytes. Ordinary handles
-        // rule that out by checking that their allocation still exists. Ours is allowed to have
-        // been freed, so we check that the soft reference still exists instead.
+        // might never zero it, and a read could return bytes of an earlier allocation. Ordinary
+        // handles rule that out by checking that their allocation still exists. Our allocation
+        // might already have been freed, so we check that the soft reference still exists instead.
         if own.replicas() > 1 && !self.exists()? {
             return Err(Error::Metadata {
                 status: Status::NotFound,

@@ -26,7 +26,7 @@ pub(crate) struct Placement {
     pub(crate) addr: u64,
     /// The total bytes reserved, over all extents.
     pub(crate) capacity: u64,
-    /// The parts of an allocation that is split over several ranges. Otherwise empty.
+    /// The allocation's parts if it is split over several ranges, or empty if it is contiguous.
     pub(crate) extents: Vec<Extent>,
 }
 

@@ -168,11 +168,11 @@ impl MetadataState {
     }
 
     /// Makes room for a request by reclaiming freed allocations that only soft references keep
-    /// alive. `fits` reports whether the request would now succeed. If it would fail even with all
-    /// of that memory, we revoke no references.
+    /// alive. `fits` reports whether the request would now succeed. If it would fail even after
+    /// reclaiming all of them, we revoke no references.
     ///
-    /// We select allocations, oldest first, until the request fits. Then we recheck the last
-    /// [`MAX_SPARED`] that we selected, and leave alone any whose memory turns out to be unneeded.
+    /// We select allocations in the order of their creation, until the request fits. Then we
+    /// recheck the last [`MAX_SPARED`] that we selected, and keep any whose memory isn't needed.
     ///
     /// `fits` must be a dry run that depends only on the allocator and leaves it unchanged.
     pub(crate) fn reclaim_until(

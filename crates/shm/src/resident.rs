@@ -82,7 +82,8 @@ impl std::fmt::Debug for BoundedReader {
 }
 
 impl BoundedReader {
-    /// Starts tracking the pages of `reader`. Report each read to [`BoundedReader::record_read`].
+    /// Starts tracking the pages of `reader`. The caller must report each read by calling
+    /// [`BoundedReader::record_read`].
     pub fn new(reader: SegmentReader) -> BoundedReader {
         let addresses = reader.map.addresses();
         let first_window = addresses.start / WINDOW_BYTES;

@@ -39,7 +39,10 @@ _COPYING_METHODS = (
     "choose", "compress", "conj", "conjugate", "copy", "cumprod", "cumsum", "dot", "flatten",
     "repeat", "round", "searchsorted", "take", "trace",
 )  # fmt: skip
-"""The ndarray methods that return a new array (or `self`), which we wrap to return plain copies."""
+"""The ndarray methods that return a new array (or sometimes `self`).
+
+We wrap them so that a new array is an ordinary `numpy.ndarray`, because it isn't in shared memory.
+"""
 
 _BINARY_OPERATORS = (
     "add", "and", "floordiv", "lshift", "matmul", "mod", "mul", "or", "pow", "rshift", "sub",

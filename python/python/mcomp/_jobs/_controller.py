@@ -99,7 +99,7 @@ class Controller:
             self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
 
     def save_on_sigterm(self) -> None:
-        """Delay this process's death by SIGTERM until the controller has saved the cluster.
+        """On SIGTERM, keep this process alive until the controller has saved a snapshot.
 
         A batch system kills the whole job, including the controller, as soon as the job's main
         process has exited. We install no handler if the program already handles or ignores SIGTERM,

@@ -46,7 +46,7 @@ from mcomp._objects._buffers import UnsupportedError
 from mcomp._objects._tables import import_arrow, unknown_extensions
 
 _DIVIDED_UNIT = re.compile(r"/\W*\d")
-"""Matches a time unit with a divisor. NumPy crashes the process on a dtype such as "M8[s/0]"."""
+"""Matches a datetime64 unit with a divisor, as in "M8[s/10]". A divisor of zero crashes NumPy."""
 
 _MISSING = {str(value): value for value in (math.nan, pd.NA, pd.NaT)}
 

@@ -393,6 +393,8 @@ def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, 
             assert "will not be saved" in caplog.text
     with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
         assert "use resume instead" in caplog.text
+        with pytest.raises(ValueError, match="already has a scratch cluster"):
+            mcomp.scratch(1, "1MiB", snapshots=tmp_path)
     assert command("snapshot", "ls", str(tmp_path)).count("job exit") == 2
 
 

@@ -53,9 +53,18 @@ impl Snapshots {
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
             (None, None) => Snapshots::default(),
         };
-        if let Some(outer_folder) = outer_folder(args)
-            && snapshots.folder.as_ref() != Some(&outer_folder)
-        {
+        // We check this only after waiting for the lock, because a job that has submitted itself
+        // again inherits the configuration of a cluster that is about to end.
+        if let Some(outer_folder) = outer_folder(args) {
+            let own_folder = snapshots.folder.as_deref();
+            if own_folder.is_some_and(|own| is_same_folder(own, &outer_folder)) {
+                let text = format!(
+                    "this job already has a scratch cluster that saves to {}, whose exit snapshot \
+                     would supersede ours: use that cluster, or close it first",
+                    outer_folder.display()
+                );
+                return Err(CliError::usage(text).into());
+            }
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
                  saved to {}",

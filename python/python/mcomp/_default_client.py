@@ -12,13 +12,16 @@ from mcomp._client import Client
 _NO_CONFIG = "/dev/null/this-worker-could-not-join-its-scratch-cluster"
 """A $MCOMP_CONFIG for child processes that makes them fail, and that nobody can create."""
 
+_Replacement = tuple[_core.Cluster | None, str]
+"""A default client, and the $MCOMP_CONFIG with which child processes find the same cluster."""
+
 
 class DefaultClient(Client):
     """A client for the default configuration, or for the newest scratch cluster that is running."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._replacements: dict[object, tuple[_core.Cluster | None, str]] = {}
+        self._replacements: dict[object, _Replacement | None] = {}
         # The client, $MCOMP_CONFIG and $MCOMP_SEEDS from before the first replacement. We restore
         # them when the last replacement is removed.
         self._original: tuple[_core.Cluster | None, str | None, str | None] = (None, None, None)
@@ -34,22 +37,24 @@ class DefaultClient(Client):
             yield
 
     @contextlib.contextmanager
-    def reserved(self) -> Iterator[Callable[[_core.Cluster], None]]:
+    def reserved(self) -> Iterator[Callable[[_core.Cluster | None], None]]:
         """Like `replaced_by`, for a client that doesn't exist yet.
 
-        Yields a function that supplies the client. Until then, every use of the default fails.
+        Yields a function that supplies the client, or None to make every use of the default fail.
+        Until that function is called, the block has no effect.
         """
-        with self._replaced((None, _NO_CONFIG)) as block:
+        with self._replaced(None) as block:
 
-            def supply(core: _core.Cluster) -> None:
+            def supply(core: _core.Cluster | None) -> None:
                 if block in self._replacements:
-                    self._replacements[block] = core, str(core.config)
+                    config = _NO_CONFIG if core is None else str(core.config)
+                    self._replacements[block] = core, config
                     self._use_newest()
 
             yield supply
 
     @contextlib.contextmanager
-    def _replaced(self, replacement: tuple[_core.Cluster | None, str]) -> Iterator[object]:
+    def _replaced(self, replacement: _Replacement | None) -> Iterator[object]:
         if not self._replacements:
             self._original = (self._own(), os.getenv("MCOMP_CONFIG"), os.getenv("MCOMP_SEEDS"))
         block = object()
@@ -62,10 +67,11 @@ class DefaultClient(Client):
             self._use_newest()
 
     def _use_newest(self) -> None:
-        if self._replacements:
-            self._use(*list(self._replacements.values())[-1])
-        else:
-            self._use(*self._original)
+        for replacement in reversed(self._replacements.values()):
+            if replacement is not None:
+                self._use(*replacement)
+                return
+        self._use(*self._original)
 
     def _own(self) -> _core.Cluster | None:
         """Return the value last assigned to `opened`, bypassing any getter in a subclass."""

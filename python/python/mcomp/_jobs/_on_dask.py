@@ -88,8 +88,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
         self._has_ended = False
         self._end.callback(self._leave)
         # A late worker sets up all plugins concurrently. We reserve the default before the first
-        # `await`, so that the newest cluster wins. If we can't join, tasks that need the cluster
-        # fail, instead of using another one.
+        # `await`, so that the newest cluster wins.
         self._supply_default = self._end.enter_context(default_client.reserved())
         await self._join()
         if self._has_ended:
@@ -109,6 +108,9 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
             logging.getLogger("distributed.worker").warning("mcomp: %s", error)
             self._has_ended = ENDED in str(error)
             self._leave()
+            if self._cluster is None:
+                # Tasks that need the cluster must fail, instead of using another one.
+                self._supply_default(None)
 
     async def _stay_joined(self) -> None:
         """Keep a node daemon running until the cluster has ended, and then deactivate."""

@@ -58,8 +58,8 @@ impl JobEnd<'_> {
             if !is_announced && now >= start + ANNOUNCE_AFTER {
                 is_announced = true;
                 (self.tell)(&format!("waiting for process {pid} of the job"));
-                // After SIGTERM we take a snapshot now, because the job might be killed before the
-                // wait and a later snapshot have finished.
+                // If the job has received SIGTERM, take a snapshot right away. The job might be
+                // killed before we can finish waiting and take the exit snapshot.
                 if controller.is_terminating()
                     && let Err(error) = self.save(controller)
                 {

@@ -172,7 +172,7 @@ impl MetadataState {
     /// reclaiming all of them, we revoke no references.
     ///
     /// We select allocations in the order of their creation, until the request fits. Then we
-    /// recheck the last [`MAX_SPARED`] that we selected, and keep any whose memory isn't needed.
+    /// recheck the last [`MAX_SPARED`] of them, and spare any that the request fits without.
     ///
     /// `fits` must be a dry run that depends only on the allocator and leaves it unchanged.
     pub(crate) fn reclaim_until(

@@ -94,8 +94,9 @@ class _MayRunElsewhere:
     def __bool__(self) -> bool:
         worker = self.scheduler.tasks[self.key].processing_on
         if worker is None or worker.status != Status.running:
-            # The task isn't assigned to a running worker, so this is no steal. True is safe here,
-            # because Dask picks another machine only if the preferred one has no worker.
+            # The task isn't assigned to a running worker, so Dask is scheduling it rather than
+            # stealing it. We can safely let it run elsewhere, because Dask picks another machine
+            # only if the preferred one has no worker.
             return True
         # Let another worker steal the task if the current worker's queue would take longer than
         # transferring the chunk plus running 1.5 average tasks.

@@ -31,7 +31,7 @@ impl SoftReference {
 
 #[pymethods]
 impl SoftReference {
-    /// The allocation that this reference keeps readable, as it was when the reference was created.
+    /// The metadata of the referenced allocation, as recorded when this reference was created.
     #[getter]
     fn allocation(&self) -> Allocation {
         self.reference().allocation().clone().into()

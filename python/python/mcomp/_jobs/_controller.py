@@ -115,7 +115,7 @@ class Controller:
         return has_hung_up(self._socket)
 
     def close(self) -> None:
-        """Tell the controller to save and remove the cluster, and wait until it has exited.
+        """Tell the controller to save a snapshot and end the cluster, then wait for it to exit.
 
         Raises an error if the cluster's exit snapshot could not be saved.
         """

@@ -5,8 +5,8 @@
 //! ends in that data, and its checksum. A chunk with a single piece needs no index.
 //!
 //! In a signed file the checksum is a BLAKE3 hash, and the chunk table has a hash of the index, so
-//! they form a Merkle tree. In an unsigned file it is a CRC-32 that includes the chunk's CRC and
-//! the piece's number, so a damaged or misplaced record matches no piece.
+//! these hashes form a Merkle tree. In an unsigned file the checksum is a CRC-32 computed over the
+//! chunk's CRC, the piece's number and the piece's data, so a misplaced record fails verification.
 //!
 //! Smaller chunks would also allow small reads, but they would enlarge the chunk table, which
 //! readers and the writer keep in memory. A piece index is only read when it is needed.

@@ -145,7 +145,7 @@ fn a_reload_keeps_all_sockets() {
     let sockets = || {
         (
             await_listeners(cluster.server_pid(0), 4),
-            await_listeners(cluster.snapshotter_pid(0), 2),
+            await_listeners(cluster.snapshotter_pid(0), 3),
         )
     };
     let before = sockets();

@@ -105,6 +105,11 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
         ({"launcher": "blaunch"}, ValueError, "list them with on="),
         ({"on": ["a"], "launcher": "true"}, ConnectionError, "on a: .*forwards its stdin"),
+        (
+            {"on": ["a", "b"], "launcher": "sh -c 'echo no $0 >&2'"},
+            ConnectionError,
+            "on a: .*no a.*; nor on b: .*no b",
+        ),
         ({"interface": "ib7"}, ConnectionError, f"{NO_START}.*ib7.*one of .*lo"),
         ({"resume": "s3://bucket/run"}, ValueError, "a path in the file system"),
         ({"workers": "slurm"}, ValueError, "pass a Dask Client"),

@@ -588,13 +588,21 @@ impl Controller {
         ))
     }
 
+    /// Fails if any node daemon is gone. The error quotes several machines, because a wrong setting
+    /// can fail in different ways, and the first machine's reason might not reveal the cause.
     fn check_none_gone(&self) -> Result<(), CliError> {
-        for node_daemon in &self.node_daemons {
-            if let Some(reason) = &node_daemon.gone_reason {
-                return Err(failure(&node_daemon.machine.name, reason));
-            }
+        let mut gone = self.node_daemons.iter().filter_map(|node_daemon| {
+            Some((&node_daemon.machine.name, node_daemon.gone_reason.as_ref()?))
+        });
+        let Some((machine, reason)) = gone.next() else {
+            return Ok(());
+        };
+        let mut text = reason.clone();
+        let different = gone.filter(|(_, other_reason)| *other_reason != reason);
+        for (other_machine, other_reason) in different.take(2) {
+            text += &format!("; nor on {other_machine}: {other_reason}");
         }
-        Ok(())
+        Err(failure(machine, text))
     }
 
     fn receive(&self, deadline: Instant) -> Option<ControllerEvent> {

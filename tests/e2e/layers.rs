@@ -188,8 +188,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/quorum",
-        "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | \
-         coordinator | round",
+        "ballot mutant op_id parts | group history one_round_read | register | acceptor | \
+         rebuild | coordinator | round",
     ),
     (
         "crates/consensus",

@@ -25,7 +25,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Ballot, OpId, mutant};
+use crate::{Ballot, OpId, Parts, mutant};
 
 /// How many out-of-order steps a search buffers while looking for the next ancestor. Beyond that,
 /// it gives up and treats the ancestor as missing.
@@ -40,10 +40,10 @@ pub struct Origin {
     /// How many of the value's results are new compared with the parent. These are the most recent
     /// ones.
     pub added: u8,
-    /// A bitmask of the block's parts ([`crate::Object::parts`]) that one of the new operations has
+    /// The block's parts ([`crate::Object::parts`]) that one of the new operations has
     /// fenced off, as happens when memory gets a new owner. Delayed operations with lower numbers
     /// must not be executed on these parts.
-    pub expired_parts: u64,
+    pub expired_parts: Parts,
 }
 
 impl Origin {
@@ -51,7 +51,7 @@ impl Origin {
     pub const NONE: Origin = Origin {
         parent: Ballot::ZERO,
         added: 0,
-        expired_parts: 0,
+        expired_parts: Parts::NONE,
     };
 }
 
@@ -124,7 +124,7 @@ struct HistoryStep {
     block: u64,
     ballot: Ballot,
     parent: Ballot,
-    expired_parts: u64,
+    expired_parts: Parts,
     floor: u64,
     /// The lowest operation number among the results that this proposal added. A search for a lower
     /// number need not scan them.
@@ -258,19 +258,19 @@ pub struct Shortcut<A> {
     /// The ballot at which our search must continue, or [`Ballot::ZERO`] if no earlier value can
     /// include the operation.
     pub parent: Ballot,
-    /// A bitmask of the block's parts that the skipped proposals have fenced off against older
+    /// The block's parts that the skipped proposals have fenced off against older
     /// operations.
-    pub expired_parts: u64,
+    pub expired_parts: Parts,
 }
 
 /// A search for an operation's result that walks back through a value's ancestors.
 #[derive(Debug)]
 pub struct Search<A> {
     id: OpId,
-    /// A bitmask of the block's parts that the operation changes. If it overlaps `expired_parts`,
+    /// The block's parts that the operation changes. If it overlaps `expired_parts`,
     /// which we collect from the ancestors, a later operation has forbidden this one.
-    parts: u64,
-    expired_parts: u64,
+    parts: Parts,
+    expired_parts: Parts,
     /// The ballot of the next ancestor to visit.
     wanted: Ballot,
     /// Findings for ballots below `wanted` that we came across too early, because proposals were
@@ -281,12 +281,15 @@ pub struct Search<A> {
 #[derive(Debug)]
 enum Finding<A> {
     End(OpStatus<A>),
-    Parent { parent: Ballot, expired_parts: u64 },
+    Parent {
+        parent: Ballot,
+        expired_parts: Parts,
+    },
 }
 
 impl<A: Clone> Search<A> {
     /// Starts a search at the parent named by `from`.
-    pub(crate) fn new(id: OpId, parts: u64, from: Origin) -> Search<A> {
+    pub(crate) fn new(id: OpId, parts: Parts, from: Origin) -> Search<A> {
         Search {
             id,
             parts,
@@ -302,11 +305,11 @@ impl<A: Clone> Search<A> {
         gap: Gap,
         history: impl FnOnce(&mut Search<A>) -> OpStatus<A>,
     ) -> Option<Shortcut<A>> {
-        // Pass an empty mask of parts, so that we never conclude that a later operation forbids
-        // this one. Only the asking replica knows the real mask, so it decides.
+        // Pass an empty set of parts, so that we never conclude that a later operation forbids
+        // this one. Only the asking replica knows the real set, so it decides.
         let mut search = Search::new(
             gap.id,
-            0,
+            Parts::NONE,
             Origin {
                 parent: gap.ballot,
                 ..Origin::NONE
@@ -410,7 +413,7 @@ impl<A: Clone> Search<A> {
 
     fn has_expired(&self) -> bool {
         mutant!(PastExpiry, return false);
-        self.parts & self.expired_parts != 0
+        self.parts.overlaps(self.expired_parts)
     }
 }
 
@@ -430,7 +433,7 @@ mod tests {
             let origin = Origin {
                 parent: Ballot::from_bits(parent),
                 added: 1,
-                expired_parts: u64::from(ballot == 7),
+                expired_parts: if ballot == 7 { Parts::ALL } else { Parts::NONE },
             };
             let ballot = Ballot::from_bits(ballot);
             let results = [(id(number), number)].into_iter();
@@ -459,7 +462,7 @@ mod tests {
     fn begin(from: u64, number: u64) -> Search<u64> {
         Search::new(
             id(number),
-            1,
+            Parts::ALL,
             Origin {
                 parent: Ballot::from_bits(from),
                 ..Origin::NONE

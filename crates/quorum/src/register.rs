@@ -15,7 +15,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 use crate::history::{OpStatus, Origin, Proposal, Search};
-use crate::{Ballot, OpId, mutant};
+use crate::{Ballot, OpId, Parts, mutant};
 
 /// The number of recent results that a block's value keeps for deduplicating retries.
 pub const RESULTS: usize = 12;
@@ -42,10 +42,10 @@ pub trait Object: Clone + Debug + Eq + Hash {
     fn expires_older(_op: &Self::Op, _reply: &Self::Output) -> bool {
         false
     }
-    /// Returns a bitmask of the parts of the block that `op` touches. The implementation defines
-    /// how a block is divided into parts.
-    fn parts(_op: &Self::Op) -> u64 {
-        u64::MAX
+    /// Returns the parts of the block that `op` touches. The implementation defines how a block is
+    /// divided into parts.
+    fn parts(_op: &Self::Op) -> Parts {
+        Parts::ALL
     }
     /// Whether `op` overwrites everything that [`crate::Replica::value_without_contents`] leaves
     /// out.
@@ -223,13 +223,13 @@ impl<O: Object> Register<O> {
         id.number > self.expired_up_to && self.results.find(id).is_none()
     }
 
-    /// Determines whether this value already includes operation `id`, which touches the given
-    /// [`Object::parts`]. We call `history` only if the operation is so old that its result might
-    /// have been dropped.
+    /// Determines whether this value already includes operation `id`. We call `parts`, which
+    /// returns the operation's [`Object::parts`], and `history` only if the operation is so old
+    /// that its result might have been dropped.
     pub fn recall(
         &self,
         id: OpId,
-        parts: u64,
+        parts: impl FnOnce() -> Parts,
         history: impl FnOnce(Search<O::Output>) -> OpStatus<O::Output>,
     ) -> OpStatus<O::Output> {
         if let Some(reply) = self.results.find(id) {
@@ -242,7 +242,7 @@ impl<O: Object> Register<O> {
         if self.origin.parent == Ballot::ZERO {
             return OpStatus::Unknown;
         }
-        history(Search::new(id, parts, self.origin))
+        history(Search::new(id, parts(), self.origin))
     }
 
     /// Executes an operation, unless it might already have been executed. A retry gets the original
@@ -259,7 +259,7 @@ impl<O: Object> Register<O> {
         op: &O::Op,
         history: impl FnOnce(Search<O::Output>) -> OpStatus<O::Output>,
     ) -> Applied<O::Output> {
-        let status = self.recall(id, O::parts(op), history);
+        let status = self.recall(id, || O::parts(op), history);
         mutant!(NoOpId, status = OpStatus::New);
         match status {
             OpStatus::Done(reply) => return Applied::Done(reply),

@@ -7,7 +7,7 @@
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, Parts,
     RecentResults, Register, Replica, ReplicaGroup, ReplicaRequest, handle,
 };
 
@@ -16,7 +16,7 @@ const DEPTH: usize = 4;
 /// The replica that never coordinates.
 const THIRD: u8 = 2;
 /// The part of the block that operations 10 and 30 change.
-const COMMON: u64 = 1;
+const COMMON: Parts = Parts([1, 0, 0, 0]);
 
 /// The executed operations in order. The result of each is its position.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -26,7 +26,7 @@ struct Executed(Vec<Op>);
 struct Op {
     number: u64,
     expires_older: bool,
-    parts: u64,
+    parts: Parts,
 }
 
 impl Object for Executed {
@@ -43,7 +43,7 @@ impl Object for Executed {
         op.expires_older
     }
 
-    fn parts(op: &Op) -> u64 {
+    fn parts(op: &Op) -> Parts {
         op.parts
     }
 }
@@ -109,7 +109,7 @@ impl State {
     fn step(&mut self, me: u8, op: Op, reach: &[u8]) -> Result<(), &'static str> {
         let other = 1 - me;
         self.knows_all[usize::from(other)] &= reach.contains(&other);
-        if op.expires_older && op.parts & COMMON != 0 {
+        if op.expires_older && op.parts.overlaps(COMMON) {
             self.knows_all = [false; 3];
         }
         match self.propose(me, op, reach) {
@@ -128,7 +128,7 @@ impl State {
                 return Err("an operation is executed twice");
             }
             let expires = |other: &Op| {
-                other.expires_older && other.number > op.number && other.parts & op.parts != 0
+                other.expires_older && other.number > op.number && other.parts.overlaps(op.parts)
             };
             if earlier.iter().any(expires) {
                 return Err("an expired operation is executed");
@@ -164,7 +164,7 @@ impl State {
 }
 
 /// Checks the model. Operation 20 expires older ones on the parts in `expiring`.
-fn check(mutant: Mutant, expiring: Option<u64>) -> Result<(), &'static str> {
+fn check(mutant: Mutant, expiring: Option<Parts>) -> Result<(), &'static str> {
     mutant::set(mutant);
     let mut replica = InMemoryReplica::new(Register::new(Executed(Vec::new())));
     replica.begin_history();
@@ -221,5 +221,6 @@ fn the_history_revives_no_expired_operation() {
 
 #[test]
 fn an_expiry_spares_other_parts_of_the_block() {
-    assert_eq!(check(Mutant::None, Some(!COMMON)), Ok(()));
+    let others = Parts::of_range(1..Parts::COUNT);
+    assert_eq!(check(Mutant::None, Some(others)), Ok(()));
 }

@@ -12,7 +12,7 @@ use crate::error::ShmError;
 
 /// The segment format that this build reads and writes. Segments with any other version are
 /// rejected.
-pub const LAYOUT_VERSION: u32 = 4;
+pub const LAYOUT_VERSION: u32 = 5;
 
 /// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;

@@ -20,6 +20,10 @@ pub const BLOCK_LEN: usize = BLOCK_SIZE as usize;
 /// How many results of recent operations a block's value keeps, in order to recognize retries.
 pub const MAX_RESULTS: usize = 12;
 
+/// A set of a block's 256 parts of 16 bytes each. Bit `i % 64` of word `i / 64` stands for part
+/// `i`.
+pub type PartBitmap = [u64; 4];
+
 /// The header of a REPLICAS frame, which identifies the sending server and its current epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
@@ -212,10 +216,9 @@ pub struct BlockValue<'a> {
     pub fences: [BlockFence; MAX_FENCES],
     /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// A bitmap of the block's 64-byte parts that were handed to a new allocation or lease holder
-    /// since the parent value. Delayed operations from before the handover must not be executed on
-    /// these parts.
-    pub expired_parts: u64,
+    /// The block's parts that were handed to a new allocation or lease holder since the parent
+    /// value. Delayed operations from before the handover must not be executed on these parts.
+    pub expired_parts: PartBitmap,
     /// How many entries at the end of `results` are new since the parent value.
     pub added: u8,
     /// The results of the block's most recent operations, oldest first. There are at most
@@ -232,10 +235,9 @@ pub struct BlockValue<'a> {
 pub struct BlockStep<'a> {
     /// The ballot of the value that this one was derived from, or 0 if there is none.
     pub parent: u64,
-    /// A bitmap of the block's 64-byte parts that were handed to a new allocation or lease holder
-    /// since the parent value. Delayed operations from before the handover must not be executed on
-    /// these parts.
-    pub expired_parts: u64,
+    /// The block's parts that were handed to a new allocation or lease holder since the parent
+    /// value. Delayed operations from before the handover must not be executed on these parts.
+    pub expired_parts: PartBitmap,
     /// An upper bound on the numbers of the operations that were executed before this history
     /// entry. A search for a higher-numbered operation needn't go further back in the history.
     pub floor: u64,
@@ -252,9 +254,9 @@ pub struct BlockShortcut<'a> {
     /// contain the operation.
     pub parent: u64,
     /// The union of [`BlockStep::expired_parts`] over the history entries that the replica
-    /// searched: a bitmap of the block's 64-byte parts that those entries handed to a new
-    /// allocation or lease holder. A delayed operation must not be executed on these parts.
-    pub expired_parts: u64,
+    /// searched: the block's parts that those entries handed to a new allocation or lease holder.
+    /// A delayed operation must not be executed on these parts.
+    pub expired_parts: PartBitmap,
     /// The operation's result, encoded like [`BlockValue::results`]. This is empty if the search
     /// didn't find the operation.
     pub results: &'a [u8],
@@ -344,12 +346,12 @@ impl BlockMessage<'_> {
     /// The minimum encoded length of a message in bytes.
     pub const MIN: usize = 3 * 8;
     /// The maximum encoded length of a message in bytes.
-    pub const MAX: usize = 14 * 8 + MAX_RESULTS * OpResult::LEN + BLOCK_LEN;
+    pub const MAX: usize = 17 * 8 + MAX_RESULTS * OpResult::LEN + BLOCK_LEN;
 
     /// Returns the encoded length of this message in bytes.
     pub fn size(&self) -> usize {
         let value_len = |value: &BlockValue<'_>| {
-            9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len())
+            12 * 8 + value.results.len() + value.page.map_or(0, |page| page.len())
         };
         Self::MIN
             + match &self.payload {
@@ -365,10 +367,10 @@ impl BlockMessage<'_> {
                 | ReplicaMessage::AcceptLazy(_, value)
                 | ReplicaMessage::Promise(_, value) => 8 + value_len(value),
                 ReplicaMessage::AcceptFromSegment(_, step)
-                | ReplicaMessage::AcceptFromSegmentLazy(_, step) => 4 * 8 + step.results.len(),
+                | ReplicaMessage::AcceptFromSegmentLazy(_, step) => 7 * 8 + step.results.len(),
                 ReplicaMessage::State(_, _, value) => 16 + value_len(value),
                 ReplicaMessage::GetShortcut(..) => 3 * 8,
-                ReplicaMessage::Shortcut(_, _, shortcut) => 5 * 8 + shortcut.results.len(),
+                ReplicaMessage::Shortcut(_, _, shortcut) => 8 * 8 + shortcut.results.len(),
             }
     }
 
@@ -389,12 +391,12 @@ impl BlockMessage<'_> {
             ReplicaMessage::AcceptLazy(ballot, value) => (ACCEPT_LAZY, &[*ballot], Some(value)),
             ReplicaMessage::AcceptFromSegment(ballot, step) => (
                 ACCEPT_FROM_SEGMENT,
-                &[*ballot, step.parent, step.expired_parts, step.floor],
+                &[*ballot, step.parent, step.floor],
                 None,
             ),
             ReplicaMessage::AcceptFromSegmentLazy(ballot, step) => (
                 ACCEPT_FROM_SEGMENT_LAZY,
-                &[*ballot, step.parent, step.expired_parts, step.floor],
+                &[*ballot, step.parent, step.floor],
                 None,
             ),
             ReplicaMessage::GetState => (GET_STATE, &[], None),
@@ -412,21 +414,15 @@ impl BlockMessage<'_> {
             }
             ReplicaMessage::Shortcut(ballot, id, shortcut) => (
                 SHORTCUT,
-                &[
-                    *ballot,
-                    id.session,
-                    id.number,
-                    shortcut.parent,
-                    shortcut.expired_parts,
-                ],
+                &[*ballot, id.session, id.number, shortcut.parent],
                 None,
             ),
         };
-        let results = match &self.payload {
+        let (expired_parts, results): (&[u64], &[u8]) = match &self.payload {
             ReplicaMessage::AcceptFromSegment(_, step)
-            | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
-            ReplicaMessage::Shortcut(_, _, shortcut) => shortcut.results,
-            _ => value.map_or(&[][..], |value| value.results),
+            | ReplicaMessage::AcceptFromSegmentLazy(_, step) => (&step.expired_parts, step.results),
+            ReplicaMessage::Shortcut(_, _, shortcut) => (&shortcut.expired_parts, shortcut.results),
+            _ => value.map_or((&[], &[]), |value| (&value.expired_parts, value.results)),
         };
         let count = (results.len() / OpResult::LEN) as u8;
         let (has_page, added) =
@@ -457,7 +453,9 @@ impl BlockMessage<'_> {
                 head.put(number);
             }
             head.put(value.parent);
-            head.put(value.expired_parts);
+        }
+        for word in expired_parts {
+            head.put(*word);
         }
         out.extend_from_slice(head.bytes());
         out.extend_from_slice(results);
@@ -475,8 +473,8 @@ struct BlockMessageHead {
 
 impl BlockMessageHead {
     /// The most 8-byte words that the buffer can need: three that start every message, two ballots,
-    /// and a block value's five numbers and its fencing tokens.
-    const MAX: usize = 3 + 2 + 5 + 2 * MAX_FENCES;
+    /// and a block value's four numbers, its fencing tokens and its expired parts.
+    const MAX: usize = 3 + 2 + 4 + 2 * MAX_FENCES + 4;
 
     #[inline]
     fn put(&mut self, number: u64) {
@@ -536,10 +534,14 @@ impl<'a> BodyReader<'a> {
         }
     }
 
+    fn part_bitmap(&mut self) -> Result<PartBitmap, Malformed> {
+        Ok([self.u64()?, self.u64()?, self.u64()?, self.u64()?])
+    }
+
     fn step(&mut self, results: usize) -> Result<BlockStep<'a>, Malformed> {
         let parent = self.ballot()?;
-        let expired_parts = self.u64()?;
         let floor = self.u64()?;
+        let expired_parts = self.part_bitmap()?;
         Ok(BlockStep {
             parent,
             expired_parts,
@@ -557,7 +559,7 @@ impl<'a> BodyReader<'a> {
 
     fn shortcut(&mut self, results: usize) -> Result<BlockShortcut<'a>, Malformed> {
         let parent = self.ballot()?;
-        let expired_parts = self.u64()?;
+        let expired_parts = self.part_bitmap()?;
         Ok(BlockShortcut {
             parent,
             expired_parts,
@@ -646,7 +648,7 @@ impl<'a> BodyReader<'a> {
             };
         }
         let parent = self.ballot()?;
-        let expired_parts = self.u64()?;
+        let expired_parts = self.part_bitmap()?;
         let results = self.take(results * OpResult::LEN)?;
         let page = if has_page {
             Some(self.take(BLOCK_LEN)?.try_into().expect("a page"))
@@ -716,7 +718,7 @@ mod tests {
             was_allocated: true,
             fences: [BlockFence { id: 4, number: 9 }; 2],
             parent: 6,
-            expired_parts: 8,
+            expired_parts: [8, 9, 10, 11],
             added: 1,
             results,
             page: Some(PAGE_OF_SEVENS),
@@ -728,7 +730,7 @@ mod tests {
             was_allocated: false,
             fences: [BlockFence::default(); 2],
             parent: 0,
-            expired_parts: 0,
+            expired_parts: [0; 4],
             added: 0,
             results: &[],
             page: None,
@@ -744,7 +746,7 @@ mod tests {
                 id,
                 BlockShortcut {
                     parent: 6,
-                    expired_parts: 8,
+                    expired_parts: [8, 9, 10, 11],
                     results,
                 },
             ),
@@ -756,7 +758,7 @@ mod tests {
                 9,
                 BlockStep {
                     parent: 6,
-                    expired_parts: 8,
+                    expired_parts: [8, 9, 10, 11],
                     floor: 3,
                     results,
                 },
@@ -765,7 +767,7 @@ mod tests {
                 9,
                 BlockStep {
                     parent: 0,
-                    expired_parts: 0,
+                    expired_parts: [0; 4],
                     floor: 0,
                     results: &[],
                 },

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mcomp_quorum::{Ballot, Object, OpId, Origin, Proposal, Register};
+use mcomp_quorum::{Ballot, Object, OpId, Origin, Parts, Proposal, Register};
 use mcomp_shm::REGISTER_BYTES;
 use mcomp_wire::replica::{
     BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult,
@@ -100,13 +100,14 @@ pub(super) enum Op {
     /// Changes no bytes, but records the request's fencing token so that earlier holders can no
     /// longer write.
     Touch,
-    /// Prepares bytes for the owner that log entry `generation` assigned, by zeroing them. `len` is
-    /// 0 if the owner keeps the existing contents. Idempotent: does nothing if the block was
-    /// already prepared for this entry or a later one.
+    /// Prepares bytes for the owner that log entry `generation` assigned, and zeroes them unless
+    /// the owner `keeps_contents`. Idempotent: does nothing if the block was already prepared for
+    /// this entry or a later one.
     Zero {
         within: usize,
         len: usize,
         generation: u64,
+        keeps_contents: bool,
     },
 }
 
@@ -206,11 +207,11 @@ impl BlockContents {
     }
 }
 
-/// Returns a bitmap of the 64-byte parts of a block that a byte range touches.
-fn parts_of(within: usize, len: usize) -> u64 {
-    const PART_LEN: usize = BLOCK_LEN / u64::BITS as usize;
-    let from = |part: usize| u64::MAX.unbounded_shl(part as u32);
-    from(within / PART_LEN) & !from((within + len).div_ceil(PART_LEN))
+/// Returns the 16-byte parts of a block that a byte range touches. Allocations are aligned to 16
+/// bytes, so two of them never share a part.
+fn parts_of(within: usize, len: usize) -> Parts {
+    const PART_LEN: usize = BLOCK_LEN / Parts::COUNT;
+    Parts::of_range(within / PART_LEN..(within + len).div_ceil(PART_LEN))
 }
 
 impl Object for BlockContents {
@@ -238,19 +239,16 @@ impl Object for BlockContents {
 
     /// Returns the parts of the block that an operation touches. Small allocations can share a
     /// block, and reassigning one of them must not expire operations on the others.
-    fn parts(FencedOp { op, .. }: &FencedOp) -> u64 {
+    fn parts(FencedOp { op, .. }: &FencedOp) -> Parts {
         match op {
-            // `Zero` has length 0 if the new owner keeps the contents. We don't know its range
-            // then, so we assume the whole block.
-            Op::Whole(_) | Op::Touch | Op::Zero { len: 0, .. } => u64::MAX,
+            Op::Whole(_) | Op::Touch => Parts::ALL,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
-            Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| {
+            Op::Patches(patches) => patches.iter().fold(Parts::NONE, |all, (within, bytes)| {
                 all | parts_of(*within, bytes.len())
             }),
-            Op::Accumulate(own) => own
-                .parts
-                .iter()
-                .fold(0, |all, (within, len)| all | parts_of(*within, *len)),
+            Op::Accumulate(own) => own.parts.iter().fold(Parts::NONE, |all, (within, len)| {
+                all | parts_of(*within, *len)
+            }),
             Op::Fill { within, len, .. } | Op::Zero { within, len, .. } => parts_of(*within, *len),
             Op::Atomic { within, .. } => parts_of(*within, 8),
             Op::Cas16 { within, .. } => parts_of(*within, 16),
@@ -296,12 +294,15 @@ impl Object for BlockContents {
                 within,
                 len,
                 generation,
+                keeps_contents,
             } => {
                 if has_reached(self.generation, *generation) {
                     return BlockOpReply::of(0, false);
                 }
                 self.generation = *generation;
-                bytes[*within..][..*len].fill(0);
+                if !keeps_contents {
+                    bytes[*within..][..*len].fill(0);
+                }
             }
             Op::Atomic {
                 within,
@@ -342,14 +343,14 @@ impl Object for BlockContents {
 pub(super) const CLOCK: usize = 16;
 pub(super) const EXPIRED_UP_TO: usize = 24;
 pub(super) const GENERATION: usize = 32;
-const COUNT: usize = 40;
+const PARENT: usize = 40;
 const FENCES: usize = 48;
 const RESULTS: usize = FENCES + 16 * MAX_FENCES;
-const PARENT: usize = (RESULTS + MAX_RESULTS * OpResult::LEN).next_multiple_of(8);
-const ADDED: usize = PARENT + 8;
+const COUNT: usize = RESULTS + MAX_RESULTS * OpResult::LEN;
+const ADDED: usize = COUNT + 1;
 const WAS_ALLOCATED: usize = ADDED + 1;
-const EXPIRED_PARTS: usize = ADDED + 8;
-const _: () = assert!(EXPIRED_PARTS + 8 <= REGISTER_BYTES);
+const EXPIRED_PARTS: usize = (WAS_ALLOCATED + 1).next_multiple_of(8);
+const _: () = assert!(EXPIRED_PARTS + Parts::COUNT / 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
 
 /// Encodes the ballots and everything in `value` except the block's data, as the segment stores
@@ -370,9 +371,11 @@ pub(super) fn to_segment(
         put(FENCES + 16 * index, fence.id);
         put(FENCES + 16 * index + 8, fence.number);
     }
-    put(COUNT, (value.results.len() / OpResult::LEN) as u64);
     put(PARENT, value.parent);
-    put(EXPIRED_PARTS, value.expired_parts);
+    for (index, word) in value.expired_parts.into_iter().enumerate() {
+        put(EXPIRED_PARTS + 8 * index, word);
+    }
+    bytes[COUNT] = (value.results.len() / OpResult::LEN) as u8;
     bytes[ADDED] = value.added;
     bytes[WAS_ALLOCATED] = value.was_allocated.into();
     bytes[RESULTS..][..value.results.len()].copy_from_slice(value.results);
@@ -384,7 +387,7 @@ pub(super) fn to_segment(
 fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
     let number =
         |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
-    let count = (number(COUNT) as usize).min(MAX_RESULTS);
+    let count = usize::from(register[COUNT]).min(MAX_RESULTS);
     let fence = |index: usize| BlockFence {
         id: number(FENCES + 16 * index),
         number: number(FENCES + 16 * index + 8),
@@ -396,7 +399,7 @@ fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
         was_allocated: was_allocated(register),
         fences: std::array::from_fn(fence),
         parent: number(PARENT),
-        expired_parts: number(EXPIRED_PARTS),
+        expired_parts: std::array::from_fn(|index| number(EXPIRED_PARTS + 8 * index)),
         added: register[ADDED].min(count as u8),
         results: &register[RESULTS..RESULTS + count * OpResult::LEN],
         page: None,
@@ -436,7 +439,7 @@ pub(super) fn with_value<T>(
         was_allocated,
         fences,
         parent: register.origin().parent.to_bits(),
-        expired_parts: register.origin().expired_parts,
+        expired_parts: register.origin().expired_parts.0,
         added: register.origin().added,
         results: register.results().bytes(),
         page: (!is_new).then_some(&register.object().bytes),
@@ -477,7 +480,7 @@ fn origin_of(value: &BlockValue<'_>) -> Origin {
     Origin {
         parent: Ballot::from_bits(value.parent),
         added: value.added,
-        expired_parts: value.expired_parts,
+        expired_parts: Parts(value.expired_parts),
     }
 }
 
@@ -518,7 +521,7 @@ pub(super) fn from_step<'a>(
     let origin = Origin {
         parent: Ballot::from_bits(step.parent),
         added: results.len() as u8,
-        expired_parts: step.expired_parts,
+        expired_parts: Parts(step.expired_parts),
     };
     Proposal {
         ballot,
@@ -813,7 +816,7 @@ mod tests {
         let mut register = blank().with_origin(Origin {
             parent: Ballot::from_bits(9),
             added: 0,
-            expired_parts: 5,
+            expired_parts: Parts([5, 6, 7, 8]),
         });
         for number in 1..=20 {
             let op = with_fence(
@@ -896,6 +899,7 @@ mod tests {
                     within: 0,
                     len: 5,
                     generation,
+                    keeps_contents: false,
                 },
                 0,
             )
@@ -925,6 +929,7 @@ mod tests {
             within: 0,
             len: 5,
             generation: log_number(5, 7),
+            keeps_contents: false,
         };
         register.apply(
             OpId {
@@ -977,6 +982,7 @@ mod tests {
                     within: 0,
                     len: 5,
                     generation: 3,
+                    keeps_contents: false,
                 },
                 0,
             ),
@@ -995,6 +1001,7 @@ mod tests {
                     within: 0,
                     len: 5,
                     generation: 3,
+                    keeps_contents: false,
                 },
                 0,
             ),
@@ -1005,15 +1012,15 @@ mod tests {
     #[test]
     fn a_range_has_each_part_that_it_touches() {
         let ranges = [
-            (0, 64),
-            (63, 2),
-            (128, 1),
+            (0, 16),
+            (15, 2),
+            (32, 1),
             (BLOCK_LEN - 1, 1),
             (0, BLOCK_LEN),
         ];
         assert_eq!(
             ranges.map(|(within, len)| parts_of(within, len)),
-            [1, 3, 4, 1 << 63, u64::MAX]
+            [0..1, 0..2, 2..3, 255..256, 0..256].map(Parts::of_range)
         );
     }
 

@@ -211,7 +211,7 @@ mod tests {
                 was_allocated: false,
                 fences,
                 parent: 4,
-                expired_parts: 0,
+                expired_parts: [0; 4],
                 added: 1,
                 results: &[7; 33],
                 page,

@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 
 use super::block_contents::BlockOpReply;
 
-/// Maximum number of steps, and of results, in a history page. A full page takes 26 KiB.
+/// Maximum number of steps, and of results, in a history page. A full page takes 32 KiB.
 pub(super) const PAGE_SIZE: usize = 256;
-/// Maximum number of full history pages per server. They take 26 MiB and cover about 250,000
+/// Maximum number of full history pages per server. They take 32 MiB and cover about 250,000
 /// operations.
 pub(super) const MAX_PAGES: usize = 1024;
 /// For a request's first attempt, we search only this many of the shard's full pages. Otherwise, a

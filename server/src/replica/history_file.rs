@@ -18,9 +18,9 @@ use super::Replicas;
 use super::block_contents::{BlockOpReply, from_step, packed};
 use super::history::{MAX_PAGES, PAGE_SIZE, Page};
 
-const MAGIC: &[u8; 8] = b"MCOMPHI1";
+const MAGIC: &[u8; 8] = b"MCOMPHI2";
 /// Encoded size of one history record, excluding its results.
-const STEP_LEN: usize = 5 * 8 + 1;
+const STEP_LEN: usize = 8 * 8 + 1;
 /// Maximum size of the file.
 const MAX_BYTES: usize = MAX_PAGES * PAGE_SIZE * (STEP_LEN + OpResult::LEN);
 
@@ -127,10 +127,12 @@ fn emit_step(block: u64, proposal: &Proposal<&[(OpId, BlockOpReply)]>, out: &mut
         block,
         ballot.to_bits(),
         origin.parent.to_bits(),
-        origin.expired_parts,
         expired_up_to,
     ] {
         out.extend_from_slice(&number.to_le_bytes());
+    }
+    for word in origin.expired_parts.0 {
+        out.extend_from_slice(&word.to_le_bytes());
     }
     out.push(origin.added);
     for (id, reply) in results {
@@ -148,7 +150,7 @@ fn parse_step<'a>(
 )> {
     let (head, rest) = bytes.split_first_chunk::<STEP_LEN>()?;
     let (numbers, _) = head.as_chunks();
-    let [block, ballot, parent, expired_parts, floor] =
+    let [block, ballot, parent, floor, expired_parts @ ..]: [u64; 8] =
         std::array::from_fn(|index| u64::from_le_bytes(numbers[index]));
     let added = usize::from(head[STEP_LEN - 1]);
     if added > RESULTS {

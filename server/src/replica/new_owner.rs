@@ -90,13 +90,13 @@ impl Replicas {
         };
         let generation = self.log_number(index);
         let prepare = |part: &BlockPart| {
-            let len = if keeps_contents { 0 } else { part.len };
             (
                 part.block,
                 requester.write(Op::Zero {
                     within: part.within,
-                    len,
+                    len: part.len,
                     generation,
+                    keeps_contents,
                 }),
             )
         };

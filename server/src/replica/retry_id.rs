@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use mcomp_quorum::{OpId, OpStatus, Replica};
+use mcomp_quorum::{OpId, OpStatus, Parts, Replica};
 use mcomp_shm::mutant;
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{BLOCK_SIZE, Request, Status, limits};
@@ -220,9 +220,9 @@ impl Replicas {
         let shard = self.shard(block).lock();
         let replica = LocalReplica::new(&self.segment, local, true);
         let register = replica.value_without_contents();
-        let recalled = register.recall(id, u64::MAX, |mut search| {
-            shard.history.search_pages(block, &mut search, RECENT_PAGES)
-        });
+        let search_recent =
+            |mut search| shard.history.search_pages(block, &mut search, RECENT_PAGES);
+        let recalled = register.recall(id, || Parts::ALL, search_recent);
         (recalled == OpStatus::Unknown).then(|| register.clock())
     }
 }

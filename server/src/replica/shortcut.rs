@@ -9,7 +9,7 @@
 //! client's next attempt gets further. We send the request ahead of the round's `Accept`, so a
 //! replica answers it before the client sees the rejection.
 
-use mcomp_quorum::{Ballot, Gap, OpId, Search, Shortcut};
+use mcomp_quorum::{Ballot, Gap, OpId, Parts, Search, Shortcut};
 use mcomp_wire::replica::{BlockMessage, BlockShortcut, ReplicaMessage, RetryId};
 
 use super::block_contents::{BlockOpReply, packed, unpacked_results};
@@ -65,7 +65,7 @@ impl Replicas {
         let results = result.as_slice().as_flattened();
         let shortcut = BlockShortcut {
             parent: parent.to_bits(),
-            expired_parts,
+            expired_parts: expired_parts.0,
             results,
         };
         let payload = ReplicaMessage::Shortcut(gap.ballot.to_bits(), retry_id_of(gap), shortcut);
@@ -102,6 +102,6 @@ pub(super) fn from_frame(shortcut: &BlockShortcut<'_>) -> Shortcut<BlockOpReply>
     Shortcut {
         result,
         parent: Ballot::from_bits(shortcut.parent),
-        expired_parts: shortcut.expired_parts,
+        expired_parts: Parts(shortcut.expired_parts),
     }
 }

@@ -1,10 +1,11 @@
 //! Requests with retry ids: each is executed once, as a whole or not at all.
 
+use mcomp_client::meta::AllocationSpec;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{BatchItem, Kind, Ranges, Request, Role, Status, emit_item};
+use mcomp_wire::{BatchItem, Kind, Ranges, Request, Role, Status, emit_item, flags};
 
 use super::{BLOCK, SERVERS, setup};
-use crate::harness::{Cluster, Setup};
+use crate::harness::{Cluster, Setup, wait_until};
 use crate::raw::{self, Frame, Peer};
 
 /// A connection to server 0.
@@ -123,6 +124,57 @@ fn a_retry_that_expired_for_one_block_changes_none() {
         client.read_vec(BLOCK - 1, 2).expect("three of three"),
         [5, 5]
     );
+}
+
+/// A write that is in doubt must keep its retry ID. If it expired because another allocation in the
+/// same block got a new owner, the client could only report an unknown outcome.
+#[test]
+fn a_new_owner_expires_retries_only_on_its_own_memory() {
+    let cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    let session = cluster.client().session().expect("three of three");
+    let allocate = |lease_ms| {
+        let spec = AllocationSpec {
+            size: 16,
+            lease_ms,
+            ..AllocationSpec::default()
+        };
+        session.allocate(spec).expect("there is room")
+    };
+    let leased = allocate(Some(60_000));
+    let unchanged = allocate(None);
+    let before_the_new_owners = today(&cluster);
+    let zeroed = allocate(None);
+    assert_eq!(unchanged.addr, leased.addr + 16);
+    assert_eq!(zeroed.addr, unchanged.addr + 16);
+    let lease = leased.lease.expect("it was asked for").id;
+    session.transfer(lease, session.id()).expect("a transfer");
+    // Otherwise the write below would be rejected for its missing fencing token.
+    session.release(lease).expect("a release");
+
+    let mut peer = peer(&cluster);
+    let mut retry = |addr| {
+        let id = RetryId {
+            session: addr,
+            number: before_the_new_owners,
+        };
+        let data = &[7; 16];
+        let body = [&id.emit()[..], &raw::body(&Request::Write { addr, data })].concat();
+        let flags = flags::RETRY_ID | flags::REPEATED;
+        let reply = peer.call_with_flags(Kind::Write as u8, flags, &body);
+        reply.status()
+    };
+    // Server 0 might not have applied the latest log entries yet, so we retry as a client would.
+    wait_until("the retry is executed", || {
+        retry(unchanged.addr) == Status::Ok
+    });
+    for addr in [leased.addr, zeroed.addr] {
+        wait_until("the retry is rejected", || {
+            let status = retry(addr);
+            assert_ne!(status, Status::Ok, "at address {addr}");
+            status == Status::RetryExpired
+        });
+    }
 }
 
 /// A long copy is split into parts with one retry id.

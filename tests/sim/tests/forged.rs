@@ -164,7 +164,7 @@ fn register(rng: &mut Rng) -> Register<Word> {
     let origin = Origin {
         parent: Ballot::from_bits(number(rng)),
         added: rng.u8(..),
-        expired_parts: number(rng),
+        expired_parts: mcomp_quorum::Parts(std::array::from_fn(|_| number(rng))),
     };
     Register::from_parts(Word(number(rng)), number(rng), number(rng), results).with_origin(origin)
 }

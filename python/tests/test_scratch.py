@@ -403,6 +403,15 @@ def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, 
     assert command("snapshot", "ls", str(tmp_path)).count("job exit") == 2
 
 
+def test_a_job_that_submits_itself_again_waits_for_its_predecessor(tmp_path):
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", "echo $MCOMP_CONFIG; exec cat"]
+    with subprocess.Popen(line, text=True, **PIPES) as predecessor:
+        inherited = {**os.environ, "MCOMP_CONFIG": predecessor.stdout.readline().strip()}
+        threading.Timer(1, predecessor.stdin.close).start()
+        subprocess.run(line, env=inherited, stdin=subprocess.DEVNULL, check=True)
+    assert len(list(tmp_path.glob("*.mcs"))) == 2
+
+
 def test_ctrl_c_ends_the_job_but_not_its_exit_snapshot(tmp_path):
     line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", "echo $$; exec cat"]
     with subprocess.Popen(line, text=True, **PIPES) as controller:

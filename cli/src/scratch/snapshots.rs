@@ -48,23 +48,15 @@ impl Snapshots {
     pub(super) fn find(args: &ScratchArgs) -> anyhow::Result<Snapshots> {
         let folder = args.snapshots.as_deref().map(local_path).transpose()?;
         let source = args.resume.as_deref().map(local_path).transpose()?;
+        if let Some(own_folder) = folder.as_deref().or(source.as_deref().map(folder_of)) {
+            wait_for_outer_cluster(args, own_folder)?;
+        }
         let mut snapshots = match (source, folder) {
             (Some(source), folder) => Snapshots::resuming(&source, folder)?,
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
             (None, None) => Snapshots::default(),
         };
-        // We check this only after waiting for the lock, because a job that has submitted itself
-        // again inherits the configuration of a cluster that is about to end.
         if let Some(outer_folder) = outer_folder(args) {
-            let own_folder = snapshots.folder.as_deref();
-            if own_folder.is_some_and(|own| is_same_folder(own, &outer_folder)) {
-                let text = format!(
-                    "this job already has a scratch cluster that saves to {}, whose exit snapshot \
-                     would supersede ours: use that cluster, or close it first",
-                    outer_folder.display()
-                );
-                return Err(CliError::usage(text).into());
-            }
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
                  saved to {}",
@@ -98,7 +90,7 @@ impl Snapshots {
         // If `source` looks like a snapshot file but doesn't exist, `Resume::find` fails here,
         // before we would create a folder with the mistyped name.
         let is_file = !source.is_dir() && Resume::find(source)?.is_some();
-        let source_folder = source.parent().filter(|_| is_file).unwrap_or(source);
+        let source_folder = folder_of(source);
         let folder = folder.unwrap_or_else(|| source_folder.to_owned());
         create_folder(&folder)?;
         let lock = lock(&folder, File::try_lock, LOCK_TIMEOUT)?;
@@ -144,8 +136,37 @@ fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
     saves.then(|| outer.snapshot().dir.clone())
 }
 
+/// Waits until our parent process has no scratch cluster that saves to `own_folder`. A job that has
+/// submitted itself again inherits the configuration of a cluster that is about to end. If that
+/// cluster keeps running, we fail, because its exit snapshot would supersede ours.
+fn wait_for_outer_cluster(args: &ScratchArgs, own_folder: &Path) -> Result<(), CliError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while outer_folder(args).is_some_and(|outer| is_same_folder(own_folder, &outer)) {
+        if Instant::now() >= deadline {
+            return Err(CliError::usage(format!(
+                "this job already has a scratch cluster that saves to {}, whose exit snapshot \
+                 would supersede ours: use that cluster, or close it first",
+                own_folder.display()
+            )));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns the folder of a `--resume` path, which names either a snapshot file or a folder.
+fn folder_of(source: &Path) -> &Path {
+    let parent = source.parent().filter(|_| source.is_file());
+    parent.unwrap_or(source)
+}
+
+/// Compares two absolute paths. A folder might exist only on the machine that writes the snapshots,
+/// in which case we can't resolve its symbolic links.
 fn is_same_folder(first: &Path, second: &Path) -> bool {
-    first.canonicalize().ok() == second.canonicalize().ok()
+    match (first.canonicalize(), second.canonicalize()) {
+        (Ok(first), Ok(second)) => first == second,
+        _ => first == second,
+    }
 }
 
 /// Chooses a snapshot from a folder that belongs to another job. We first wait for the folder's

@@ -40,7 +40,8 @@ class Controller:
         self._received = b""
         self._is_running = False
         # Tell `mcomp scratch` which cluster this program already uses. If that one saves snapshots,
-        # the command warns that they won't include the new cluster's data.
+        # the command warns that they won't include the new cluster's data, and refuses to save to
+        # the same folder.
         if outer := os.getenv("MCOMP_CONFIG"):
             flags = [*flags, f"--owner-config={outer}"]
         with far:

@@ -56,16 +56,41 @@ struct State {
     replies: Vec<(Op, usize)>,
 }
 
+fn coordinator_of(me: u8) -> Coordinator<Executed> {
+    let group = ReplicaGroup {
+        me,
+        replicas: 3,
+        incarnation: Incarnation(u16::from(me) + 1),
+    };
+    Coordinator::new(group, 0)
+}
+
 impl State {
+    fn new() -> State {
+        let mut replica = InMemoryReplica::new(Register::new(Executed(Vec::new())));
+        replica.begin_history();
+        State {
+            replicas: std::array::from_fn(|_| replica.clone()),
+            knows_all: [true; 3],
+            replies: Vec::new(),
+        }
+    }
+
     /// Replica `me` gets the promise of the third one, and proposes `op`. Its Accept reaches the
     /// replicas in `reach`.
     fn propose(&mut self, me: u8, op: Op, reach: &[u8]) -> Option<OpOutcome<Executed>> {
-        let group = ReplicaGroup {
-            me,
-            replicas: 3,
-            incarnation: Incarnation(u16::from(me) + 1),
-        };
-        let (mut coordinator, own) = (Coordinator::new(group, 0), usize::from(me));
+        self.propose_with(&mut coordinator_of(me), me, op, reach)
+    }
+
+    /// Like `propose`, with a coordinator that might still lead from an earlier round.
+    fn propose_with(
+        &mut self,
+        coordinator: &mut Coordinator<Executed>,
+        me: u8,
+        op: Op,
+        reach: &[u8],
+    ) -> Option<OpOutcome<Executed>> {
+        let own = usize::from(me);
         coordinator.write(
             &mut self.replicas[own],
             0,
@@ -166,13 +191,7 @@ impl State {
 /// Checks the model. Operation 20 expires older ones on the parts in `expiring`.
 fn check(mutant: Mutant, expiring: Option<Parts>) -> Result<(), &'static str> {
     mutant::set(mutant);
-    let mut replica = InMemoryReplica::new(Register::new(Executed(Vec::new())));
-    replica.begin_history();
-    let mut state = State {
-        replicas: std::array::from_fn(|_| replica.clone()),
-        knows_all: [true; 3],
-        replies: Vec::new(),
-    };
+    let mut state = State::new();
     let mut ops = [10, 20, 30].map(|number| Op {
         number,
         expires_older: false,
@@ -223,4 +242,33 @@ fn the_history_revives_no_expired_operation() {
 fn an_expiry_spares_other_parts_of_the_block() {
     let others = Parts::of_range(1..Parts::COUNT);
     assert_eq!(check(Mutant::None, Some(others)), Ok(()));
+}
+
+/// The leader skips the prepare phase, and all histories have dropped the block's last step.
+#[test]
+fn an_expiry_spares_other_parts_of_a_block_that_was_idle() {
+    let write = |number| Op {
+        number,
+        expires_older: false,
+        parts: COMMON,
+    };
+    let expiry = Op {
+        number: 30,
+        expires_older: true,
+        parts: Parts::of_range(1..2),
+    };
+    let mut state = State::new();
+    let mut leader = coordinator_of(0);
+    state.propose_with(&mut leader, 0, write(10), &[THIRD, 1]);
+    for replica in &mut state.replicas {
+        replica.begin_history();
+    }
+    state.propose_with(&mut leader, 0, expiry, &[THIRD, 1]);
+    for (number, position) in [(20, 2), (10, 0)] {
+        let outcome = state.propose_with(&mut leader, 0, write(number), &[THIRD, 1]);
+        assert!(
+            matches!(outcome, Some(OpOutcome::Wrote { reply, .. }) if reply == position),
+            "operation {number}: {outcome:?}"
+        );
+    }
 }

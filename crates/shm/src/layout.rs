@@ -1,4 +1,4 @@
-//! The format of a segment, version 4: the header, the block table, redo slots and progress
+//! The format of a segment, version 5: the header, the block table, redo slots and progress
 //! records, and where each region lies in the file.
 //!
 //! `docs/internals/segment.md` specifies the same format, so keep the two in sync. All words are

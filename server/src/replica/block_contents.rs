@@ -231,8 +231,8 @@ impl Object for BlockContents {
         is_known(op.known, self.generation)
     }
 
-    /// Handing memory to a new owner expires all older operations. Otherwise, a write from the
-    /// previous owner could still arrive from a server that was frozen.
+    /// Handing memory to a new owner expires all older operations on that memory. Otherwise, a
+    /// write from the previous owner could still arrive from a server that was frozen.
     fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
         matches!(op, Op::Zero { .. }) && reply.applied
     }

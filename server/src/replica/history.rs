@@ -29,7 +29,7 @@ pub(super) const MAX_PAGES: usize = 1024;
 /// For a request's first attempt, we search only this many of the shard's full pages. Otherwise, a
 /// client whose clock is behind would cause a long search with every request.
 pub(super) const RECENT_PAGES: usize = 8;
-/// Maximum number of shortcuts per shard, about 256 KiB. At the limit we simply drop them all,
+/// Maximum number of shortcuts per shard, about 350 KiB. At the limit we simply drop them all,
 /// since each is needed only briefly.
 const MAX_SHORTCUTS: usize = 2048;
 

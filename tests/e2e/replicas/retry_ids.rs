@@ -16,6 +16,11 @@ fn peer(cluster: &Cluster) -> Peer {
 /// A retry id of today. A new cluster has not expired any of them.
 fn today(cluster: &Cluster) -> u64 {
     cluster.client().write_at(0, b"-").expect("three of three");
+    current_number()
+}
+
+/// Returns the retry ID number that a client would choose now.
+fn current_number() -> u64 {
     let since = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .expect("after 1970");
@@ -143,7 +148,7 @@ fn a_new_owner_expires_retries_only_on_its_own_memory() {
     };
     let leased = allocate(Some(60_000));
     let unchanged = allocate(None);
-    let before_the_new_owners = today(&cluster);
+    let before_the_new_owners = current_number();
     let zeroed = allocate(None);
     assert_eq!(unchanged.addr, leased.addr + 16);
     assert_eq!(zeroed.addr, unchanged.addr + 16);

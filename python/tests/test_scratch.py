@@ -398,17 +398,19 @@ def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, 
             assert "will not be saved" in caplog.text
     with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
         assert "use resume instead" in caplog.text
-        with pytest.raises(ValueError, match="already has a scratch cluster"):
+        with pytest.raises(ConnectionError, match="already has a scratch cluster"):
             mcomp.scratch(1, "1MiB", snapshots=tmp_path)
     assert command("snapshot", "ls", str(tmp_path)).count("job exit") == 2
 
 
 def test_a_job_that_submits_itself_again_waits_for_its_predecessor(tmp_path):
     line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", "echo $MCOMP_CONFIG; exec cat"]
-    with subprocess.Popen(line, text=True, **PIPES) as predecessor:
-        inherited = {**os.environ, "MCOMP_CONFIG": predecessor.stdout.readline().strip()}
-        threading.Timer(1, predecessor.stdin.close).start()
-        subprocess.run(line, env=inherited, stdin=subprocess.DEVNULL, check=True)
+    first = {**os.environ, "JOB_ID": "1"}
+    with subprocess.Popen(line, env=first, text=True, stderr=subprocess.PIPE, **PIPES) as earlier:
+        second = {**first, "JOB_ID": "2", "MCOMP_CONFIG": earlier.stdout.readline().strip()}
+        threading.Timer(1, earlier.stdin.close).start()
+        subprocess.run(line, env=second, stdin=subprocess.DEVNULL, check=True)
+        assert "waiting for process" not in earlier.stderr.read()
     assert len(list(tmp_path.glob("*.mcs"))) == 2
 
 

@@ -16,6 +16,18 @@ pub(super) fn job_id() -> Option<String> {
     JOB_ID_VARIABLES.iter().find_map(|name| env::var(name).ok())
 }
 
+/// Returns whether `variable`, an entry `NAME=VALUE` in another process's environment, shows that
+/// that process runs in a different batch job than we do.
+pub(super) fn names_other_job(variable: &[u8]) -> bool {
+    for name in JOB_ID_VARIABLES {
+        if let Ok(our_id) = env::var(name) {
+            let their_id = variable.strip_prefix(format!("{name}=").as_bytes());
+            return their_id.is_some_and(|their_id| their_id != our_id.as_bytes());
+        }
+    }
+    false
+}
+
 /// Asks Slurm how long it waits between the SIGTERM that we have just received and its SIGKILL.
 ///
 /// Returns `None` if that SIGTERM was only an advance warning, such as the one requested with

@@ -20,8 +20,8 @@ use crate::scratch_folder::ScratchFolder;
 /// The name of the lock file in a snapshot folder. A scratch cluster's controller holds the lock
 /// until it has saved the cluster's exit snapshot.
 const LOCK_NAME: &str = ".mcomp.lock";
-/// How long we wait for another job to release its lock on a snapshot folder. Even if that job has
-/// been killed, its controller might still be writing the exit snapshot.
+/// How long we wait for another job to release its lock on a snapshot folder, or for its cluster to
+/// end. Even if that job has been killed, its controller might still be writing the exit snapshot.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -136,18 +136,21 @@ fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
     saves.then(|| outer.snapshot().dir.clone())
 }
 
-/// Waits until our parent process has no scratch cluster that saves to `own_folder`. A job that has
-/// submitted itself again inherits the configuration of a cluster that is about to end. If that
+/// If the scratch cluster named by `$MCOMP_CONFIG` or `--owner-config` saves to `own_folder`, waits
+/// until it has ended. That is the normal case for a job that has submitted itself again. If the
 /// cluster keeps running, we fail, because its exit snapshot would supersede ours.
+///
+/// We can see that cluster only from its own machines. Elsewhere, we rely on the folder's [`lock`].
 fn wait_for_outer_cluster(args: &ScratchArgs, own_folder: &Path) -> Result<(), CliError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     while outer_folder(args).is_some_and(|outer| is_same_folder(own_folder, &outer)) {
         if Instant::now() >= deadline {
-            return Err(CliError::usage(format!(
+            let text = format!(
                 "this job already has a scratch cluster that saves to {}, whose exit snapshot \
-                 would supersede ours: use that cluster, or close it first",
+                 would supersede ours: use that cluster, close it first, or wait for its end",
                 own_folder.display()
-            )));
+            );
+            return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
         }
         thread::sleep(POLL_INTERVAL);
     }

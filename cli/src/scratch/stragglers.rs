@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
 
+use super::batch;
 use super::controller::{Controller, ControllerEvent};
 use crate::exit::CliError;
 
@@ -114,8 +115,10 @@ impl JobEnd<'_> {
         }
         let setting = [b"MCOMP_CONFIG=", self.config.path().as_os_str().as_bytes()].concat();
         let environment = proc_file(pid, "environ");
-        let mut variables = environment.split(|byte| *byte == 0);
-        variables.any(|variable| variable == setting)
+        let variables = || environment.split(|byte| *byte == 0);
+        // A batch job that our job has submitted inherits `$MCOMP_CONFIG` too. We must not wait for
+        // it, because it might be waiting for our exit snapshot.
+        variables().any(|variable| variable == setting) && !variables().any(batch::names_other_job)
     }
 }
 

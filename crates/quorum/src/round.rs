@@ -222,7 +222,7 @@ impl<O: Object> Coordinator<O> {
         // An operation that fences off older ones raises `expired_up_to`, so a search for an older
         // operation on another part of the block has to continue at the parent. If the block was
         // idle, our history might have dropped the parent's step long ago, so we record it again.
-        // Had the parent come from another replica, the prepare phase would have recorded it.
+        // If the parent isn't our accepted value, the prepare phase has just recorded it.
         let expired_parts = register.origin().expired_parts;
         let spares_parts = expired_parts != Parts::NONE && expired_parts != Parts::ALL;
         if spares_parts && parent > Ballot::ZERO && parent == local.accepted() {

@@ -109,7 +109,7 @@ fn a_segment_of_another_version_is_rejected_and_kept() {
             "{message}"
         );
     }
-    write_version(4);
+    write_version(mcomp_shm::LAYOUT_VERSION);
     let message = cluster.start_server_with_prefix(&[], 0);
     assert!(message.contains("taken over"), "{message}");
     assert!(

@@ -551,7 +551,7 @@ fn other_layout_versions_are_rejected_and_kept() {
             );
         }
     }
-    store(offset_of!(SegmentHeader, layout), 4);
+    store(offset_of!(SegmentHeader, layout), crate::LAYOUT_VERSION);
     store(offset_of!(SegmentHeader, state), SegmentState::CLEAN);
     assert!(matches!(
         scratch.reopen(2).1,

@@ -212,6 +212,14 @@ def test_a_placeholder_prints_and_pickles_like_its_view(placeholder):
     assert not copy_by_pickle(view).flags.writeable
 
 
+def test_a_placeholder_is_an_index_but_is_not_mistaken_for_bytes(array, placeholder):
+    array[1] = 2
+    with pytest.raises(BufferError, match="neither a buffer"):
+        bytearray(placeholder())
+    assert np.arange(3)[placeholder()].tolist() == [2] * 1024
+    assert np.array_equal(array[0, placeholder()], [DATA[0, 2]] * 1024)
+
+
 def test_our_functions_accept_a_placeholder(array, name, placeholder):
     mcomp.sync(placeholder())
     with mcomp.pin(placeholder()):

@@ -50,7 +50,7 @@ _BINARY_OPERATORS = (
 )  # fmt: skip
 _OTHER_SPECIAL_METHODS = (
     "abs", "array", "bool", "complex", "contains", "copy", "deepcopy", "divmod", "dlpack",
-    "dlpack_device", "eq", "float", "format", "ge", "getitem", "gt", "index", "int", "invert",
+    "dlpack_device", "eq", "float", "format", "ge", "getitem", "gt", "int", "invert",
     "iter", "le", "len", "lt", "ne", "neg", "pos", "rdivmod", "setitem", "str",
 )  # fmt: skip
 """The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
@@ -238,6 +238,13 @@ class UnmappedView(_pickles.Placeholder):
 
     def __bytes__(self) -> bytes:
         return self._mapped().tobytes()
+
+    def __index__(self) -> int:
+        # `bytearray(view)` calls this first. After a TypeError, it would iterate over a vector of
+        # integers and silently take each element for one byte, so we raise a different error.
+        if self.ndim == 1 and self.dtype.kind in "iu" and self.dtype.itemsize > 1:
+            raise BufferError("an unmapped view is neither a buffer nor an integer: pass view[...]")
+        return self._mapped().__index__()
 
     def __array_function__(self, function: Any, _types: Any, arguments: Any, keywords: Any) -> Any:
         return function(*_with_views(arguments), **_with_views(keywords))

@@ -205,7 +205,8 @@ def _part(part: Any) -> Any:
     else:
         try:
             return operator.index(part)
-        except TypeError:
+        except (TypeError, BufferError):
+            # `UnmappedView.__index__` raises BufferError for a vector of integers.
             array = np.asarray(part)
         if array.size == 0:
             return array.astype(np.intp)

@@ -101,6 +101,7 @@ const OPERATIONS: &[Operation] = &[
     ("notify", |c| c.cluster.notify(c.addr()).map(drop)),
     ("fenced", fenced),
     ("handle", handle),
+    ("soft_reference", soft_reference),
     ("batch", batch),
     ("vectored", vectored),
     ("accumulate", |c| {
@@ -192,6 +193,18 @@ fn handle(caller: &Caller) -> Result<(), Error> {
         .try_for_each(|result| result.map(drop))?;
     assert_eq!(handle.read_vec(0, size)?, bytes);
     caller.session.free_named(&renamed).map(drop)
+}
+
+/// A reader finishes reading an allocation that has been freed.
+fn soft_reference(caller: &Caller) -> Result<(), Error> {
+    let Allocation { size, name, .. } = caller.session.allocate(caller.spec(None))?;
+    let name = name.expect("it has one");
+    let bytes = vec![caller.id as u8; size as usize];
+    caller.cluster.open(&name)?.write_at(0, &bytes)?;
+    let reference = caller.session.retain_softly(&name)?.expect("it exists");
+    caller.session.free_named(&name)?;
+    assert_eq!(reference.open(&caller.cluster)?.read_vec(0, size)?, bytes);
+    Ok(())
 }
 
 fn lease(caller: &Caller) -> Result<(), Error> {

@@ -6,7 +6,7 @@
 
 use crate::history::{OpStatus, Proposal, Search, Steps};
 use crate::register::Value;
-use crate::{Ballot, OpId, mutant};
+use crate::{Ballot, OpId, Parts, mutant};
 
 /// The result type of operations on the value that replica `R` stores.
 type OutputOf<R> = <<R as Replica>::Value as Value>::Output;
@@ -104,7 +104,7 @@ pub fn handle<R: Replica>(
         ReplicaRequest::Accept(ballot, value) => {
             // Record the proposal even if we reject it. Other replicas might accept it, and later
             // values could then build on it.
-            replica.witness(value.proposal(ballot));
+            record(replica, value.proposal(ballot));
             let store = |replica: &mut R, promised| {
                 replica.accept(ballot, promised, &value);
                 true
@@ -118,11 +118,30 @@ pub fn handle<R: Replica>(
     })
 }
 
+/// Records a proposal in the replica's history. Call this before the replica accepts the value.
+#[inline]
+pub fn record<R: Replica>(
+    replica: &mut R,
+    proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<R>)>>,
+) {
+    // An operation that fences off older ones raises `expired_up_to`, so a search for an older
+    // operation on another part of the block has to continue at the parent value. If the block was
+    // idle, our history might have dropped the parent's step long ago, so we record it again.
+    let parent = proposal.origin.parent;
+    let expired_parts = proposal.origin.expired_parts;
+    let spares_parts = expired_parts != Parts::NONE && expired_parts != Parts::ALL;
+    if spares_parts && parent > Ballot::ZERO && parent == replica.accepted() {
+        let parent_value = replica.value_without_contents();
+        replica.witness(parent_value.proposal(parent).with_all_results());
+    }
+    replica.witness(proposal);
+}
+
 /// Handles a [`ReplicaRequest::Accept`], letting the caller store the value.
 ///
 /// `store` must accept the value under `ballot`, and promise the ballot passed to it. There is no
 /// reply if `store` returns false, or if ballot numbers are exhausted. Whatever the reply, the
-/// caller must also record the proposal with [`Replica::witness`].
+/// caller must first [`record`] the proposal.
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,

@@ -90,7 +90,9 @@ mod rebuild;
 mod register;
 mod round;
 
-pub use acceptor::{InMemoryReplica, Replica, ReplicaReply, ReplicaRequest, accept, handle};
+pub use acceptor::{
+    InMemoryReplica, Replica, ReplicaReply, ReplicaRequest, accept, handle, record,
+};
 pub use ballot::{Ballot, Incarnation};
 pub use coordinator::{
     CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, RegisterReply, RegisterRequest,

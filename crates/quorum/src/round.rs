@@ -8,7 +8,7 @@ use crate::coordinator::{
 use crate::group::{ReplicaSet, Votes};
 use crate::history::Origin;
 use crate::register::{Applied, Object, Register, Results, Value};
-use crate::{Ballot, Coordinator, Parts, mutant};
+use crate::{Ballot, Coordinator, mutant};
 
 /// The maximum number of writes per round, including retries. This bounds the time spent computing
 /// a round's value: each retry might search the whole history, and the caller cannot cancel overdue
@@ -219,17 +219,7 @@ impl<O: Object> Coordinator<O> {
                 register.apply_with_history(write.id, &write.op, |search| local.search(search));
             writes.push((write, applied));
         }
-        // An operation that fences off older ones raises `expired_up_to`, so a search for an older
-        // operation on another part of the block has to continue at the parent. If the block was
-        // idle, our history might have dropped the parent's step long ago, so we record it again.
-        // If the parent isn't our accepted value, the prepare phase has just recorded it.
-        let expired_parts = register.origin().expired_parts;
-        let spares_parts = expired_parts != Parts::NONE && expired_parts != Parts::ALL;
-        if spares_parts && parent > Ballot::ZERO && parent == local.accepted() {
-            let parent_value = local.value_without_contents();
-            local.witness(parent_value.proposal(parent).with_all_results());
-        }
-        local.witness(register.proposal(ballot));
+        acceptor::record(local, register.proposal(ballot));
         reads.append(&mut self.reads);
         let mut round = AcceptRound {
             ballot,

@@ -257,18 +257,21 @@ fn an_expiry_spares_other_parts_of_a_block_that_was_idle() {
         expires_older: true,
         parts: Parts::of_range(1..2),
     };
-    let mut state = State::new();
-    let mut leader = coordinator_of(0);
-    state.propose_with(&mut leader, 0, write(10), &[THIRD, 1]);
-    for replica in &mut state.replicas {
-        replica.begin_history();
-    }
-    state.propose_with(&mut leader, 0, expiry, &[THIRD, 1]);
-    for (number, position) in [(20, 2), (10, 0)] {
-        let outcome = state.propose_with(&mut leader, 0, write(number), &[THIRD, 1]);
-        assert!(
-            matches!(outcome, Some(OpOutcome::Wrote { reply, .. }) if reply == position),
-            "operation {number}: {outcome:?}"
-        );
+    // The retries reach the leader, or another replica because the leader has been killed.
+    for me in [0, 1] {
+        let mut state = State::new();
+        let mut leader = coordinator_of(0);
+        state.propose_with(&mut leader, 0, write(10), &[THIRD, 1]);
+        for replica in &mut state.replicas {
+            replica.begin_history();
+        }
+        state.propose_with(&mut leader, 0, expiry, &[1, THIRD]);
+        for (number, position) in [(20, 2), (10, 0)] {
+            let outcome = state.propose(me, write(number), &[THIRD]);
+            assert!(
+                matches!(outcome, Some(OpOutcome::Wrote { reply, .. }) if reply == position),
+                "operation {number} at replica {me}: {outcome:?}"
+            );
+        }
     }
 }

@@ -1,7 +1,9 @@
 //! Handles incoming messages from other replicas, and converts between the wire format and the
 //! `quorum` crate's types.
 
-use mcomp_quorum::{Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
+use mcomp_quorum::{
+    Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle, record,
+};
 use mcomp_shm::{Accepted, SegmentReader};
 use mcomp_wire::replica::{
     BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage,
@@ -119,18 +121,15 @@ impl Replicas {
             }
             IncomingMessage::Accept(ballot, value, urgency) => {
                 let mut shard = self.shard(block).lock();
-                shard
-                    .history
-                    .record(block, block_contents::proposal_of(ballot, value));
+                let mut replica = self
+                    .local_replica(membership, me, block)
+                    .with_history(&mut shard.history, block);
+                record(&mut replica, block_contents::proposal_of(ballot, value));
                 let store = |replica: &mut LocalReplica<'_>, promised| {
                     replica.store(ballot, promised, value);
                     true
                 };
-                let reply = accept(
-                    &mut self.local_replica(membership, me, block),
-                    ballot,
-                    store,
-                );
+                let reply = accept(&mut replica, ballot, store);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
             IncomingMessage::AcceptFromSegment(ballot, step, urgency) => {
@@ -146,15 +145,16 @@ impl Replicas {
                     epoch: envelope.epoch,
                 };
                 let mut shard = self.shard(block).lock();
-                shard
-                    .history
-                    .record(block, block_contents::from_step(ballot, step));
+                let mut replica = self
+                    .local_replica(membership, me, block)
+                    .with_history(&mut shard.history, block);
+                record(&mut replica, block_contents::from_step(ballot, step));
                 // If the sender's segment has a different value by now, we don't reply, and the
                 // sender retries with the value included.
                 let copy = |replica: &mut LocalReplica<'_>, promised| {
                     replica.copy_from(segment, wanted, promised)
                 };
-                let reply = accept(&mut self.local_replica(membership, me, block), ballot, copy);
+                let reply = accept(&mut replica, ballot, copy);
                 drop(shard);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }

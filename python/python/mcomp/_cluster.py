@@ -9,7 +9,7 @@ from __future__ import annotations
 import operator
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self, overload
 
@@ -549,13 +549,17 @@ class Cluster:
         shape: int | tuple[int, ...],
         dtype: DTypeLike = float,
         *,
+        dims: Iterable[str] | None = None,
+        attrs: Mapping[str, Any] | None = None,
+        fill_value: Any = 0,
+        replace: bool = False,
         order: str = "C",
         lifetime: str = "forever",
         align_rows: bool = False,
         server: int | None = None,
         split: bool | Iterable[int] = False,
     ) -> Array:
-        """Create a shared array filled with zeros.
+        """Create a shared array, filled with zeros or with `fill_value`.
 
         Parameters
         ----------
@@ -565,6 +569,17 @@ class Cluster:
             Number of elements in each dimension.
         dtype : data-type, default float
             Any fixed-size dtype that contains no Python objects and has no metadata.
+        dims : tuple of str, optional
+            One name for each dimension. See `Array.dims`.
+        attrs : dict, optional
+            Attributes such as units, which cannot be changed later. The keys are strings, and the
+            values are strings, numbers, None, or lists and dicts of these. NumPy values become
+            lists and numbers. As JSON, they must fit in 4 KiB. See `Array.attrs`.
+        fill_value : scalar, default 0
+            The initial value of every element, cast as in a NumPy assignment. The name only appears
+            once the array is filled. With 0, the elements are those of `numpy.zeros`.
+        replace : bool, default False
+            Atomically replace an existing value with this name, as in `put`.
         order : {"C", "F"}, default "C"
             Row-major or column-major layout.
         lifetime : {"forever", "process"}, default "forever"
@@ -590,12 +605,12 @@ class Cluster:
         Raises
         ------
         FileExistsError
-            If the name is taken.
+            If the name is taken and `replace` is false.
         MemoryError
             If there is not enough free memory. `server` and a list in `split` are requirements, so
             this includes one of those servers being full. The message names that server.
         TypeError
-            If the dtype cannot be shared.
+            If the dtype cannot be shared, or an attribute cannot be stored.
         ValueError
             If the arguments are invalid or contradict each other.
 
@@ -605,11 +620,27 @@ class Cluster:
         >>> grid[0] = 7
         >>> grid[...].tolist()
         [[7, 7, 7], [0, 0, 0]]
+        >>> sst = mcomp.create("sst", 2, dims=("time",), attrs={"units": "K"}, fill_value=np.nan)
+        >>> sst.dims, sst.attrs["units"], sst[:].tolist()
+        (('time',), 'K', [nan, nan])
         """
         from mcomp import _array, _shards
 
         placement = _shards.Placement.of(server, split)
-        return _array.create(self._core, name, shape, dtype, order, lifetime, align_rows, placement)
+        return _array.create(
+            self._core,
+            name,
+            shape,
+            dtype,
+            order,
+            lifetime,
+            align_rows,
+            placement,
+            dims=dims,
+            attrs=attrs,
+            fill_value=fill_value,
+            replace=replace,
+        )
 
     @overload
     def put(  # numpydoc ignore=GL08
@@ -617,6 +648,8 @@ class Cluster:
         name: str,
         value: NDArray[Any],
         *,
+        dims: Iterable[str] | None = None,
+        attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
         align_rows: bool = False,
         server: int | None = None,
@@ -629,6 +662,8 @@ class Cluster:
         name: str,
         value: Any,
         *,
+        dims: Iterable[str] | None = None,
+        attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
         allow_pickle: bool = False,
         align_rows: bool = False,
@@ -641,6 +676,8 @@ class Cluster:
         name: str,
         value: Any,
         *,
+        dims: Iterable[str] | None = None,
+        attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
         allow_pickle: bool = False,
         align_rows: bool = False,
@@ -662,6 +699,11 @@ class Cluster:
         value : object
             An ndarray, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
             scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
+        dims : tuple of str, optional
+            As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
+            names of `value`, if that is an `Array`.
+        attrs : dict, optional
+            As in `create`, with the same restriction and default as `dims`.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
@@ -700,7 +742,9 @@ class Cluster:
 
         core = self._core
         placement = _shards.Placement.of(server, split)
-        return _store.put(core, name, value, replace, allow_pickle, align_rows, placement)
+        return _store.put(
+            core, name, value, replace, allow_pickle, align_rows, placement, dims, attrs
+        )
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Load the value stored under a name.

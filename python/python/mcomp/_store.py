@@ -12,6 +12,7 @@ import functools
 import importlib.util
 import os
 import sys
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _core, _pickles, _values
@@ -34,6 +35,8 @@ def put(
     allow_pickle: bool,
     align_rows: bool,
     placement: Placement,
+    dims: Iterable[str] | None,
+    attrs: Mapping[str, Any] | None,
 ) -> Array | None:
     """Implement `Cluster.put`."""
     _values.check_name(name)
@@ -42,8 +45,24 @@ def put(
     if is_list or _is_array(value):
         from mcomp import _array
 
-        access = (_values.IMMUTABLE,) if is_list else ()
-        return _array.put(core, name, value, replace, access, align_rows, placement)
+        with _values.Drafts(core, replace) as drafts:
+            _array.put(
+                drafts,
+                name,
+                value,
+                placement,
+                dims=dims,
+                attrs=attrs,
+                align_rows=align_rows,
+                is_immutable=is_list,
+            )
+            return _array.Array(core, drafts.publish(), "r+")
+    if dims is not None or attrs is not None:
+        raise make(
+            "usage",
+            f"a {type(value).__name__} is stored as an object, which has no dims or attrs: "
+            "omit them, or put an ndarray",
+        )
     if align_rows:
         raise make(
             "usage",

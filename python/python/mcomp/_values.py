@@ -170,6 +170,75 @@ def load(
     return read_version(core, name, read, is_contended=is_contended)
 
 
+class Drafts:
+    """Unnamed allocations that we fill, and then publish under their names in one atomic step.
+
+    Use this as a context manager, which frees the drafts if its `with` block raises. They are
+    ephemeral, so they are also freed if this process dies.
+    """
+
+    def __init__(self, core: _core.Cluster, replace: bool) -> None:
+        self.core = core
+        self._replace = replace
+        # This unique label lets us discard a draft even if `allocate` raised without returning it.
+        self._label = "draft", os.urandom(16).hex()
+        self._publications: list[tuple[_core.Allocation, str, list[tuple[str, str]]]] = []
+
+    def __enter__(self) -> Drafts:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None:
+            self.core.discard(self._label)
+
+    def add(
+        self,
+        name: str,
+        size: int,
+        labels: Sequence[tuple[str, str]] = (),
+        parts: Sequence[tuple[int, int]] = (),
+        flexible: bool = True,
+    ) -> _core.Allocation:
+        """Allocate `size` zero bytes, which `publish` will give this name and these labels.
+
+        `parts` lists the server and size of each part of the allocation. If `parts` is empty, the
+        cluster chooses. With `flexible`, it uses any other free memory if that placement has no
+        room.
+        """
+        if not self._replace and self.core.find(name) is not None:
+            raise make(
+                "exists",
+                f"{name!r} already exists: attach() to it, remove() it, or pass replace=True",
+            )
+        if size == 0:
+            labels = (*labels, _EMPTY)
+        # The draft already carries its labels, so that it can be used as an array, and so that the
+        # cluster rejects oversized labels before we copy any data.
+        draft_labels = [self._label, *(label for label in labels if label != IMMUTABLE)]
+        draft = self.core.allocate(max(size, 1), None, draft_labels, True, parts, flexible)
+        self._publications.append((draft, name, list(labels)))
+        return draft
+
+    def publish(self) -> _core.Allocation:
+        """Give the draft its name, and return the published allocation."""
+        [publication] = self._publications
+        return self.core.publish(*publication, self._replace)
+
+
+@contextlib.contextmanager
+def filling(name: str) -> Iterator[None]:
+    """Report a failed write to a draft as a failure to store `name`.
+
+    Part of the data might have been written, but nobody can see an unpublished allocation. So the
+    outcome is a definite failure, never "unknown".
+    """
+    try:
+        yield
+    except Error as error:
+        kind = "unavailable" if error.kind == "unknown" else error.kind
+        raise make(kind, f"{name!r} was not stored: {error}") from error
+
+
 def store(
     core: _core.Cluster,
     name: str,
@@ -182,45 +251,25 @@ def store(
 ) -> _core.Allocation:
     """Store `size` bytes under a name, so that other processes see all of them or none.
 
-    `data` is a contiguous buffer, a list of buffers to concatenate, or None for zeros. `parts`
-    lists the server and size of each part of the allocation. If `parts` is empty, the cluster
-    chooses. With `flexible`, it uses any other free memory if that placement has no room.
+    `data` is a contiguous buffer, a list of buffers to concatenate, or None for zeros. See
+    `Drafts.add` for the placement.
     """
-    if not replace and core.find(name) is not None:
-        if data is None:
-            remedy = "attach() to it, or remove() it first"
-        else:
-            remedy = "attach() to it, remove() it, or overwrite it with put(replace=True)"
-        raise make("exists", f"{name!r} already exists: {remedy}")
-    # Until `publish` gives it the name, the allocation is ephemeral, so it is freed if this process
-    # dies. The unique label lets us discard it even if `allocate` raised without returning it.
-    draft = "draft", os.urandom(16).hex()
-    try:
-        allocation = core.allocate(max(size, 1), None, [draft], True, parts, flexible)
+    with Drafts(core, replace) as drafts:
+        draft = drafts.add(name, size, labels, parts, flexible)
         if data is not None and size > 0:
-            _write(core.open(allocation), data, name)
-        if size == 0:
-            labels = (*labels, _EMPTY)
-        return core.publish(allocation, name, list(labels), replace)
-    except BaseException:
-        core.discard(draft)
-        raise
+            write(core.open(draft), data, name)
+        return drafts.publish()
 
 
-def _write(handle: _core.Cluster, data: Any, name: str) -> None:
+def write(handle: _core.Cluster, data: Any, name: str) -> None:
+    """Fill a draft with a contiguous buffer, or with a list of buffers."""
     pieces = data if isinstance(data, list) else [memoryview(data).cast("B")]
-    try:
-        with _display.progress(name, sum(map(len, pieces))) as advance:
-            offset = 0
-            for part in _parts_of(pieces):
-                handle.write(offset, part)
-                offset += len(part)
-                advance(len(part))
-    except Error as error:
-        # Part of the data might have been written, but nobody can see an unpublished allocation. So
-        # the outcome is a definite failure, never "unknown".
-        kind = "unavailable" if error.kind == "unknown" else error.kind
-        raise make(kind, f"{name!r} was not stored: {error}") from error
+    with filling(name), _display.progress(name, sum(map(len, pieces))) as advance:
+        offset = 0
+        for part in _parts_of(pieces):
+            handle.write(offset, part)
+            offset += len(part)
+            advance(len(part))
 
 
 def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:

@@ -16,14 +16,16 @@ An indexing operation first narrows the view (`_view`, `_index`), then converts 
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex
 
 import numpy as np
 
 from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
-from mcomp._array import _accumulate, _assignment, _label, _signals, _transfer
+from mcomp._array import _accumulate, _annotations, _assignment, _label, _signals, _transfer
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element
 from mcomp._errors import Error, MapError, NotFoundError, make
@@ -204,6 +206,21 @@ class Array(Operators):  # numpydoc ignore=PR01
         return self._whole.shape
 
     @property
+    def dims(self) -> tuple[str, ...] | None:
+        """The names of the dimensions, or None if the array was created without `dims`."""
+        return _annotations.dims_of(self._allocation, self.ndim)
+
+    @property
+    def attrs(self) -> Mapping[str, Any]:
+        """The attributes that the array was created with, such as its units. They are read-only."""
+        return MappingProxyType(_annotations.attrs_of(self._allocation))
+
+    @property
+    def fill_value(self) -> Any:
+        """The value of elements that have never been written, as a NumPy scalar."""
+        return _annotations.fill_value_of(self._allocation, self.dtype)
+
+    @property
     def ndim(self) -> int:
         """The number of dimensions."""
         return len(self._whole.shape)
@@ -310,8 +327,15 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Like `_facts`, but never connects or fails. Dask logs the arguments of failed tasks."""
         reference = self._reference
         if reference is None:
-            return self._facts()
-        facts: dict[str, object] = {}
+            facts = self._facts()
+            # The labels might be invalid.
+            with suppress(Error):
+                if self.dims:
+                    facts["dims"] = self.dims
+                if self.attrs:
+                    facts["attrs"] = textwrap.shorten(repr(dict(self.attrs)), 200)
+            return facts
+        facts = {}
         if reference.label is not None:
             # The dtype might come from a package that this process lacks.
             with suppress(Error):
@@ -1019,54 +1043,74 @@ def create(
     lifetime: str,
     align_rows: bool,
     placement: _shards.Placement,
+    *,
+    dims: Iterable[str] | None,
+    attrs: Mapping[str, Any] | None,
+    fill_value: Any,
+    replace: bool,
 ) -> Array:
     """Implement `Cluster.create`."""
     _values.check_name(name)
+    if lifetime not in ("forever", "process"):
+        raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
     view = View.dense(np.dtype(dtype), _lengths(shape), order)
     if align_rows:
         view = view.with_aligned_rows(order)
-    label = _label.encode(view, order)
+    labels = [_label.encode(view, order), *_annotations.encode(view, dims, attrs, fill_value)]
     parts = placement.parts_of_array(core, view, order)
     size = view.padded_bytes
-    flexible = placement.is_flexible
-    if lifetime == "forever":
-        allocation = _values.store(core, name, None, size, (label,), False, parts, flexible)
-    elif lifetime == "process":
-        allocation = core.allocate(max(size, 1), name, [label], True, parts, flexible)
-    else:
-        raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
-    return Array(core, allocation, "r+")
+    fill = _annotations.fill_element(view.dtype, fill_value)
+    needs_fill = _transfer.bytes_of(fill).any()
+    if lifetime == "process":
+        if needs_fill or replace:
+            raise make("usage", "fill_value and replace require lifetime='forever'")
+        allocation = core.allocate(max(size, 1), name, labels, True, parts, placement.is_flexible)
+        return Array(core, allocation, "r+")
+    with _values.Drafts(core, replace) as drafts:
+        draft = drafts.add(name, size, labels, parts, placement.is_flexible)
+        if needs_fill:
+            with _values.filling(name):
+                _open_draft(core, draft, name)[...] = fill
+        return Array(core, drafts.publish(), "r+")
 
 
 def put(
-    core: _core.Cluster,
+    drafts: _values.Drafts,
     name: str,
-    array: ArrayLike,
-    replace: bool,
-    labels: tuple[tuple[str, str], ...],
-    align_rows: bool,
+    value: ArrayLike,
     placement: _shards.Placement,
-) -> Array:
-    """Implement `Cluster.put` for an array. `labels` are extra metadata for its allocation."""
-    data = np.asarray(array)
+    *,
+    dims: Iterable[str] | None = None,
+    attrs: Mapping[str, Any] | None = None,
+    align_rows: bool = False,
+    is_immutable: bool = False,
+) -> None:
+    """Add a draft with a copy of `value` to `drafts`. See `Cluster.put` for the arguments."""
+    fill_value = 0
+    if isinstance(value, Array):
+        dims = value.dims if dims is None else dims
+        attrs = value.attrs if attrs is None else attrs
+        fill_value = value.fill_value
+    data = np.asarray(value)
     order = "C" if align_rows else _transfer.order_of(data)
     view = View.dense(data.dtype, data.shape, order)
     if align_rows:
         view = view.with_aligned_rows(order)
-    label = _label.encode(view, order)
-    parts = placement.parts_of_array(core, view, order)
-    memory = _transfer.padded(*view.in_memory_order(data, order))
-    allocation = _values.store(
-        core,
-        name,
-        memory,
-        view.padded_bytes,
-        (label, *labels),
-        replace,
-        parts,
-        placement.is_flexible,
-    )
-    return Array(core, allocation, "r+")
+    labels = [_label.encode(view, order), *_annotations.encode(view, dims, attrs, fill_value)]
+    if is_immutable:
+        labels.append(_values.IMMUTABLE)
+    parts = placement.parts_of_array(drafts.core, view, order)
+    draft = drafts.add(name, view.padded_bytes, labels, parts, placement.is_flexible)
+    if view.size > 0:
+        memory = _transfer.padded(*view.in_memory_order(data, order))
+        _values.write(drafts.core.open(draft), memory, name)
+
+
+def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Array:
+    """Open an unnamed allocation as an array, which error messages call `name`."""
+    array = Array(core, draft, "r+")
+    array._name = name
+    return array
 
 
 def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:

@@ -1,0 +1,147 @@
+"""Dimension names, attributes and fill values."""
+
+import math
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import mcomp
+import ml_dtypes
+import numpy as np
+import pytest
+from mcomp import _values
+from support import command
+
+DIMS = ("time", "länge")
+ATTRS = {"units": "°C", "range": [0, 2**64 - 1], "nested": {"flag": True, "none": None}}
+
+
+def test_labels_follow_an_array_everywhere():
+    with mcomp.scratch(2, "1MiB") as cluster:
+        mcomp.create("old", (4, 1024), "i2", dims=DIMS, attrs=ATTRS, fill_value=-9, split=True)
+        cluster._core.rename("old", "new")
+        array = mcomp.attach("new")
+        saved = mcomp.snapshot()
+        saved.restore("new", to="restored")
+        found = [array, array.shards[1].array, saved["new"], mcomp.attach("restored")]
+        found.append(mcomp.put("copy", saved["new"]))
+        for each in [*found, *pickle.loads(pickle.dumps(found))]:
+            assert (each.dims, each.attrs, each.fill_value) == (DIMS, ATTRS, -9)
+            assert (each[...] == -9).all()
+            assert "dims=('time', 'länge') attrs={'units': '°C'" in repr(each)
+
+        command("restore", saved.path)
+        mcomp.reconnect()
+        array = mcomp.attach("new")
+        assert (array.dims, array.attrs, array.fill_value) == (DIMS, ATTRS, -9)
+
+
+def test_an_array_has_no_labels_by_default(name):
+    array = mcomp.create(name, 2, "U3")
+    assert (array.dims, array.attrs, array.fill_value, array[0]) == (None, {}, "", "")
+
+
+def test_attributes_become_plain_values_and_are_read_only(name):
+    attrs = {"scale": np.float32(0.1), "flags": np.arange(2), "pair": (1, "a"), "gap": np.nan}
+    array = mcomp.put(name, np.ones(2), dims="x", attrs=attrs)
+    array.attrs["flags"].append(2)
+    with pytest.raises(TypeError):
+        array.attrs["scale"] = 1
+    stored = dict(array.attrs)
+    assert math.isnan(stored.pop("gap"))
+    assert stored == {"scale": float(np.float32(0.1)), "flags": [0, 1], "pair": [1, "a"]}
+    assert array.dims == ("x",)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "value"),
+    [
+        ("f4", np.nan),
+        (">f8", -0.0),
+        ("g", np.longdouble(1) / 4),
+        ("u8", 2**64 - 1),
+        ("c8", 1j),
+        ("?", True),
+        ("M8[ns]", np.datetime64("NaT", "ns")),
+        ("U2000", "n/a"),
+        ("S3", b"\0a"),
+        (ml_dtypes.bfloat16, 1.5),
+        (np.dtype("u1,f8", align=True), (1, 2.5)),
+    ],
+)
+@pytest.mark.parametrize("shape", [(), (0, 2), (3, 2)])
+def test_the_fill_value_is_exact(name, dtype, value, shape):
+    expected = np.zeros(shape, dtype)
+    expected[...] = value
+    mcomp.create(name, shape, dtype, fill_value=value)
+    array = mcomp.attach(name)
+    assert repr(array.fill_value) == repr(np.array(value, dtype)[()])
+    assert repr(array[...]) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "message"),
+    [
+        ({"dims": ("x",)}, ValueError, "do not match shape"),
+        ({"dims": "xy"}, ValueError, "do not match shape"),
+        ({"dims": ("x", 1)}, TypeError, "tuple of strings"),
+        ({"dims": {"x", "y"}}, TypeError, "tuple of strings"),
+        ({"attrs": ["a"]}, TypeError, "pass a dict"),
+        ({"attrs": {1: 2}}, TypeError, "strings as keys"),
+        ({"attrs": {"a": [np.timedelta64(1, "ns")]}}, TypeError, r"attrs\['a'\]\[0\]"),
+        ({"attrs": {"a": "é" * 2048}}, ValueError, "attrs needs 4104 bytes"),
+        ({"attrs": {"a": "a" * 4080}, "dims": ("x" * 4080, "y")}, ValueError, "labels"),
+        ({"fill_value": np.nan}, ValueError, "NaN"),
+        ({"fill_value": [1, 2]}, (ValueError, TypeError), "sequence|list"),
+    ],
+)
+def test_invalid_labels_leave_the_old_array(name, options, error, message):
+    old = mcomp.put(name, np.ones(1))
+    with pytest.raises(error, match=message):
+        mcomp.create(name, (2, 2), "i4", replace=True, **options)
+    assert old[0] == 1
+
+
+def test_an_object_takes_no_labels(name):
+    with pytest.raises(ValueError, match="has no dims or attrs"):
+        mcomp.put(name, {"a": 1}, attrs={"units": "K"})
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        ("dims", '["x","y"]'),
+        ("dims", "[1]"),
+        ("dims", '"x"'),
+        ("attrs", "[" * 4000),
+        ("attrs", "[]"),
+        ("fill_value", "0102"),
+        ("fill_value", "zz"),
+    ],
+    ids=lambda text: text[:10],
+)
+def test_a_forged_label_raises_but_leaves_the_elements_readable(cluster, name, key, text):
+    layout = "array", '{"dtype":"|u1","shape":[1],"order":"C"}'
+    _values.store(cluster._core, name, b"\7", 1, (layout, (key, text)))
+    array = mcomp.attach(name)
+    with pytest.raises(ValueError, match=f"invalid {key} label"):
+        getattr(array, key)
+    assert array[0] == 7
+    assert name in repr(array)
+
+
+def test_a_replacement_appears_filled_or_not_at_all(name):
+    old = mcomp.create(name, 1)
+    with pytest.raises(FileExistsError, match="replace=True"):
+        mcomp.create(name, 1)
+    mcomp.create(name, 5000, fill_value=1, replace=True)
+    with pytest.raises(FileNotFoundError):
+        old[0]
+
+    def replace_and_read(value):
+        mcomp.create(name, 5000, fill_value=value, replace=True)
+        return np.unique(mcomp.get(name)).tolist()
+
+    with ThreadPoolExecutor(8) as pool:
+        for values in pool.map(replace_and_read, range(1, 33)):
+            assert len(values) == 1
+            assert values != [0]

@@ -122,6 +122,14 @@ def test_automatic_chunks_follow_the_shards(array, chunks):
     assert (lazy[5::3, 1:].compute() == DATA[5::3, 1:] + 1).all()
 
 
+def test_automatic_chunks_follow_shards_of_columns(client, name):
+    array = mcomp.put(name, DATA.T, split=True)
+    assert array.to_dask().chunks == ((50,), (103, 102, 95))
+    assert array.to_dask({0: 25, 1: "auto"}).chunks == ((25, 25), (103, 102, 95))
+    assert array.to_dask(("auto", 150)).chunks == ((50,), (150, 150))
+    assert np.array_equal(array.to_dask((25, "auto")).compute(), DATA.T)
+
+
 def test_explicit_chunks_stay_as_given(client, array):
     for chunks in 40, -1, (-1, 7), (-1, "auto"), {0: 150}, {1: 9}, ((100, 200, 0), (50,)):
         lazy = array.to_dask(chunks)

@@ -13,7 +13,7 @@ from support import MACHINES, TIMEOUT, command, program, wait_until
 
 
 def placement(array):
-    return [(shard.server, shard.rows.start, shard.rows.stop) for shard in array.shards]
+    return [(shard.server, shard.span.start, shard.span.stop) for shard in array.shards]
 
 
 def numbers(*shape):
@@ -60,6 +60,7 @@ def test_an_array_without_dimensions_has_one_shard(name):
         7,
         7,
     )
+    assert array[shard.index] == 7
 
 
 @pytest.mark.parametrize(
@@ -75,7 +76,7 @@ def test_an_array_without_dimensions_has_one_shard(name):
         (8, {"split": [0.0]}, TypeError),
         (8, {"split": 2}, TypeError),
         ((), {"split": True}, ValueError),
-        ((8, 8), {"split": True, "order": "F"}, ValueError),
+        ((), {"split": True, "order": "F"}, ValueError),
     ],
 )
 def test_a_bad_placement_creates_nothing(name, shape, options, error):
@@ -109,7 +110,7 @@ def test_local_rows_must_be_adjacent(name):
         shard_ends=array._handle.shard_ends, is_on_this_machine=lambda server: server != 1
     )
     with pytest.raises(ValueError, match="0:1, 2:3 .* not adjacent"):
-        _shards.local_rows(handle, array._whole, name)
+        _shards.local_rows(handle, array._whole, "C", name)
 
 
 def test_replicated_arrays_are_split_by_home_server():
@@ -235,11 +236,12 @@ def test_a_mapped_buffer_may_overlap_the_extents():
         assert (array[...] == np.roll(model, half)).all()
 
 
-def test_shards_return_with_a_restore():
+@pytest.mark.parametrize("data", [numbers(300, 50), numbers(300, 50).T], ids=["C", "F"])
+def test_shards_return_with_a_restore(data):
     with mcomp.scratch(2, "1MiB"):
-        data = numbers(300, 50)
         before = placement(mcomp.put("array", data, split=[1, 0]))
         snapshot = command("snapshot", "create")
+        assert (mcomp.open_snapshot(snapshot)["array"].to_dask().compute() == data).all()
         mcomp.remove("array")
         command("restore", snapshot)
         mcomp.reconnect()
@@ -251,5 +253,45 @@ def test_an_array_in_order_f_may_span_servers():
     with mcomp.scratch(2, "64KiB"):
         data = np.asfortranarray(numbers(100, 100))
         array = mcomp.put("array", data)
-        assert placement(array) == [(0, 0, 100)]
+        assert placement(array) == [(0, 0, 82), (1, 82, 100)]
         assert (array.to_dask((30, 70)).compute() == data).all()
+
+
+@pytest.mark.parametrize("shape", [(300, 50), (1024, 4, 3), (2, 1250), (1500,), (0, 5), (5, 0)])
+def test_order_f_is_split_like_its_transpose(name, shape):
+    data = numbers(*shape).T
+    twin = mcomp.create(f"{name}/twin", shape, "i8", split=[2, 0, 1])
+    array = mcomp.create(name, data.shape, "i8", order="F", split=[2, 0, 1])
+    array[...] = data
+    assert placement(array) == placement(twin)
+    for shard in pickle.loads(pickle.dumps(array.shards)):
+        assert shard.axis == data.ndim - 1
+        assert shard.array.shape == data[shard.index].shape
+        np.testing.assert_array_equal(shard.array[...], data[shard.index])
+        assert placement(shard.array) == [(shard.server, 0, shard.array.shape[-1])]
+    np.testing.assert_array_equal(array.local[...], data)
+
+
+def test_a_shard_of_columns_is_an_array_of_the_same_memory(name):
+    model = numbers(300, 50).T
+    array = mcomp.put(name, model, split=True)
+    shard = array.shards[1]
+    part, columns = pickle.loads(pickle.dumps(shard.array)), model[shard.index]
+
+    part[::7, -1] = columns[::7, -1] = -1
+    part.add_at(3, 5)
+    columns[3] += 5
+    with part.map_release() as copy:
+        copy[1] = columns[1] = -2
+    with part.map() as memory:
+        memory[2] = columns[2] = -3
+        assert memory.flags.f_contiguous
+        np.testing.assert_array_equal(pickle.loads(pickle.dumps(memory[:, 1:])), columns[:, 1:])
+    np.testing.assert_array_equal(array[...], model)
+    assert "columns=103:205" in repr(part)
+    with pytest.raises(ValueError, match="order 'F'.*`index`"):
+        _ = shard.rows
+
+    with mock.patch.object(array, "_handle", wraps=array._handle) as handle:
+        handle.is_on_this_machine = lambda server: server > 0
+        np.testing.assert_array_equal(array.local[...], model[:, 103:])

@@ -593,9 +593,9 @@ class Cluster:
             ID of the server that must hold the whole array. By default, the cluster chooses, and
             splits the array if no single free range is large enough.
         split : bool or iterable of int, default False
-            Divide axis 0 evenly among all servers (True), or among the listed server IDs. With
-            True, other servers take what a full server has no room for. Requires order "C", and
-            cannot be combined with `server`. See `Array.shards`.
+            Divide axis 0, or in order "F" the last axis, evenly among all servers (True), or among
+            the listed server IDs. With True, other servers take what a full server has no room
+            for. Cannot be combined with `server`. See `Array.shards`.
 
         Returns
         -------

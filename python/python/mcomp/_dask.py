@@ -43,7 +43,9 @@ class Shard(Protocol):
     """What we need from `mcomp.Shard`."""
 
     @property
-    def rows(self) -> slice: ...
+    def axis(self) -> int: ...
+    @property
+    def span(self) -> slice: ...
     @property
     def host(self) -> str: ...
 
@@ -95,9 +97,10 @@ def _load(pickled: bytes) -> Array:
 
 
 def _shard_of(index: tuple[slice, ...], shards: tuple[Shard, ...]) -> int:
-    """Return the position of the shard with a chunk's middle row, as a chunk can span shards."""
-    middle = (index[0].start + index[0].stop) // 2 if index else 0
-    return bisect.bisect(shards, middle, key=lambda shard: shard.rows.start) - 1
+    """Return the position of the shard with a chunk's middle, as a chunk can span shards."""
+    axis = shards[0].axis
+    middle = (index[axis].start + index[axis].stop) // 2 if index else 0
+    return bisect.bisect(shards, middle, key=lambda shard: shard.span.start) - 1
 
 
 def _chunk_lengths(
@@ -114,19 +117,20 @@ def _chunk_lengths(
     # order "F") favors chunks that are contiguous in memory.
     seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)
     lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
-    if not _are_rows_automatic(chunks):
+    if not shards or not _is_automatic(chunks, shards[0].axis):
         return lengths
-    rows, *others = lengths
-    borders = sorted({0, *itertools.accumulate(rows), *(shard.rows.stop for shard in shards)})
-    return tuple(stop - start for start, stop in itertools.pairwise(borders)), *others
+    axis = shards[0].axis
+    borders = {0, *itertools.accumulate(lengths[axis]), *(shard.span.stop for shard in shards)}
+    cut = tuple(stop - start for start, stop in itertools.pairwise(sorted(borders)))
+    return *lengths[:axis], cut, *lengths[axis + 1 :]
 
 
-def _are_rows_automatic(chunks: Any) -> bool:
-    """Return whether `chunks` lets Dask choose for axis 0, with "auto" or a size such as "1MB"."""
+def _is_automatic(chunks: Any, axis: int) -> bool:
+    """Return whether `chunks` lets Dask choose for an axis, with "auto" or a size such as "1MB"."""
     if isinstance(chunks, dict):
-        return isinstance(chunks.get(0), str)
+        return isinstance(chunks.get(axis), str)
     if isinstance(chunks, (tuple, list)):
-        return isinstance(chunks[0], str)
+        return isinstance(chunks[axis], str)
     return isinstance(chunks, str)
 
 

@@ -3,6 +3,10 @@
 The Rust client decides where a split array is cut. We don't store shards, but derive them from the
 allocation's addresses. Every array therefore has shards, and they remain correct after a restore
 onto different servers. A row belongs to the shard that contains its first byte.
+
+An array is split along the axis that varies slowest in memory, so that each shard is one range of
+bytes. In order "F" that is the last axis. For such an array, "row" in this module and in
+`Array._rows` means one position along the last axis, which in a matrix is a column.
 """
 
 from __future__ import annotations
@@ -23,17 +27,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """A range of consecutive rows that one server holds. See `Array.shards`.
+    """The consecutive rows, or in order "F" columns, that one server holds. See `Array.shards`.
 
     Attributes
     ----------
     server : int
         ID of the server. With replicas, this is the home server, whose address range contains the
-        rows.
-    rows : slice
-        The position of the rows along axis 0 of the array that this shard was taken from.
+        shard.
+    axis : int
+        The axis along which the array is split: the first in order "C", and the last in order "F".
+    span : slice
+        The shard's position along `axis` in the array that it was taken from.
     array : Array
-        The same memory as an array of its own, whose rows are numbered from 0.
+        The same memory as an array of its own, whose indices start at 0.
 
     Examples
     --------
@@ -46,9 +52,27 @@ class Shard:
 
     server: int
 
-    rows: slice = field(hash=False)
+    axis: int
+
+    span: slice = field(hash=False)
 
     array: Array = field(compare=False, repr=False)
+
+    @property
+    def index(self) -> tuple[slice, ...]:
+        """The index that selects this shard from the whole array, in either order."""
+        return (slice(None),) * self.axis + (self.span,) if self.array.ndim else ()
+
+    @property
+    def rows(self) -> slice:
+        """The shard's rows. Raises `ValueError` unless the array is split along axis 0."""
+        if self.axis != 0:
+            raise make(
+                "usage",
+                f"{self.array.name!r} has order 'F', so its shards divide axis {self.axis} and "
+                "not its rows: use `index` or `span`",
+            )
+        return self.span
 
     @property
     def host(self) -> str:
@@ -97,15 +121,22 @@ class Placement:
         """Like `parts`, for a new array. An array that is not split counts as one big row."""
         if not self.is_split:
             return self.parts(core, 1, view.padded_bytes)
-        if order == "F":
-            raise make(
-                "usage",
-                "an array in order 'F' cannot be split by rows: "
-                "use order 'C', or np.ascontiguousarray",
-            )
         if not view.shape:
             raise make("usage", "a 0-dimensional array has no rows to split: use server=")
-        return self.parts(core, view.shape[0], view.strides[0])
+        axis = split_axis(view, order)
+        return self.parts(core, view.shape[axis], view.strides[axis])
+
+
+def split_axis(view: View, order: str) -> int:
+    """Return the axis along which an array is divided into shards."""
+    return len(view.shape) - 1 if order == "F" and view.shape else 0
+
+
+def select_rows(view: View, order: str, rows: slice) -> View:
+    """Select a range along the split axis. A 0-dimensional array counts as one row."""
+    if not view.shape:
+        view = view.select(None)  # like np.newaxis
+    return view.select((slice(None),) * split_axis(view, order) + (rows,))
 
 
 def _server_ids(split: Any) -> list[int]:
@@ -125,13 +156,14 @@ def _server_id(server: Any) -> int:
     return operator.index(server)
 
 
-def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]:
+def rows_by_server(handle: _core.Cluster, view: View, order: str) -> list[tuple[int, slice]]:
     """Return each server on which at least one row starts, together with those rows.
 
     An empty or 0-dimensional array gets a single entry.
     """
     ends = handle.shard_ends()
-    count = view.shape[0] if view.shape else 1
+    axis = split_axis(view, order)
+    count = view.shape[axis] if view.shape else 1
     if view.size == 0 or not view.shape:
         server = next(server for server, end in ends if end > view.offset)
         return [(server, slice(0, count))]
@@ -139,23 +171,25 @@ def rows_by_server(handle: _core.Cluster, view: View) -> list[tuple[int, slice]]
     first = 0
     for server, end in ends:
         # The number of rows that start before `end`, by ceiling division.
-        stop = min(-((view.offset - end) // view.strides[0]), count)
+        stop = min(-((view.offset - end) // view.strides[axis]), count)
         if stop > first:
             found.append((server, slice(first, stop)))
             first = stop
     return found
 
 
-def local_rows(handle: _core.Cluster, view: View, name: str) -> slice:
+def local_rows(handle: _core.Cluster, view: View, order: str, name: str) -> slice:
     """Return the rows held by servers on this machine, which must be adjacent."""
     found = [
-        rows for server, rows in rows_by_server(handle, view) if handle.is_on_this_machine(server)
+        rows
+        for server, rows in rows_by_server(handle, view, order)
+        if handle.is_on_this_machine(server)
     ]
     if any(before.stop != after.start for before, after in itertools.pairwise(found)):
         ranges = ", ".join(f"{rows.start}:{rows.stop}" for rows in found)
         raise make(
             "usage",
-            f"the rows {ranges} of {name!r} on this machine are not adjacent: "
+            f"the shards {ranges} of {name!r} on this machine are not adjacent: "
             "iterate over `shards` and check `is_local` instead",
         )
     return slice(found[0].start, found[-1].stop) if found else slice(0, 0)

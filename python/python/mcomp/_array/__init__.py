@@ -130,7 +130,9 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._set_layout(*_label.layout_of(self._name, reference.label))
 
     def _set_layout(self, whole: View, order: str) -> None:
-        self._whole = whole if self._rows is None else _select_rows(whole, slice(*self._rows))
+        if self._rows is not None:
+            whole = _shards.select_rows(whole, order, slice(*self._rows))
+        self._whole = whole
         self._order = order
 
     def _connect(self, reference: _pickles.Reference) -> None:
@@ -169,14 +171,15 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _with_rows(self, rows: slice) -> Array:
         """Return an array that shares our handle, but covers only these consecutive rows."""
-        if (rows.start, rows.stop) == (0, self.shape[0] if self.shape else 1):
+        axis = _shards.split_axis(self._whole, self._order)
+        if (rows.start, rows.stop) == (0, self.shape[axis] if self.shape else 1):
             return self
         part = Array.__new__(Array)
         for slot in Array.__slots__:
             setattr(part, slot, getattr(self, slot))
         first = self._rows[0] if self._rows else 0
         part._rows = (first + rows.start, first + rows.stop)
-        part._whole = _select_rows(self._whole, rows)
+        part._whole = _shards.select_rows(self._whole, self._order, rows)
         return part
 
     def _bytes(self) -> tuple[int, int]:
@@ -253,7 +256,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     def shards(self) -> tuple[_shards.Shard, ...]:
         """The rows that each server holds, as a tuple of `Shard` in row order.
 
-        A row that straddles two servers is assigned to the server that holds its first byte.
+        A row that straddles two servers is assigned to the server that holds its first byte. An
+        array in order "F" is divided along its last axis instead, so a matrix into columns.
 
         Examples
         --------
@@ -261,14 +265,18 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> [(shard.server, shard.rows.start, shard.rows.stop) for shard in table.shards]
         [(0, 0, 2), (1, 2, 4), (2, 4, 6)]
         """
-        found = _shards.rows_by_server(self._handle, self._whole)
-        return tuple(_shards.Shard(server, rows, self._with_rows(rows)) for server, rows in found)
+        axis = _shards.split_axis(self._whole, self._order)
+        found = _shards.rows_by_server(self._handle, self._whole, self._order)
+        return tuple(
+            _shards.Shard(server, axis, rows, self._with_rows(rows)) for server, rows in found
+        )
 
     @property
     def local(self) -> Array:
         """The rows held by servers on this machine, as an `Array` that shares their memory.
 
-        The result can be empty. If the local rows are not adjacent, this raises `ValueError`.
+        The result can be empty. If the local rows are not adjacent, this raises `ValueError`. In
+        order "F", the result is a range along the last axis instead.
 
         Examples
         --------
@@ -276,7 +284,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> with table.local.map() as rows:
         ...     rows += 1
         """
-        return self._with_rows(_shards.local_rows(self._handle, self._whole, self._name))
+        return self._with_rows(
+            _shards.local_rows(self._handle, self._whole, self._order, self._name)
+        )
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
         """Wrap this array in a Dask array, which reads the elements when it is computed.
@@ -289,7 +299,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Parameters
         ----------
         chunks : int, tuple or str, default "auto"
-            As in `dask.array.from_array`. If Dask chooses the chunks of the first axis, as with
+            As in `dask.array.from_array`. If Dask chooses the chunks along `Shard.axis`, as with
             "auto" or "64MiB", they are also cut at every shard boundary.
 
         Returns
@@ -313,8 +323,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         # only holds the tail of a row and so has no shard.
         facts: dict[str, object] = {}
         if self._rows:
-            facts["rows"] = "{}:{}".format(*self._rows)
-            servers = [server for server, _ in _shards.rows_by_server(self._handle, self._whole)]
+            axis = _shards.split_axis(self._whole, self._order)
+            facts["columns" if axis else "rows"] = "{}:{}".format(*self._rows)
+            servers = [shard.server for shard in self.shards]
         else:
             servers = [server for server, _ in self._handle.shard_ends()]
         facts["shape"] = self.shape
@@ -1136,11 +1147,6 @@ def _unpickle(
     """
     reference = _pickles.Reference((identity, addr, generation), label)
     return Array._unconnected(reference, name, mode, rows)
-
-
-def _select_rows(view: View, rows: slice) -> View:
-    """Select consecutive rows. A 0-dimensional array counts as one row."""
-    return (view if view.shape else view.select(np.newaxis)).select(rows)
 
 
 def _check_mode(mode: str) -> None:

@@ -58,14 +58,14 @@ def calls(array, plain):
     for size, count in (("8 B", 1), ("4 KiB", 512), ("1 MiB", 1 << 17), ("64 MiB", COUNT)):
         names = {
             "a": array,
-            "addr": array.addr,
+            "addr": array._allocation.addr,
             "out": np.ones(count),
             "part": plain[:count],
             "i": slice(count),
         }
         compare(
             f"`read_into`, {size}",
-            "mcomp.read_into(addr, out)",
+            "mcomp.raw.read_into(addr, out)",
             "`np.copyto`",
             "np.copyto(out, part)",
             **names,
@@ -119,11 +119,14 @@ def beside_redis(array):
         with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as server:
             try:
                 next(line for line in server.stdout if "ready to accept" in line.lower())
-                names = {"r": redis.Redis(unix_socket_path=f"{folder}/socket"), "addr": array.addr}
+                names = {
+                    "r": redis.Redis(unix_socket_path=f"{folder}/socket"),
+                    "addr": array._allocation.addr,
+                }
                 for size, data in (("8 B", bytes(8)), ("1 MiB", bytes(1 << 20))):
                     compare(
                         f"`write`, {size}",
-                        "mcomp.write(addr, d)",
+                        "mcomp.raw.write(addr, d)",
                         "redis-py",
                         "r.set('k', d)",
                         d=data,
@@ -131,7 +134,7 @@ def beside_redis(array):
                     )
                     compare(
                         f"`read`, {size}",
-                        "mcomp.read(addr, len(d))",
+                        "mcomp.raw.read(addr, len(d))",
                         "redis-py",
                         "r.get('k')",
                         d=data,

@@ -3,7 +3,7 @@ a table with targets.
 
     def probe():                         # runs on machine 1
         with lab.measured() as cost:
-            mcomp.read(0, 8)
+            mcomp.raw.read(0, 8)
         return cost.round_trips
 
     def case():                          # runs in the lab, outside of its machines

@@ -18,7 +18,7 @@ POINTS = 50_000
 def add_points(density, started, task):
     # Dask reruns a task if its worker dies, but `add_at` is not idempotent. We would rather fail
     # the job than count points twice.
-    if started.add(task, 1):
+    if started.fetch_add(task, 1):
         raise RuntimeError(f"task {task} has run before")
     points = np.random.default_rng(task).normal(SIDE / 2, SIDE / 8, (2, POINTS))
     rows, columns = points.astype(int).clip(0, SIDE - 1)

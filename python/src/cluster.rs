@@ -56,18 +56,18 @@ type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
 /// The location of a 64-bit counter: a cluster or open allocation, and an address within it.
 type Counter<'py> = (Bound<'py, Cluster>, u64);
 
-/// A piece of allocated cluster memory, as returned by `mcomp.alloc`.
+/// A piece of allocated cluster memory, as returned by `mcomp.raw.alloc`.
 ///
-/// Pass it as the place to `mcomp.read`, `mcomp.write` and similar calls, or to `mcomp.free`. Once
-/// the memory has been freed, those calls raise `FileNotFoundError`, even if its address has been
-/// reused. The attributes describe the allocation when it was returned, and are never updated.
+/// Pass it as the place to the calls of `mcomp.raw`. Once the memory has been freed, those calls
+/// raise `FileNotFoundError`, even if its address has been reused. The attributes describe the
+/// allocation when it was returned, and are never updated.
 ///
 /// Examples
 /// --------
-/// >>> allocation = mcomp.alloc(16, "buffer")
+/// >>> allocation = mcomp.raw.alloc(16, "buffer")
 /// >>> assert (allocation.name, allocation.size) == ("buffer", 16)
-/// >>> mcomp.write((allocation, 8), b"hi")
-/// >>> mcomp.free(allocation)
+/// >>> mcomp.raw.write((allocation, 8), b"hi")
+/// >>> mcomp.raw.free(allocation)
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Allocation(meta::Allocation);
 
@@ -113,7 +113,7 @@ impl Allocation {
 
     fn __repr__(&self) -> String {
         format!(
-            "<mcomp.Allocation of {} bytes at {}>",
+            "<mcomp.raw.Allocation of {} bytes at {}>",
             self.0.size, self.0.addr
         )
     }

@@ -115,4 +115,4 @@ def check_exit_waits_for_the_pager(*line):
                 own_pager.send_signal(signal.SIGCONT)
             assert process.wait(TIMEOUT) == 0
         own_pager.kill()
-        assert mcomp.read("word") == b"\7"
+        assert mcomp.raw.read("word") == b"\7"

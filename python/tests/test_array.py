@@ -86,9 +86,9 @@ def test_errors_are_those_of_python(name):
     with pytest.raises(ValueError, match="mode"):
         mcomp.attach(name, mode="r")[0] = 1
     with pytest.raises(ValueError, match="mode"):
-        mcomp.attach(name, mode="r").add(0, 1)
+        mcomp.attach(name, mode="r").fetch_add(0, 1)
     with pytest.raises(IndexError):
-        mcomp.read((name, 20), 8)
+        mcomp.raw.read((name, 20), 8)
 
 
 def test_a_replaced_array_is_seen_whole(name):
@@ -109,7 +109,7 @@ def test_a_replaced_array_is_seen_whole(name):
 def _count(array, barrier):
     barrier.wait(TIMEOUT)
     for _ in range(200):
-        array.add(3, 1)
+        array.fetch_add(3, 1)
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
@@ -128,13 +128,13 @@ def test_processes_share_an_array(name, method):
 
 def test_atomic_operations_have_the_type_of_the_array(name):
     array = mcomp.create(name, 2, "i8")
-    assert array.add(0, -5) == 0
-    assert array.add(0, 1) == -5
+    assert array.fetch_add(0, -5) == 0
+    assert array.fetch_add(0, 1) == -5
     assert array.compare_exchange(0, -4, 9)
     assert not array.compare_exchange(0, -4, 10)
     assert array[0] == 9
     with pytest.raises(ValueError, match="one int64"):
-        array.add(..., 1)
+        array.fetch_add(..., 1)
 
 
 def test_threads_share_a_cluster(name):
@@ -161,7 +161,7 @@ def test_threads_share_a_cluster(name):
 def test_the_end_of_a_block_names_a_lost_lock(name):
     with (
         mcomp.connect() as client,
-        pytest.raises(mcomp.LockLostError, match=name),
+        pytest.raises(mcomp.errors.LockLostError, match=name),
         client.lock(name),
     ):
         client.close()
@@ -169,13 +169,13 @@ def test_the_end_of_a_block_names_a_lost_lock(name):
 
 def test_locks_exclude_others(name):
     with mcomp.lock(name) as held:
-        with pytest.raises(TimeoutError), mcomp.lock(name, wait=0.1):
+        with pytest.raises(TimeoutError), mcomp.lock(name, timeout=0.1):
             pass
-        mcomp.alloc(8, name)
-        held.write(name, b"12345678")
-    with mcomp.lock(name, wait=0), pytest.raises(mcomp.LockLostError):
-        held.write(name, b"too late")
-    assert mcomp.read(name) == b"12345678"
+        mcomp.raw.alloc(8, name)
+        held.raw.write(name, b"12345678")
+    with mcomp.lock(name, timeout=0), pytest.raises(mcomp.errors.LockLostError):
+        held.raw.write(name, b"too late")
+    assert mcomp.raw.read(name) == b"12345678"
 
 
 def test_threads_wait_and_meet(name):
@@ -203,9 +203,9 @@ def test_a_batch_has_a_result_for_each_operation(name, cluster):
         assert not array[...].any()
     assert (batch.results, array[...].tolist()) == ([None, None, 5, b"\3"], [[4, 0], [3, 4]])
     batch.add(name, 1)
-    with pytest.raises(mcomp.UnknownOutcomeError, match="1 of 2"), batch:
+    with pytest.raises(mcomp.errors.UnknownOutcomeError, match="1 of 2"), batch:
         batch.read(cluster.size, 1)
-    assert [type(result) for result in batch.results] == [int, mcomp.RangeError]
+    assert [type(result) for result in batch.results] == [int, mcomp.errors.RangeError]
 
 
 def test_an_array_can_end_with_its_client(name):
@@ -228,7 +228,7 @@ def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, caps
 def test_replicated_memory_has_arrays():
     with mcomp.scratch(size="1MiB", replicas=3):
         array = mcomp.put("counts", np.arange(5000))
-        assert (array.add(7, 1), array.wait(7, 7), array[6:9].tolist()) == (7, 8, [6, 8, 8])
+        assert (array.fetch_add(7, 1), array.wait(7, 7), array[6:9].tolist()) == (7, 8, [6, 8, 8])
         with array.map_release() as even, array.map_release() as odd:
             even[::2], odd[1::2] = -1, -2
             assert array[0] == 0
@@ -294,10 +294,10 @@ def test_values_are_not_changed_in_silence(name):
     array = mcomp.put(name, np.zeros(1, "i8"))
     for value in (0.9, "7"):
         with pytest.raises(TypeError):
-            array.add(0, value)
+            array.fetch_add(0, value)
         with pytest.raises(TypeError):
             array.compare_exchange(0, 0, value)
-    assert array.add(0, np.int32(1)) == 0
+    assert array.fetch_add(0, np.int32(1)) == 0
 
 
 @pytest.mark.parametrize("size", [12 << 10, 16 << 10, 1 << 20, 3 << 20])

@@ -101,7 +101,7 @@ def test_source_and_target_may_overlap(build, machine):
 
 def test_raw_pointers_pass_between_machines(build):
     program = build("cc", "examples/list.c")
-    mcomp.alloc(4096, "list")
+    mcomp.raw.alloc(4096, "list")
     for machine, words, listed in (
         ("left", ["a", "b"], "b a"),
         ("right", ["c"], "c b a"),
@@ -111,7 +111,7 @@ def test_raw_pointers_pass_between_machines(build):
             run(program, *words, env=environment({"MCOMP_PAGER": machine}), timeout=TIMEOUT)
             == listed
         )
-    mcomp.free("list")
+    mcomp.raw.free("list")
 
 
 @MACHINES
@@ -129,10 +129,10 @@ def test_the_exit_delivers_the_stores(build, is_static):
 @MACHINES
 def test_a_mapping_continues_after_dlclose(build, machine):
     program = build("cc", "tests/unload.c")
-    mcomp.alloc(1, "word")
+    mcomp.raw.alloc(1, "word")
     run(program, program.parent / "lib/libmcomp.so", env=environment(machine), timeout=TIMEOUT)
-    assert mcomp.read("word") == b"\7"
-    mcomp.free("word")
+    assert mcomp.raw.read("word") == b"\7"
+    mcomp.raw.free("word")
 
 
 @pytest.mark.skipif(
@@ -164,7 +164,7 @@ def test_c_and_python_have_the_same_arrays(build):
         )
         mcomp.create("py/aligned", (4, 3), "f8", align_rows=True)
         mcomp.create("py/swapped", 4, ">f8")
-        mcomp.alloc(8, "py/bytes")
+        mcomp.raw.alloc(8, "py/bytes")
         run(build("cc", "tests/arrays.c"), timeout=TIMEOUT)
         assert (matrix[:2].tolist(), counters[...].tolist()) == ([[0, 0, 0], [1, 2, 3]], [0, 1])
         assert mcomp.attach("c/c")[...].tolist() == [[0, 1, 2], [3, 4, 5]]

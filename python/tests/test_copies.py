@@ -31,7 +31,7 @@ os.pwrite = pwrite
 print(mcomp.get(sys.argv[1])["a"].min())
 """
 
-pytestmark = pytest.mark.filterwarnings("error::mcomp.CopyWarning")
+pytestmark = pytest.mark.filterwarnings("error::mcomp.errors.CopyWarning")
 
 
 def copies(cluster=mcomp._default):
@@ -64,7 +64,7 @@ def model(name):
 
 
 def get_privately(name, reason):
-    with pytest.warns(mcomp.CopyWarning, match=reason):
+    with pytest.warns(mcomp.errors.CopyWarning, match=reason):
         array = mcomp.get(name)["a"]
     assert (array.min(), array.max(), array.flags.writeable) == (7, 7, False)
     assert "mcomp" not in file_of(array)[0]
@@ -206,7 +206,7 @@ def test_files_and_links_of_strangers_are_left_alone(model, suffix):
     planted, victim = Path(f"{path}{suffix}"), Path(f"/dev/shm/victim-of-{path.name}")
     try:
         victim.touch(0o600)
-        os.truncate(victim, len(mcomp.read(name)))
+        os.truncate(victim, len(mcomp.raw.read(name)))
         for plant in (
             foreign_file,
             lambda: planted.symlink_to(victim),
@@ -260,7 +260,7 @@ def get_with_threads(name, count, processes):
         threads.wait(TIMEOUT)
         return mcomp.get(name)["a"]
 
-    warnings.simplefilter("error", mcomp.CopyWarning)
+    warnings.simplefilter("error", mcomp.errors.CopyWarning)
     threads = threading.Barrier(count)
     with concurrent.futures.ThreadPoolExecutor(count) as pool:
         mcomp.barrier(name, processes, wait=TIMEOUT)

@@ -60,7 +60,7 @@ def test_equal_tasks_all_run(client, name, is_strict):
     hits = mcomp.create(name, 1, "i8")
 
     def hit(handle):
-        return handle.add(0, 1)
+        return handle.fetch_add(0, 1)
 
     with dask.config.set({"tokenize.ensure-deterministic": is_strict}):
         tasks = [client.submit(hit, hits) for _ in range(5)]
@@ -75,16 +75,16 @@ def test_equal_tasks_that_share_one_token_need_pure_false(client, name, pure, ru
     hits = mcomp.create(name, 6, "i8")
 
     def hit(index, handle):
-        return handle.add(index, 1)
+        return handle.fetch_add(index, 1)
 
-    tasks = client.map(hits.add, [0] * 5, [1] * 5, pure=pure)
+    tasks = client.map(hits.fetch_add, [0] * 5, [1] * 5, pure=pure)
     tasks += client.map(hit, [1] * 5, handle=hits, pure=pure)
     tasks += client.map(lambda index: hit(index, hits), [2] * 5, pure=pure)
-    add = dask.delayed(hits.add, pure=pure)
+    add = dask.delayed(hits.fetch_add, pure=pure)
     tasks += client.compute([add(3, 1) for _ in range(5)])
     scattered = client.scatter(hits)
     tasks += [client.submit(hit, 4, scattered, pure=pure) for _ in range(5)]
-    list(client.get_executor(pure=pure).map(hits.add, [5] * 5, [1] * 5, timeout=TIMEOUT))
+    list(client.get_executor(pure=pure).map(hits.fetch_add, [5] * 5, [1] * 5, timeout=TIMEOUT))
     client.gather(tasks)
     assert hits[:].tolist() == [runs] * 6
 
@@ -251,7 +251,7 @@ def test_the_scheduler_only_connects_if_it_uses_a_view(array, tmp_path):
             Worker(client.scheduler.address),
         ):
             await client.submit(np.copyto, array.mapped()[1], 0)
-            await client.submit(array.add, (1, 0), 5)
+            await client.submit(array.fetch_add, (1, 0), 5)
             assert await client.compute(array.to_dask()[1].sum()) == 5
             assert not await client.run_on_scheduler(has_connected)
             # For this graph, the scheduler itself slices the view.

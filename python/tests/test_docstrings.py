@@ -9,14 +9,16 @@ import mcomp.shared_memory
 import mcomp.zarr
 import numpy as np
 import pytest
+from mcomp._batch import Batch
+from mcomp._cluster import Raw
 
 
 def public_api():
     """Map the qualified name of each public module, function, class and member to the object."""
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
-    objects += [mcomp.zarr.Store]
-    api = {module.__name__: module for module in (mcomp, mcomp.zarr)}
+    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Batch, Raw]
+    api = {module.__name__: module for module in (mcomp, mcomp.errors, mcomp.raw, mcomp.zarr)}
     for value in objects:
         api[value.__qualname__] = value
         if inspect.isclass(value):

@@ -41,13 +41,13 @@ def test_ctrl_c_ends_the_command():
 
 
 def test_a_program_ends_while_a_thread_waits(name):
-    mcomp.alloc(8, name)
+    mcomp.raw.alloc(8, name)
     code = (
-        "import threading\nthreading.Thread(target=mcomp.wait, args=(sys.argv[1], 0), "
+        "import threading\nthreading.Thread(target=mcomp.raw.wait, args=(sys.argv[1], 0), "
         "daemon=True).start()\ninput()"
     )
     with program(code, name) as process:
-        wait_until(lambda: mcomp.notify(name))
+        wait_until(lambda: mcomp.raw.notify(name))
         process.communicate("\n")
         assert process.returncode == 0
 
@@ -58,7 +58,7 @@ def test_close_with_a_live_view(name):
     with pytest.raises(BufferError, match="delete it"):
         memory.close()
     view[0] = 7
-    assert mcomp.read(name, 1) == b"\7"
+    assert mcomp.raw.read(name, 1) == b"\7"
     del view
     memory.close()
 
@@ -82,7 +82,7 @@ def test_a_full_memory_a_dead_server_and_a_restore():
 
         snapshot = command("snapshot", "create")
         array[0] = 2
-        with pytest.raises(mcomp.MapError, match="restore"), mcomp.create("mapped", 1).map():
+        with pytest.raises(mcomp.errors.MapError, match="restore"), mcomp.create("mapped", 1).map():
             command("restore", snapshot)
         with pytest.raises(ConnectionResetError, match=r"reconnect\(\)"):
             array[0] = 3

@@ -91,7 +91,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 os.close(0)
 with mcomp.scratch(1, "1MiB") as cluster:
-    mcomp.write(0, b"x")
+    mcomp.raw.write(0, b"x")
 print(os.path.exists(cluster.config))
 """
     assert output_of(code) == "False"
@@ -103,7 +103,7 @@ print(os.path.exists(cluster.config))
 def test_a_pager_inherits_no_signal_settings_and_its_failure_is_reported(
     name, mode, reason, tmp_path
 ):
-    mcomp.alloc(8, name)
+    mcomp.raw.alloc(8, name)
     pager = tmp_path / "pager"
     pager.write_text(f"""#!{sys.executable}
 import signal, sys
@@ -123,7 +123,7 @@ signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 try:
     mcomp.shared_memory.SharedMemory(sys.argv[1])
-except mcomp.MapError as error:
+except mcomp.errors.MapError as error:
     print(error)
 """
     assert reason in output_of(code, name, MCOMP_PAGER="failing", MCOMP_PROGRAM=str(pager))

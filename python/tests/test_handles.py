@@ -25,7 +25,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
     with mcomp.scratch(replicas, "1MiB", replicas=replicas), mcomp.lock("lock") as held:
         old = mcomp.create("grid", SIZE, "i8")
         allocation, fenced = mcomp._default._core.find("grid"), held.attach("grid")
-        assert (old[0], mcomp.read(allocation, 1)) == (0, b"\0")
+        assert (old[0], mcomp.raw.read(allocation, 1)) == (0, b"\0")
         release, batch = old.map_release(), mcomp.batch()
         release.__enter__()[5] = 1
         batch.set(old, 5, 1)
@@ -33,19 +33,19 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         command("free", "grid")
         # One of the arrays has the same address.
         successors = [mcomp.put(name, np.full(SIZE, 7)) for name in ["grid", "b", "c"][:replicas]]
-        assert old.addr in [array.addr for array in successors]
+        assert allocation.addr in [array._allocation.addr for array in successors]
 
         uses = [
             old.read, lambda: old[0], lambda: old[::2], lambda: old[::100],
             lambda: old.__setitem__(0, 1), lambda: old.__setitem__(slice(None, None, 100), 1),
-            lambda: old.add(0, 1), lambda: old.compare_exchange(0, 7, 1),
+            lambda: old.fetch_add(0, 1), lambda: old.compare_exchange(0, 7, 1),
             lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__,
             lambda: release.__exit__(None, None, None), lambda: batch.__exit__(None),
             lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: joblib.hash(old),
-            lambda: mcomp.read(allocation), lambda: mcomp.read_into(allocation, np.ones(1)),
-            lambda: mcomp.fill(allocation), lambda: mcomp.write((allocation, 8), b"\1"),
-            lambda: mcomp.add(allocation, 1), lambda: held.add(allocation, 1),
-            lambda: mcomp.wait(allocation, 7, TIMEOUT), lambda: in_batch("read", allocation, 8),
+            lambda: mcomp.raw.read(allocation), lambda: mcomp.raw.read_into(allocation, np.ones(1)),
+            lambda: mcomp.raw.fill(allocation), lambda: mcomp.raw.write((allocation, 8), b"\1"),
+            lambda: mcomp.raw.add(allocation, 1), lambda: held.raw.add(allocation, 1),
+            lambda: mcomp.raw.wait(allocation, 7, TIMEOUT), lambda: in_batch("read", allocation, 8),
             lambda: in_batch("add", allocation, 1),
             *([old.map().__enter__] if replicas == 1 else []),
         ]  # fmt: skip
@@ -76,7 +76,7 @@ def test_an_open_array_needs_no_majority():
         in_batch("set", array, 2, 6)
         with array.map_release() as copy:
             copy[3] = 7
-        assert (array.add(0, 4), array[:4].tolist()) == (0, [4, 5, 6, 7])
+        assert (array.fetch_add(0, 4), array[:4].tolist()) == (0, [4, 5, 6, 7])
 
 
 def test_a_batch_keeps_the_token_of_a_lock(name):
@@ -91,7 +91,7 @@ def test_a_batch_keeps_the_token_of_a_lock(name):
             pickle.dumps(fenced)
     with mcomp.lock(name) as successor:
         successor.attach(name)[0] = 3
-        with pytest.raises(mcomp.LockLostError), batch:
+        with pytest.raises(mcomp.errors.LockLostError), batch:
             pass
 
 
@@ -99,7 +99,7 @@ def test_names_work_after_a_reconnect(name):
     with mcomp.connect() as client:
         client.put(name, [1])
         client.reconnect()
-        assert (client.attach(name)[0], client.read(name, 1)) == (1, b"\1")
+        assert (client.attach(name)[0], client.raw.read(name, 1)) == (1, b"\1")
 
 
 def test_the_hash_of_joblib_changes_with_the_contents(name):
@@ -176,8 +176,8 @@ def test_a_scratch_cluster_has_a_private_secret(name, cluster, tmp_path):
     )
     without = tmp_path / "mcomp.cfg"
     without.write_text(config.read_text().replace("secret_file", "#secret_file"))
-    with pytest.raises(mcomp.DeniedError):
-        mcomp.connect(without).read(0, 1)
+    with pytest.raises(mcomp.errors.DeniedError):
+        mcomp.connect(without).raw.read(0, 1)
 
 
 def test_a_pickle_obeys_no_file_that_another_user_has_planted(cluster, tmp_path, monkeypatch):

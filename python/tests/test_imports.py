@@ -17,15 +17,16 @@ ALLOWED_FOR_TYPES = {("mcomp._shards", "mcomp._array")}
 
 # Pickles that users have stored in a cluster or on disk contain these names.
 PICKLED = [
+    "mcomp.Error",
     "mcomp._array._unpickle",
     "mcomp._cluster._unpickle",
     "mcomp._dask.ChunkSource",
     "mcomp._display.Status",
-    "mcomp._errors.Error",
     "mcomp._mapped._map_again",
     "mcomp._saved_array._unpickle",
     "mcomp._shards.Shard",
     "mcomp._snapshots._unpickle",
+    "mcomp.errors.NotFoundError",
     "mcomp.shared_memory._attach",
     "mcomp.zarr.Store",
 ]

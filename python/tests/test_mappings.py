@@ -51,20 +51,20 @@ def is_protected(memory):
     return (rights, os.waitstatus_to_exitcode(os.wait()[1])) == ("r--s", -signal.SIGSEGV)
 
 reader, writer = mcomp.attach(sys.argv[1], mode="r"), mcomp.attach(sys.argv[1])
-warnings.simplefilter("error", mcomp.OverlapWarning)
+warnings.simplefilter("error", mcomp.errors.OverlapWarning)
 assert is_protected(np.asarray(reader, copy=False))
 with reader.map() as protected, writer.map("r") as early:
     assert is_protected(protected) and is_protected(early)
 try:
-    mcomp.read_into(sys.argv[1], (ctypes.c_char * 8).from_address(protected.ctypes.data))
-except mcomp.UsageError as error:
+    mcomp.raw.read_into(sys.argv[1], (ctypes.c_char * 8).from_address(protected.ctypes.data))
+except mcomp.errors.UsageError as error:
     print(error)
 
 with warnings.catch_warnings(record=True, action="always") as caught:
     memory = writer.mapped()
     assert is_protected(reader.mapped())
 categories = [warning.category for warning in caught if warning.filename == "<string>"]
-assert categories.count(mcomp.OverlapWarning) == 2
+assert categories.count(mcomp.errors.OverlapWarning) == 2
 assert np.shares_memory(memory, early) and not early.flags.writeable
 memory[1] = 2
 if os.fork() == 0:
@@ -84,7 +84,7 @@ def test_a_mapping_lasts_without_a_block(name):
     assert array[-1, 3] == np.datetime64(7, "s")
     with mcomp.pin(memory[:0]):
         pass
-    with pytest.raises(mcomp.MapError, match="expired"), mcomp.pin(array.mapped()):
+    with pytest.raises(mcomp.errors.MapError, match="expired"), mcomp.pin(array.mapped()):
         time.sleep(1.5)
     with pytest.raises(ValueError, match="contiguous"), mcomp.pin(memory):
         pass
@@ -105,7 +105,7 @@ def in_batch():
         batch.write("second", memory)
 
 writes = [
-    ("second", lambda: mcomp.write("second", memory)),
+    ("second", lambda: mcomp.raw.write("second", memory)),
     ("second", lambda: second.__setitem__(..., memory)),
     ("second", in_batch),
     ("copy", lambda: mcomp.put("copy", memory)),
@@ -114,7 +114,7 @@ writes = [
 for byte, (name, write) in enumerate(writes, 1):
     first[...] = byte
     write()
-    assert mcomp.read(name) == bytes([byte]) * memory.size, byte
+    assert mcomp.raw.read(name) == bytes([byte]) * memory.size, byte
 
 def pinned():
     with open(sys.argv[1], "w+b", buffering=0) as file:
@@ -123,13 +123,13 @@ def pinned():
             try:
                 with mcomp.pin(memory):
                     return os.preadv(file.fileno(), [memory], 0)
-            except mcomp.MapError:
+            except mcomp.errors.MapError:
                 pass
 
 # A read with a fencing token always uses a socket.
 with mcomp.lock("lock") as held:
     reads = [
-        lambda: held.read_into("second", memory),
+        lambda: held.raw.read_into("second", memory),
         lambda: held.attach("second").read(out=memory),
         pinned,
     ]
@@ -145,10 +145,10 @@ with mcomp.lock("lock") as held:
 
 def test_a_prefetch_leaves_no_wait_and_a_small_cache_warns():
     code = """
-warnings.simplefilter("error", mcomp.CacheWarning)
+warnings.simplefilter("error", mcomp.errors.CacheWarning)
 try:
     mcomp.attach("large").mapped()
-except mcomp.CacheWarning as warning:
+except mcomp.errors.CacheWarning as warning:
     print(warning)
 with mcomp.attach("small").map("r", prefetch=True) as memory:
     print("fetched")

@@ -221,7 +221,7 @@ class SharedAndLocal(RuleBasedStateMachine):
                 private[index] = value
             return
         if way == "batch":
-            with contextlib.suppress(mcomp.UsageError), mcomp.batch() as batch:
+            with contextlib.suppress(mcomp.errors.UsageError), mcomp.batch() as batch:
                 batch.set(self.shared, index, value)
                 return
         self.shared[index] = value

@@ -166,7 +166,7 @@ def test_padding_gets_no_bytes_of_the_heap(name):
     for index in (..., slice(None, None, 2)):
         np.full(array[index].nbytes, 255, "u1")
         array[index] = (0, 0, 0)
-        assert mcomp.read(name) == bytes(array.nbytes)
+        assert mcomp.raw.read(name) == bytes(array.nbytes)
 
 
 @pytest.mark.usefixtures("no_new_allocation")
@@ -274,7 +274,7 @@ def test_a_label_cannot_lead_outside_the_allocation(name):
         *(json.dumps(valid | change) for change in changes),
     ]:
         mcomp._default._core.allocate(64, name, [("array", text)], False)
-        with pytest.raises(mcomp.UsageError, match=name):
+        with pytest.raises(mcomp.errors.UsageError, match=name):
             mcomp.attach(name)
         mcomp.remove(name)
 
@@ -298,8 +298,8 @@ def test_source_and_target_may_overlap(name, part, monkeypatch):
                 copy_part(target, source)
                 local[target] = local[source]
                 assert np.array_equal(array[...], local)
-        mcomp.write((name, 8), memory[early])
-        mcomp.read_into(array.addr, memory[late])
+        mcomp.raw.write((name, 8), memory[early])
+        mcomp.raw.read_into(array._allocation.addr, memory[late])
         local[2:], local[1] = local[:-2], local[0]
         assert np.array_equal(memory, local)
 

@@ -116,7 +116,7 @@ def test_arrays_are_aligned_read_only_and_stored_once(name):
     large = np.arange(100_000)
     _, *arrays, first, second = returned(name, [b"odd", *ARRAYS, large, large])
     assert first is second
-    assert len(mcomp.read(name)) < 1.1 * large.nbytes
+    assert len(mcomp.raw.read(name)) < 1.1 * large.nbytes
     assert arrays[1].flags.f_contiguous
     for array in arrays:
         assert array.size == 0 or array.ctypes.data % 64 == 0
@@ -327,7 +327,7 @@ def test_the_columns_of_a_data_frame_are_stored_once_and_not_copied(name):
     frame = pd.DataFrame({"a": np.arange(100_000)})
     first, second = returned(name, [frame, frame])
     assert np.shares_memory(first["a"].to_numpy(), second["a"].to_numpy())
-    assert len(mcomp.read(name)) < 1.1 * frame["a"].nbytes
+    assert len(mcomp.raw.read(name)) < 1.1 * frame["a"].nbytes
 
 
 def test_a_frequency_that_would_change_is_rejected(name):
@@ -456,10 +456,11 @@ def test_nothing_writes_to_an_immutable_value(name, value):
             getattr(batch, operation)(*arguments)
 
     mcomp.put(name, value)
-    before = mcomp.read(name)
+    before = mcomp.raw.read(name)
     for write in [
-        lambda: mcomp.write(name, b"x"), lambda: mcomp.fill(name), lambda: mcomp.add((name, 8), 1),
-        lambda: mcomp.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
+        lambda: mcomp.raw.write(name, b"x"), lambda: mcomp.raw.fill(name),
+        lambda: mcomp.raw.add((name, 8), 1),
+        lambda: mcomp.raw.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
         lambda: write_in_batch("add", name, 1), lambda: SharedMemory(name),
         lambda: mcomp.attach(name).__setitem__(0, 7),
         lambda: mcomp.attach(name).map_release().__enter__(),
@@ -471,7 +472,7 @@ def test_nothing_writes_to_an_immutable_value(name, value):
             [sys.executable, "-m", "mcomp", *words], capture_output=True, text=True, check=False
         )
         assert "immutable" in ended.stderr
-    assert mcomp.read(name) == before
+    assert mcomp.raw.read(name) == before
     assert_same(mcomp.get(name), value)
 
 
@@ -524,7 +525,7 @@ def test_a_forged_tree_is_rejected():
         forged(None, [{"kind": "table", "buffer": 0}]),
         forged(["ordered", ["dict"], ["dict", "items", 1]]),
     ]:  # fmt: skip
-        with pytest.raises(mcomp.UsageError):
+        with pytest.raises(mcomp.errors.UsageError):
             _codec.decode(memory, False)
 
 
@@ -534,7 +535,7 @@ def test_a_forged_table_is_rejected():
     offsets = struct.pack("<3q", 0, 3, 5), struct.pack("<3q", 0, 1 << 30, 5)
     for old, new in offsets, (b'"interval[int64, right]"', b'"interval[M8[s/0]]"     '):
         assert old in stored
-        with pytest.raises(mcomp.UsageError):
+        with pytest.raises(mcomp.errors.UsageError):
             _codec.decode(stored.replace(old, new), False)
 
 
@@ -548,7 +549,7 @@ def test_random_damage_gives_a_value_or_an_error():
         damaged[choices.randrange(len(stored))] = choices.choice(b'019-"[],\0\xff')
         try:
             _codec.decode(damaged, False)
-        except mcomp.UsageError:
+        except mcomp.errors.UsageError:
             continue
 
 

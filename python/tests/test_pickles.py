@@ -102,7 +102,7 @@ def test_threads_can_share_the_first_use(array):
             start.wait(TIMEOUT)
             if thread % 2:
                 assert copy_by_pickle(handle).shape == handle.shape == (2, 1024)
-            handle.add((0, 0), 1)
+            handle.fetch_add((0, 0), 1)
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(use_all, range(8)))
@@ -115,8 +115,13 @@ def test_an_unconnected_handle_never_reaches_the_next_owner_of_its_memory():
         handle = copy_by_pickle(old)
         mcomp.remove("array")
         new = mcomp.put("array", DATA)
-        assert new.addr == old.addr
-        for use in handle.read, handle.mapped, lambda: handle.add((0, 0), 1), lambda: handle.shards:
+        assert new._allocation.addr == old._allocation.addr
+        for use in (
+            handle.read,
+            handle.mapped,
+            lambda: handle.fetch_add((0, 0), 1),
+            lambda: handle.shards,
+        ):
             with pytest.raises(FileNotFoundError, match="removed, replaced or restored"):
                 use()
         assert np.array_equal(new[...], DATA)
@@ -226,9 +231,9 @@ def test_our_functions_accept_a_placeholder(array, name, placeholder):
         pass
     other = f"{name}.copy"
     assert np.array_equal(mcomp.put(other, placeholder())[...], DATA[1])
-    mcomp.write((name, 0), placeholder())
+    mcomp.raw.write((name, 0), placeholder())
     assert np.array_equal(array[0], DATA[1])
-    mcomp.fill(other)
+    mcomp.raw.fill(other)
     with mcomp.batch() as batch:
         batch.write(other, placeholder())
     assert np.array_equal(mcomp.get(other), DATA[1])
@@ -241,7 +246,7 @@ def test_our_functions_accept_a_placeholder(array, name, placeholder):
         array.read(0, out=placeholder())
     mcomp.remove(other)
     array[0] = 7
-    mcomp.read_into(name, placeholder())
+    mcomp.raw.read_into(name, placeholder())
     assert (placeholder() == 7).all()
 
 

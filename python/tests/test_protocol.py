@@ -43,10 +43,10 @@ def check_reads_and_writes(cluster, secret_file):
         for length in (5, 1 << 20):
             data = os.urandom(length)
             server.call(write, struct.pack("<Q", 100) + data)
-            assert cluster.read(100, length) == data
+            assert cluster.raw.read(100, length) == data
 
             data = os.urandom(length)
-            cluster.write(100, data)
+            cluster.raw.write(100, data)
             assert server.call(read, struct.pack("<QQ", 100, length)) == data
 
 

@@ -84,13 +84,13 @@ def test_addresses_stay_valid_without_names(tmp_path, has_allocations):
         assert cluster.resumed is None
         address = 1_500_000
         if has_allocations:
-            mcomp.alloc(1 << 20, "named")
-            address = mcomp.alloc(600_000).addr + 500_000
-        mcomp.write(address, b"kept")
+            mcomp.raw.alloc(1 << 20, "named")
+            address = mcomp.raw.alloc(600_000).addr + 500_000
+        mcomp.raw.write(address, b"kept")
     with pytest.raises(mcomp.Error, match="does not fit into 1 servers"):
         mcomp.scratch(1, "1MiB", resume=tmp_path / "new")
     with mcomp.scratch(3, "640KiB", resume=tmp_path / "new"):
-        assert mcomp.read(address, 4) == b"kept"
+        assert mcomp.raw.read(address, 4) == b"kept"
 
 
 def test_more_names_than_one_command_can_publish(tmp_path):

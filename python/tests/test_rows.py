@@ -51,7 +51,7 @@ def test_an_error_after_the_first_piece_has_an_unknown_outcome(name, method, mon
         "_send_piece",
         lambda *arguments: (send(*arguments), mcomp.remove(name)),
     )
-    with pytest.raises(mcomp.UnknownOutcomeError):
+    with pytest.raises(mcomp.errors.UnknownOutcomeError):
         getattr(array, method)(range(100), 1)
     with pytest.raises(FileNotFoundError):
         getattr(array, method)(range(100), 1)
@@ -98,7 +98,7 @@ def test_aligned_rows_work_with_all_kinds_of_access(name):
         for index in ((slice(3), slice(2)), slice(0, 5, 2), [0, 1]):
             with pytest.raises(ValueError, match="not contiguous"):
                 batch.set(array, index, 0)
-    assert mcomp.read(name) == np.pad(local, [(0, 0), (0, 1)]).tobytes()
+    assert mcomp.raw.read(name) == np.pad(local, [(0, 0), (0, 1)]).tobytes()
 
 
 def test_only_rows_inside_a_block_can_be_aligned(name):
@@ -124,7 +124,7 @@ def test_the_stride_of_a_label_is_checked(name):
     ):
         label = {"dtype": "<f8", "shape": [2, 3], "order": "C", "row_stride": stride}
         mcomp._default._core.allocate(size, name, [("array", json.dumps(label))], False)
-        with pytest.raises(mcomp.UsageError, match=name):
+        with pytest.raises(mcomp.errors.UsageError, match=name):
             mcomp.attach(name)
         mcomp.remove(name)
 

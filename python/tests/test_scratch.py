@@ -77,7 +77,7 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         program("print(mcomp.scratch(1, '1MiB').config); input()") as owner,
         mcomp.scratch(1, "1MiB") as living,
     ):
-        mcomp.write(0, b"kept")
+        mcomp.raw.write(0, b"kept")
         command("kill", "0")
         config = owner.stdout.readline().strip()
         daemon = parent_of(processes_with(config)[0])
@@ -90,7 +90,7 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
             wait_until(lambda: not remains(config))
             snapshot = Path(command("snapshot", "create"))
         command("start", "0")
-        assert living.read(0, 4) == b"kept"
+        assert living.raw.read(0, 4) == b"kept"
     assert not remains(living.config)
     assert snapshot.exists()
     assert snapshot.parent == tmp_path / "new"
@@ -176,12 +176,12 @@ def test_the_network_sees_a_workers_data_only_without_encryption(options, is_pla
         code = """
 import pickle
 client, payload = pickle.loads(bytes.fromhex(sys.argv[1]))
-client.write(0, payload)
+client.raw.write(0, payload)
 """
         with program(code, task.hex()) as worker:
             carried = relay_until_exit(worker, listener, address)
         assert worker.returncode == 0
-        assert cluster.read(0, len(payload)) == payload
+        assert cluster.raw.read(0, len(payload)) == payload
     assert len(carried) > len(payload)
     assert (b"known plaintext" in carried) == is_plain
 
@@ -192,7 +192,7 @@ import os, signal, mcomp
 signal.pthread_sigmask(signal.SIG_BLOCK, numbers := [signal.SIGINT, signal.SIGTERM])
 print(os.environ["MCOMP_CONFIG"], os.tcgetpgrp(0) == os.getpgrp(), flush=True)
 while (number := signal.sigwait(numbers)) == signal.SIGINT:
-    print(number.name, mcomp.add(0, 1), flush=True)
+    print(number.name, mcomp.raw.add(0, 1), flush=True)
 raise SystemExit(7)
 """
     terminal, far = pty.openpty()
@@ -367,7 +367,7 @@ def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tm
             assert mcomp.get("step") == step
             mcomp.put("step", step + 1, replace=True)
             # One server has taken over the free memory of four.
-            mcomp.free(mcomp.alloc(79 << 20))
+            mcomp.raw.free(mcomp.raw.alloc(79 << 20))
 
 
 def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):

@@ -48,7 +48,7 @@ def test_shards_tile_the_rows(name, shape, options, expected):
         assert shard.is_local
     np.testing.assert_array_equal(array.local[...], data)
     np.testing.assert_array_equal(array.to_dask().compute(), data)
-    assert data.size == 0 or "align_rows" in options or mcomp.read(name) == data.tobytes()
+    assert data.size == 0 or "align_rows" in options or mcomp.raw.read(name) == data.tobytes()
 
 
 def test_an_array_without_dimensions_has_one_shard(name):
@@ -124,11 +124,6 @@ def test_replicated_arrays_are_split_by_home_server():
         assert (array[...] == data).all()
 
 
-def test_a_split_array_has_no_address(name):
-    with pytest.raises(AttributeError, match="split"):
-        _ = mcomp.create(name, 3 * 512, split=True).addr
-
-
 def test_a_shard_is_an_array_of_the_same_memory(name):
     model = numbers(300, 50)
     array = mcomp.put(name, model, split=[2, 0, 1])
@@ -142,7 +137,7 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
     part.add_at([0, -1, 0], 3)
     np.add.at(rows, [0, -1, 0], 3)
     assert (part[[-1, 0]] == rows[[-1, 0]]).all()
-    assert part.add((-1, -1), 5) == 2
+    assert part.fetch_add((-1, -1), 5) == 2
     rows[-1, -1] += 5
     with mcomp.batch() as batch:
         batch.set(part, (0, 0), -3)
@@ -212,7 +207,7 @@ def test_a_shard_is_mapped_while_another_server_is_down():
         with shard.array.map(prefetch=True) as memory:
             memory += 1
             assert np.shares_memory(memory, shard.array.mapped("r"))
-            with pytest.warns(mcomp.OverlapWarning):
+            with pytest.warns(mcomp.errors.OverlapWarning):
                 mcomp.attach("array", mode="r").shards[2].array.mapped()
         assert (array[shard.rows] == model[shard.rows] + 1).all()
 
@@ -232,7 +227,7 @@ def test_a_mapped_buffer_may_overlap_the_extents():
             assert (memory == model).all()
         # As plain addresses, the two extents have changed places.
         memory[:] = model = numbers(10 << 17)
-        mcomp.write(0, memory)
+        mcomp.raw.write(0, memory)
         assert (array[...] == np.roll(model, half)).all()
 
 

@@ -36,7 +36,7 @@ def saved(cluster):
     mcomp.put("sim/columns", np.asfortranarray(GRID[:50, :7]))
     mcomp.create("sim/empty", (0, 3))
     mcomp.create("sim/zeros", 10_000, lifetime="process")
-    mcomp.write(mcomp.alloc(3, "plain"), b"abc")
+    mcomp.raw.write(mcomp.raw.alloc(3, "plain"), b"abc")
     saved = mcomp.snapshot()
     for name in mcomp.ls():
         mcomp.remove(name)
@@ -114,7 +114,7 @@ def test_a_saved_array_has_no_writes_and_no_memory(saved):
     assert saved.path in repr(grid)
     for call in (
         lambda: grid.__setitem__(0, 1),
-        lambda: grid.add((0, 0), 1),
+        lambda: grid.fetch_add((0, 0), 1),
         lambda: grid.add_at([0], 1),
     ):
         with pytest.raises(ValueError, match="read-only"):
@@ -123,7 +123,7 @@ def test_a_saved_array_has_no_writes_and_no_memory(saved):
         grid.map,
         grid.mapped,
         lambda: grid.wait((0, 0), 0),
-        lambda: grid.addr,
+        lambda: grid.local,
         lambda: grid.shards,
     ):
         with pytest.raises((mcomp.Error, AttributeError), match="snapshot file"):
@@ -190,7 +190,7 @@ def test_an_incremental_chain_stays_readable_after_its_files_are_deleted():
     child = command("snapshot", "create", "--incremental")
     saved = mcomp.open_snapshot(child)
     os.remove(parent)
-    with pytest.raises(mcomp.FileError, match="parent"):
+    with pytest.raises(mcomp.errors.FileError, match="parent"):
         mcomp.open_snapshot(child)
     os.remove(child)
     assert np.array_equal(pickle.loads(pickle.dumps(saved["grid"]))[...], grid[...])
@@ -199,10 +199,10 @@ def test_an_incremental_chain_stays_readable_after_its_files_are_deleted():
 def test_damage_fails_its_rows_and_the_whole_restore(saved, tmp_path):
     damaged = mcomp.open_snapshot(damaged_copy(saved, tmp_path))
     assert np.array_equal(damaged["sim/grid"][:10], GRID[:10])
-    with pytest.raises(mcomp.FileError, match="checksums"):
+    with pytest.raises(mcomp.errors.FileError, match="checksums"):
         damaged["sim/grid"][-1]
     present = mcomp.put("sim/columns", np.ones(3))
-    with pytest.raises(mcomp.FileError, match="checksums"):
+    with pytest.raises(mcomp.errors.FileError, match="checksums"):
         damaged.restore("sim/")
     assert (len(allocations()), present[0]) == (1, 1)
 
@@ -211,7 +211,7 @@ def test_files_that_are_no_snapshots(saved, tmp_path):
     (tmp_path / "short").write_bytes(Path(saved.path).read_bytes()[:-1])
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "short", tmp_path / "pipe", tmp_path, __file__):
-        with pytest.raises(mcomp.FileError):
+        with pytest.raises(mcomp.errors.FileError):
             mcomp.open_snapshot(path)
     with pytest.raises(FileNotFoundError):
         mcomp.open_snapshot(tmp_path / "nothing")
@@ -221,7 +221,7 @@ def test_signatures(saved, tmp_path):
     forged = bytearray(Path(saved.path).read_bytes())
     forged[-57] ^= 1
     (tmp_path / "forged").write_bytes(forged)
-    with pytest.raises(mcomp.FileError, match="MAC is wrong"):
+    with pytest.raises(mcomp.errors.FileError, match="MAC is wrong"):
         mcomp.open_snapshot(tmp_path / "forged", unsigned=True)
     opened = mcomp.open_snapshot(saved.path)
     with mcomp.scratch(1, "1MiB"):
@@ -341,7 +341,7 @@ def test_a_rejected_restore_changes_nothing(saved):
 
 def test_names_that_exceed_one_command_are_rejected_first():
     for number in range(140):
-        mcomp.alloc(1, f"{number:03}")
+        mcomp.raw.alloc(1, f"{number:03}")
     saved = mcomp.snapshot()
     with pytest.raises(ValueError, match="140 names"):
         saved.restore("", to="x" * 500)
@@ -392,7 +392,7 @@ def test_quiet_restores_are_one_instant_and_disturb_no_other_name():
     def count():
         calls = 0
         while not done.is_set():
-            counter.add(0, 1)
+            counter.fetch_add(0, 1)
             calls += 1
             # One query has all names as of one instant.
             generations.append(frozenset(found.generation for found in core.with_prefix("pair/")))

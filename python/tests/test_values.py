@@ -169,7 +169,7 @@ class Failing:
         return fail if call == self._call else getattr(self._core, call)
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, mcomp.UnknownOutcomeError])
+@pytest.mark.parametrize("error", [KeyboardInterrupt, mcomp.errors.UnknownOutcomeError])
 @pytest.mark.parametrize(
     ("call", "is_done"), [("allocate", True), ("open", True), ("publish", False), ("publish", True)]
 )
@@ -183,9 +183,9 @@ def test_a_failed_store_leaves_one_version(core, error, call, is_done):
 
 def test_shared_memory_that_cannot_be_mapped_leaves_no_name(core, monkeypatch):
     monkeypatch.setattr(
-        mcomp._default._client, "opened", Failing(core, "open", mcomp.MapError, False)
+        mcomp._default._client, "opened", Failing(core, "open", mcomp.errors.MapError, False)
     )
-    with pytest.raises(mcomp.MapError):
+    with pytest.raises(mcomp.errors.MapError):
         SharedMemory(create=True, size=10)
     assert mcomp.ls() == []
 

@@ -5,6 +5,8 @@ takes its configuration from `$MCOMP_SEEDS`, from the file in `$MCOMP_CONFIG`, f
 or from the mcomp.cfg that is installed for this user (for example by `mcomp join`) or for this
 machine. Use `connect` to reach a different cluster, or `scratch` to start a temporary one.
 
+`mcomp.raw` has the calls for raw bytes, and `mcomp.errors` has the exceptions and warnings.
+
 Examples
 --------
 >>> import mcomp, numpy as np
@@ -25,38 +27,22 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _cluster, _mappings, _resident  # noqa: F401 (the native module calls _resident)
-from mcomp._batch import Batch
-from mcomp._cluster import Cluster, Held
-from mcomp._core import Allocation
-from mcomp._errors import (
-    BusyError,
-    CacheWarning,
-    CopyWarning,
-    DeniedError,
-    Error,
-    ExistsError,
-    FileError,
-    FullError,
-    LockLostError,
-    MapError,
-    MemoryLostError,
-    NotFoundError,
-    OverlapWarning,
-    RangeError,
-    RestoredError,
-    UnavailableError,
-    UnknownOutcomeError,
-    UsageError,
-    WaitError,
-)
+from mcomp import errors as errors
+from mcomp import raw as raw
+from mcomp._cluster import Cluster
+from mcomp._errors import Error
 from mcomp._mappings import pin, sync
 from mcomp._objects import _copies
 
 if TYPE_CHECKING:
+    from mcomp import shared_memory as shared_memory
+    from mcomp import zarr as zarr
     from mcomp._array import Array
     from mcomp._jobs._scratch import Scratch
     from mcomp._shards import Shard
     from mcomp._snapshots import Snapshot
+
+    __version__: str
 
 _default = _cluster.default_cluster
 atexit.register(_default.close)
@@ -208,25 +194,6 @@ def scratch(
     return _scratch.scratch(settings)
 
 
-def __getattr__(name: str) -> Any:
-    """Import names on first use, so that `import mcomp` is fast and does not require NumPy."""
-    if name == "Array":
-        from mcomp._array import Array
-
-        return Array
-    if name == "Shard":
-        from mcomp._shards import Shard
-
-        return Shard
-    if name == "Snapshot":
-        from mcomp._snapshots import Snapshot
-
-        return Snapshot
-    if name in ("shared_memory", "zarr"):
-        return importlib.import_module(f"mcomp.{name}")
-    raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
-
-
 create = _default.create
 put = _default.put
 get = _default.get
@@ -236,18 +203,7 @@ ls = _default.ls
 snapshot = _default.snapshot
 open_snapshot = _default.open_snapshot
 
-read = _default.read
-read_into = _default.read_into
-write = _default.write
-fill = _default.fill
-add = _default.add
-compare_exchange = _default.compare_exchange
-wait = _default.wait
-notify = _default.notify
 batch = _default.batch
-alloc = _default.alloc
-free = _default.free
-
 lock = _default.lock
 barrier = _default.barrier
 status = _default.status
@@ -255,11 +211,33 @@ local_server = _default.local_server
 reconnect = _default.reconnect
 
 __all__ = [
-    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "CopyWarning",
-    "DeniedError", "Error", "ExistsError", "FileError", "FullError", "Held", "LockLostError",
-    "MapError", "MemoryLostError", "NotFoundError", "OverlapWarning", "RangeError", "RestoredError",
-    "Shard", "Snapshot", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError",
-    "add", "alloc", "attach", "barrier", "batch", "compare_exchange", "connect", "create", "fill",
-    "free", "get", "local_server", "lock", "ls", "notify", "open_snapshot", "pin", "put", "read",
-    "read_into", "reconnect", "remove", "scratch", "snapshot", "status", "sync", "wait", "write",
+    "Array", "Cluster", "Error", "Shard", "Snapshot", "attach", "barrier", "batch", "connect",
+    "create", "get", "local_server", "lock", "ls", "open_snapshot", "pin", "put", "reconnect",
+    "remove", "scratch", "snapshot", "status", "sync",
 ]  # fmt: skip
+
+# We import these on first use, so that `import mcomp` is fast and does not require NumPy.
+_LAZY_CLASSES = {"Array": "_array", "Shard": "_shards", "Snapshot": "_snapshots"}
+_LAZY_MODULES = ["shared_memory", "zarr"]
+
+
+def __dir__() -> list[str]:
+    # `help` and `inspect.getmembers` fetch every listed name, so we omit the lazy modules, which
+    # can need packages that are not installed.
+    return [*__all__, "__version__", "errors", "raw"]
+
+
+if not TYPE_CHECKING:
+    # Hidden from type checkers, which would otherwise accept any misspelled name.
+    def __getattr__(name: str) -> Any:
+        if name in _LAZY_CLASSES:
+            return getattr(importlib.import_module(f"mcomp.{_LAZY_CLASSES[name]}"), name)
+        if name in _LAZY_MODULES:
+            return importlib.import_module(f"mcomp.{name}")
+        if name == "__version__":
+            return importlib.import_module("importlib.metadata").version("mcomp")
+        message = f"module 'mcomp' has no attribute {name!r}"
+        for module in (errors, raw):
+            if name in module.__all__:
+                message += f": use {module.__name__}.{name}"
+        raise AttributeError(message)

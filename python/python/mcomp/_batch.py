@@ -41,7 +41,7 @@ class Batch:
 
     Raises
     ------
-    mcomp.UnknownOutcomeError
+    mcomp.errors.UnknownOutcomeError
         On leaving the `with` block, if any operation failed; `results` has the outcome of each. But
         if all of them failed without any effect, the first one's error is raised instead.
 
@@ -85,12 +85,12 @@ class Batch:
         raise make("unknown", text, is_unknown=True) from errors[0]
 
     def read(self, place: Place, length: int | None = None) -> None:
-        """Queue a read of raw bytes, like `Cluster.read`. The bytes appear in `results`.
+        """Queue a read of raw bytes, like `mcomp.raw.read`. The bytes appear in `results`.
 
         Parameters
         ----------
         place : int, str, Allocation or tuple
-            Where to start, as described for `Cluster`.
+            Where to start, as described in `mcomp.raw`.
         length : int, optional
             Number of bytes. Defaults to the rest of the allocation; required for an address.
 
@@ -113,12 +113,12 @@ class Batch:
         self._items.append(("read", *locate(self._core, place, length, self._find)))
 
     def write(self, place: Place, data: Any) -> None:
-        """Queue a write of raw bytes, like `Cluster.write`.
+        """Queue a write of raw bytes, like `mcomp.raw.write`.
 
         Parameters
         ----------
         place : int, str, Allocation or tuple
-            Where to start, as described for `Cluster`.
+            Where to start, as described in `mcomp.raw`.
         data : bytes-like
             The bytes to write. They are copied now, so the buffer can be reused at once.
 
@@ -131,10 +131,10 @@ class Batch:
 
         Examples
         --------
-        >>> text = mcomp.alloc(2)
+        >>> text = mcomp.raw.alloc(2)
         >>> with mcomp.batch() as batch:
         ...     batch.write(text, b"hi")
-        >>> mcomp.read(text)
+        >>> mcomp.raw.read(text)
         b'hi'
         """
         data = memoryview(_pickles.unwrap(data)).tobytes()
@@ -142,12 +142,12 @@ class Batch:
         self._items.append(("write", handle, addr, data))
 
     def add(self, place: Place, delta: int) -> None:
-        """Queue an atomic addition, like `Cluster.add`. The previous value appears in `results`.
+        """Queue an atomic addition, like `mcomp.raw.add`. The old value appears in `results`.
 
         Parameters
         ----------
         place : int, str, Allocation or tuple
-            An unsigned 64-bit integer, aligned to 8 bytes. See `Cluster` for the forms.
+            An unsigned 64-bit integer, aligned to 8 bytes. See `mcomp.raw` for the forms.
         delta : int
             The amount to add, which can be negative. The sum wraps around modulo 2**64.
 
@@ -160,7 +160,7 @@ class Batch:
 
         Examples
         --------
-        >>> counter = mcomp.alloc(8)
+        >>> counter = mcomp.raw.alloc(8)
         >>> with mcomp.batch() as batch:
         ...     batch.add(counter, 5)
         >>> batch.results
@@ -185,7 +185,7 @@ class Batch:
         ------
         ValueError
             If the selection is not contiguous, or if the array is read-only, belongs to another
-            cluster, or was attached through a lock's `Held` client while this batch was not created
+            cluster, or was attached through a lock's client while this batch was not created
             through it.
 
         Examples
@@ -207,7 +207,7 @@ class Batch:
             raise make(
                 "usage",
                 f"{array.name!r} was attached under a lock: "
-                "create the batch on the same `Held` cluster",
+                "create the batch on the client that lock() yielded",
             )
         offset, data = array._as_write(index, value)
         self._items.append(("write", handle_of(self._core, array._allocation), offset, data))

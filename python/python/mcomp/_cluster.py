@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Self, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from mcomp import _core, _pickles
 from mcomp._batch import Batch
@@ -34,16 +34,6 @@ class Cluster:
 
     Its methods are also available as module-level functions, such as `mcomp.create`, which use the
     default cluster. A client can be shared between threads, and keeps working after a fork.
-
-    The methods for raw bytes take a *place*, which is one of:
-
-    - a name or an `Allocation`, meaning the first byte of that allocation;
-    - a pair of either one and a byte offset into the allocation;
-    - an integer address in the cluster's address space. Unlike the other forms, an address is not
-      checked against any allocation, and remains usable after the memory has been freed.
-
-    Memory is divided into blocks of 4 KiB. An access within one block is atomic, and a longer
-    access is atomic only block by block.
 
     Besides the errors that each method lists, any call that needs a server can raise
     `ConnectionError`, `TimeoutError` or another subclass of `mcomp.Error`.
@@ -127,6 +117,11 @@ class Cluster:
         """
         return self._core.size
 
+    @property
+    def raw(self) -> Raw:
+        """The functions of `mcomp.raw`, for this cluster."""
+        return Raw(self)
+
     def close(self) -> None:
         """Release this client's locks, and free the arrays it created with lifetime "process".
 
@@ -160,7 +155,7 @@ class Cluster:
         >>> grid = mcomp.create("grid", 3)
         >>> try:
         ...     grid[0] = 1
-        ... except mcomp.RestoredError:
+        ... except mcomp.errors.RestoredError:
         ...     mcomp.reconnect()
         ...     grid = mcomp.attach("grid")
         """
@@ -204,269 +199,6 @@ class Cluster:
         """
         return self._core.local_server()
 
-    # Raw bytes
-
-    def read(self, place: Place, length: int | None = None) -> bytes:
-        """Read raw bytes.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            An address, an allocation, a name, or a pair of an allocation or name and a byte offset.
-        length : int, optional
-            Number of bytes. Defaults to the rest of the allocation; required for an address.
-
-        Returns
-        -------
-        bytes
-            A copy of the memory.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist, or the allocation has been freed.
-        IndexError
-            If the bytes extend beyond the allocation or the address space.
-
-        Examples
-        --------
-        >>> _ = mcomp.put("text", np.array(b"hello"))
-        >>> mcomp.read(("text", 1), 3)
-        b'ell'
-        """
-        handle, addr, length = locate(self._core, place, length)
-        return handle.read(addr, length)
-
-    def read_into(self, place: Place, into: Any) -> None:
-        """Read raw bytes into an existing buffer.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            Where to start, as in `read`.
-        into : writable bytes-like
-            A C-contiguous buffer, such as a `bytearray` or an ndarray. It is filled completely.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist, or the allocation has been freed.
-        IndexError
-            If the bytes extend beyond the allocation or the address space.
-
-        Examples
-        --------
-        >>> _ = mcomp.put("text", np.array(b"hello"))
-        >>> buffer = bytearray(4)
-        >>> mcomp.read_into("text", buffer)
-        >>> buffer
-        bytearray(b'hell')
-        """
-        # Fast path: for a small read from a local server, `locate` would dominate the time.
-        if type(place) is int and not isinstance(into, _pickles.Placeholder):
-            (self._client.opened or self._core).read_into(place, into)
-            return
-        into = _pickles.unwrap(into)
-        handle, addr, _ = locate(self._core, place, memoryview(into).nbytes)
-        handle.read_into(addr, into)
-
-    def write(self, place: Place, data: Any) -> None:
-        """Write raw bytes.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            Where to start, as in `read`.
-        data : bytes-like
-            A C-contiguous buffer.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist, or the allocation has been freed.
-        IndexError
-            If the bytes extend beyond the allocation or the address space.
-        ValueError
-            If the allocation holds an immutable value.
-
-        Examples
-        --------
-        >>> _ = mcomp.alloc(4, "text")
-        >>> mcomp.write(("text", 1), b"hi")
-        >>> list(mcomp.read("text"))
-        [0, 104, 105, 0]
-        """
-        data = _pickles.unwrap(data)
-        handle, addr, _ = locate(self._core, place, memoryview(data).nbytes)
-        handle.write(addr, data)
-
-    def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
-        """Set every byte in a range to the same value.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            Where to start, as in `read`.
-        length : int, optional
-            Number of bytes. Defaults to the rest of the allocation; required for an address.
-        byte : int, default 0
-            The value, from 0 to 255.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist, or the allocation has been freed.
-        IndexError
-            If the bytes extend beyond the allocation or the address space.
-        ValueError
-            If the allocation holds an immutable value.
-
-        Examples
-        --------
-        >>> _ = mcomp.alloc(4, "text")
-        >>> mcomp.fill("text", byte=ord("x"))
-        >>> mcomp.read("text")
-        b'xxxx'
-        """
-        handle, addr, length = locate(self._core, place, length)
-        handle.fill(addr, length, byte)
-
-    def add(self, place: Place, delta: int) -> int:
-        """Atomically add to an unsigned 64-bit integer, and return its previous value.
-
-        The addition is applied exactly once, even if the request has to be resent, but a retried
-        Dask or Ray task adds twice. Pass ``pure=False`` to Dask's ``Client.map``, which otherwise
-        merges tasks that have equal arguments.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            The integer's position, as in `read`. It must be aligned to 8 bytes.
-        delta : int
-            The amount to add, which can be negative. The sum wraps around modulo 2**64.
-
-        Returns
-        -------
-        int
-            The value before the addition.
-
-        Raises
-        ------
-        ValueError
-            If the integer is not aligned, or the allocation holds an immutable value.
-
-        Examples
-        --------
-        >>> _ = mcomp.alloc(8, "tickets")
-        >>> mcomp.add("tickets", 1), mcomp.add("tickets", 1)
-        (0, 1)
-        """
-        handle, addr, _ = locate(self._core, place, 8)
-        return handle.add(addr, operator.index(delta) % 2**64)
-
-    def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
-        """Atomically replace an unsigned 64-bit integer if it has the expected value.
-
-        The operation is applied exactly once, even if the request has to be resent.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            The integer's position, as in `read`. It must be aligned to 8 bytes.
-        expected : int
-            The value that the integer must have.
-        new : int
-            The value to store.
-
-        Returns
-        -------
-        bool
-            Whether the integer was equal to `expected`, and so was replaced.
-
-        Raises
-        ------
-        OverflowError
-            If `expected` or `new` is negative, or does not fit in 64 bits.
-        ValueError
-            If the integer is not aligned, or the allocation holds an immutable value.
-
-        Examples
-        --------
-        >>> _ = mcomp.alloc(8, "owner")
-        >>> mcomp.compare_exchange("owner", 0, 7), mcomp.compare_exchange("owner", 0, 8)
-        (True, False)
-        """
-        handle, addr, _ = locate(self._core, place, 8)
-        swapped, _ = handle.compare_exchange(addr, expected, new)
-        return swapped
-
-    def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
-        """Block until an unsigned 64-bit integer differs from `seen`, like a futex.
-
-        Any mcomp call that changes the integer wakes the waiters. A store through a mapping does
-        not, so follow it with `notify`; otherwise waiters take up to a second to notice it. A
-        change that is undone immediately can be missed, so prefer counters that only grow.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            The integer's position, as in `read`. It must be aligned to 8 bytes.
-        seen : int
-            The value that the caller last saw.
-        timeout : float, optional
-            Maximum time to wait, in seconds. By default, wait forever.
-
-        Returns
-        -------
-        int
-            The new value.
-
-        Raises
-        ------
-        TimeoutError
-            If the integer still equals `seen` after `timeout` seconds.
-
-        Examples
-        --------
-        >>> _ = mcomp.alloc(8, "jobs")
-        >>> _ = mcomp.add("jobs", 3)  # usually in another process
-        >>> mcomp.wait("jobs", seen=0, timeout=60)
-        3
-        """
-        handle, addr, _ = locate(self._core, place, 8)
-        value = handle.wait(addr, operator.index(seen) % 2**64, timeout)
-        if value is None:
-            raise make("timeout", f"the integer at {place!r} is still {seen} after {timeout} s")
-        return value
-
-    def notify(self, place: Place) -> bool:
-        """Wake the callers of `wait` on this integer. Use this after a store through a mapping.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            The integer's position, as in `read`. It must be aligned to 8 bytes.
-
-        Returns
-        -------
-        bool
-            Whether any caller was waiting.
-
-        Raises
-        ------
-        ValueError
-            If the integer is not aligned.
-
-        Examples
-        --------
-        >>> with mcomp.create("flag", 1, "u8").map() as memory:
-        ...     memory[0] = 1
-        >>> mcomp.notify("flag")
-        False
-        """
-        handle, addr, _ = locate(self._core, place, 8)
-        return handle.notify(addr)
-
     def batch(self) -> Batch:
         """Start a batch, which sends many small operations in one request per server.
 
@@ -486,61 +218,6 @@ class Cluster:
         """
         return Batch(self)
 
-    def alloc(self, size: int, name: str | None = None) -> Allocation:
-        """Allocate zero-filled raw memory, which stays allocated until `free` is called.
-
-        Parameters
-        ----------
-        size : int
-            Number of bytes, at least 1.
-        name : str, optional
-            A name by which other processes can find the memory.
-
-        Returns
-        -------
-        Allocation
-            The new allocation, which can be passed as a place to `read`, `write` and others.
-
-        Raises
-        ------
-        FileExistsError
-            If the name is taken.
-        MemoryError
-            If the cluster has too little free memory.
-
-        Examples
-        --------
-        >>> allocation = mcomp.alloc(16, "buffer")
-        >>> allocation.name, allocation.size
-        ('buffer', 16)
-        """
-        return self._core.allocate(size, name, [], False)
-
-    def free(self, allocation: Allocation | str) -> None:
-        """Free an allocation.
-
-        Parameters
-        ----------
-        allocation : Allocation or str
-            The allocation or its name. An `Allocation` never frees a later allocation that reuses
-            its address.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist, or the allocation has already been freed.
-
-        Examples
-        --------
-        >>> mcomp.free(mcomp.alloc(16, "buffer"))
-        >>> mcomp.ls("buffer")
-        []
-        """
-        if isinstance(allocation, str):
-            self._core.free_named(allocation)
-        else:
-            self._core.free(allocation.addr, allocation.generation)
-
     # Arrays and other named values
 
     def create(
@@ -553,8 +230,8 @@ class Cluster:
         attrs: Mapping[str, Any] | None = None,
         fill_value: Any = 0,
         replace: bool = False,
-        order: str = "C",
-        lifetime: str = "forever",
+        order: Literal["C", "F"] = "C",
+        lifetime: Literal["forever", "process"] = "forever",
         align_rows: bool = False,
         server: int | None = None,
         split: bool | Iterable[int] = False,
@@ -797,7 +474,7 @@ class Cluster:
 
         return _store.get(self._core, name, allow_pickle, wait)
 
-    def attach(self, name: str, *, mode: str = "r+", wait: float = 0) -> Array:
+    def attach(self, name: str, *, mode: Literal["r+", "r"] = "r+", wait: float = 0) -> Array:
         """Open an existing shared array, without copying its elements.
 
         Parameters
@@ -857,7 +534,7 @@ class Cluster:
         >>> mcomp.remove("grid", missing_ok=True)
         """
         try:
-            self.free(name)
+            self._core.free_named(name)
         except NotFoundError:
             if not missing_ok:
                 raise
@@ -953,7 +630,7 @@ class Cluster:
             If the file does not exist.
         PermissionError
             If our secret did not sign the file and `unsigned` is false.
-        mcomp.FileError
+        mcomp.errors.FileError
             If the file is damaged, or its signature is wrong (even with `unsigned`).
 
         Examples
@@ -970,40 +647,42 @@ class Cluster:
     # Locks and barriers
 
     @contextmanager
-    def lock(self, name: str, *, wait: float | None = None) -> Iterator[Held]:
+    def lock(self, name: str, *, timeout: float | None = None) -> Iterator[Cluster]:
         """Hold a cluster-wide lock for the duration of a `with` block.
 
         A holder can lose the lock without noticing, for example while its machine is suspended. To
-        be safe against that, write through the yielded `Held` client. Its requests carry the lock's
+        be safe against that, write through the yielded client. Its requests carry the lock's
         fencing token, so the servers reject its writes to any memory block that a later holder has
-        accessed through its own `Held` client.
+        accessed through its own client. The token does not fence operations on names, so `remove`
+        still succeeds after the lock was lost.
 
         Parameters
         ----------
         name : str
             The name of the lock, which needs no prior creation.
-        wait : float, optional
+        timeout : float, optional
             Maximum time to wait for the lock, in seconds. By default, wait forever.
 
         Yields
         ------
-        Held
+        Cluster
             A client whose writes, and those of arrays attached through it, carry the token.
+            Neither this client nor its arrays can be pickled.
 
         Raises
         ------
         TimeoutError
-            If the lock is still held by someone else after `wait` seconds.
-        mcomp.LockLostError
+            If the lock is still held by someone else after `timeout` seconds.
+        mcomp.errors.LockLostError
             On leaving the `with` block, if the lock was lost in the meantime.
 
         Examples
         --------
         >>> _ = mcomp.create("total", 1, "i4")
-        >>> with mcomp.lock("total", wait=5) as held:
+        >>> with mcomp.lock("total", timeout=5) as held:
         ...     held.attach("total")[0] += 1
         """
-        deadline = None if wait is None else time.monotonic() + wait
+        deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left = _LONG_WAIT if deadline is None else max(deadline - time.monotonic(), 0)
             try:
@@ -1057,21 +736,347 @@ _LONG_WAIT = 600.0
 """The longest wait, in seconds, of a single lock request. `Cluster.lock` retries after that."""
 
 
-class Held(Cluster):
-    """A `Cluster` whose requests carry the fencing token of a lock. See `Cluster.lock`.
+class Raw:
+    """The calls for a cluster's raw bytes. See `mcomp.raw`, which has those of the default cluster.
 
-    The token only fences accesses to memory, not operations on names, so `remove` still succeeds
-    after the lock was lost. Neither this client nor its arrays can be pickled.
+    Parameters
+    ----------
+    cluster : Cluster
+        The client that sends the requests.
 
     Examples
     --------
-    >>> _ = mcomp.create("total", 1, "i4")
-    >>> with mcomp.lock("total") as held:
-    ...     held.attach("total")[0] += 1
+    >>> with mcomp.connect() as cluster:
+    ...     cluster.raw.read(cluster.raw.alloc(2)).hex()
+    '0000'
     """
 
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def read(self, place: Place, length: int | None = None) -> bytes:
+        """Read raw bytes.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            An address, an allocation, a name, or a pair of an allocation or name and a byte offset.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+
+        Returns
+        -------
+        bytes
+            A copy of the memory.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> mcomp.raw.read(("text", 1), 3)
+        b'ell'
+        """
+        handle, addr, length = locate(self._cluster._core, place, length)
+        return handle.read(addr, length)
+
+    def read_into(self, place: Place, into: Any) -> None:
+        """Read raw bytes into an existing buffer.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        into : writable bytes-like
+            A C-contiguous buffer, such as a `bytearray` or an ndarray. It is filled completely.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> buffer = bytearray(4)
+        >>> mcomp.raw.read_into("text", buffer)
+        >>> buffer
+        bytearray(b'hell')
+        """
+        # Fast path: for a small read from a local server, `locate` would dominate the time.
+        if type(place) is int and not isinstance(into, _pickles.Placeholder):
+            client = self._cluster._client
+            (client.opened or client.core).read_into(place, into)
+            return
+        into = _pickles.unwrap(into)
+        handle, addr, _ = locate(self._cluster._core, place, memoryview(into).nbytes)
+        handle.read_into(addr, into)
+
+    def write(self, place: Place, data: Any) -> None:
+        """Write raw bytes.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        data : bytes-like
+            A C-contiguous buffer.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+        ValueError
+            If the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.raw.alloc(4, "text")
+        >>> mcomp.raw.write(("text", 1), b"hi")
+        >>> list(mcomp.raw.read("text"))
+        [0, 104, 105, 0]
+        """
+        data = _pickles.unwrap(data)
+        handle, addr, _ = locate(self._cluster._core, place, memoryview(data).nbytes)
+        handle.write(addr, data)
+
+    def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
+        """Set every byte in a range to the same value.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as in `read`.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+        byte : int, default 0
+            The value, from 0 to 255.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has been freed.
+        IndexError
+            If the bytes extend beyond the allocation or the address space.
+        ValueError
+            If the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.raw.alloc(4, "text")
+        >>> mcomp.raw.fill("text", byte=ord("x"))
+        >>> mcomp.raw.read("text")
+        b'xxxx'
+        """
+        handle, addr, length = locate(self._cluster._core, place, length)
+        handle.fill(addr, length, byte)
+
+    def add(self, place: Place, delta: int) -> int:
+        """Atomically add to an unsigned 64-bit integer, and return its previous value.
+
+        The addition is applied exactly once, even if the request has to be resent, but a retried
+        Dask or Ray task adds twice. Pass ``pure=False`` to Dask's ``Client.map``, which otherwise
+        merges tasks that have equal arguments.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        delta : int
+            The amount to add, which can be negative. The sum wraps around modulo 2**64.
+
+        Returns
+        -------
+        int
+            The value before the addition.
+
+        Raises
+        ------
+        ValueError
+            If the integer is not aligned, or the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.raw.alloc(8, "tickets")
+        >>> mcomp.raw.add("tickets", 1), mcomp.raw.add("tickets", 1)
+        (0, 1)
+        """
+        handle, addr, _ = locate(self._cluster._core, place, 8)
+        return handle.add(addr, operator.index(delta) % 2**64)
+
+    def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
+        """Atomically replace an unsigned 64-bit integer if it has the expected value.
+
+        The operation is applied exactly once, even if the request has to be resent.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        expected : int
+            The value that the integer must have.
+        new : int
+            The value to store.
+
+        Returns
+        -------
+        bool
+            Whether the integer was equal to `expected`, and so was replaced.
+
+        Raises
+        ------
+        OverflowError
+            If `expected` or `new` is negative, or does not fit in 64 bits.
+        ValueError
+            If the integer is not aligned, or the allocation holds an immutable value.
+
+        Examples
+        --------
+        >>> _ = mcomp.raw.alloc(8, "owner")
+        >>> mcomp.raw.compare_exchange("owner", 0, 7), mcomp.raw.compare_exchange("owner", 0, 8)
+        (True, False)
+        """
+        handle, addr, _ = locate(self._cluster._core, place, 8)
+        swapped, _ = handle.compare_exchange(addr, expected, new)
+        return swapped
+
+    def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
+        """Block until an unsigned 64-bit integer differs from `seen`, like a futex.
+
+        Any mcomp call that changes the integer wakes the waiters. A store through a mapping does
+        not, so follow it with `notify`; otherwise waiters take up to a second to notice it. A
+        change that is undone immediately can be missed, so prefer counters that only grow.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+        seen : int
+            The value that the caller last saw.
+        timeout : float, optional
+            Maximum time to wait, in seconds. By default, wait forever.
+
+        Returns
+        -------
+        int
+            The new value.
+
+        Raises
+        ------
+        TimeoutError
+            If the integer still equals `seen` after `timeout` seconds.
+
+        Examples
+        --------
+        >>> _ = mcomp.raw.alloc(8, "jobs")
+        >>> _ = mcomp.raw.add("jobs", 3)  # usually in another process
+        >>> mcomp.raw.wait("jobs", seen=0, timeout=60)
+        3
+        """
+        handle, addr, _ = locate(self._cluster._core, place, 8)
+        value = handle.wait(addr, operator.index(seen) % 2**64, timeout)
+        if value is None:
+            raise make("timeout", f"the integer at {place!r} is still {seen} after {timeout} s")
+        return value
+
+    def notify(self, place: Place) -> bool:
+        """Wake the callers of `wait` on this integer. Use this after a store through a mapping.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            The integer's position, as in `read`. It must be aligned to 8 bytes.
+
+        Returns
+        -------
+        bool
+            Whether any caller was waiting.
+
+        Raises
+        ------
+        ValueError
+            If the integer is not aligned.
+
+        Examples
+        --------
+        >>> with mcomp.create("flag", 1, "u8").map() as memory:
+        ...     memory[0] = 1
+        >>> mcomp.raw.notify("flag")
+        False
+        """
+        handle, addr, _ = locate(self._cluster._core, place, 8)
+        return handle.notify(addr)
+
+    def alloc(self, size: int, name: str | None = None) -> Allocation:
+        """Allocate zero-filled raw memory, which stays allocated until `free` is called.
+
+        Parameters
+        ----------
+        size : int
+            Number of bytes, at least 1.
+        name : str, optional
+            A name by which other processes can find the memory.
+
+        Returns
+        -------
+        Allocation
+            The new allocation, which can be passed as a place to `read`, `write` and others.
+
+        Raises
+        ------
+        FileExistsError
+            If the name is taken.
+        MemoryError
+            If the cluster has too little free memory.
+
+        Examples
+        --------
+        >>> allocation = mcomp.raw.alloc(16, "buffer")
+        >>> allocation.name, allocation.size
+        ('buffer', 16)
+        """
+        return self._cluster._core.allocate(size, name, [], False)
+
+    def free(self, allocation: Allocation | str) -> None:
+        """Free an allocation.
+
+        Parameters
+        ----------
+        allocation : Allocation or str
+            The allocation or its name. An `Allocation` never frees a later allocation that reuses
+            its address.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist, or the allocation has already been freed.
+
+        Examples
+        --------
+        >>> mcomp.raw.free(mcomp.raw.alloc(16, "buffer"))
+        >>> mcomp.ls("buffer")
+        []
+        """
+        if isinstance(allocation, str):
+            self._cluster._core.free_named(allocation)
+        else:
+            self._cluster._core.free(allocation.addr, allocation.generation)
+
+
+class Held(Cluster):
+    """A `Cluster` whose requests carry the fencing token of a lock. See `Cluster.lock`."""
+
     def __repr__(self) -> str:
-        return f"<mcomp.Held {self.name!r} of {self.config} with token {self._core.fence}>"
+        return f"<mcomp.Cluster {self.name!r} of {self.config} with token {self._core.fence}>"
 
 
 def _release(lock: _core.Lock, name: str) -> None:

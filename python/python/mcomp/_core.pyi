@@ -34,7 +34,7 @@ _BatchItem: TypeAlias = (
 
 @final
 class Allocation:
-    """A description of an allocation, as of the call that returned it. See `mcomp.alloc`."""
+    """A description of an allocation, as of the call that returned it. See `mcomp.raw.alloc`."""
 
     addr: int
     size: int

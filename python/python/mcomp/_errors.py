@@ -1,8 +1,4 @@
-"""The package's exceptions and warnings.
-
-Most exceptions inherit from both `Error` and the built-in exception that Python programs already
-catch for that kind of failure.
-"""
+"""The exceptions and warnings that `mcomp.errors` exports, and the choice among them."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ from mcomp._core import printable
 
 
 class Error(Exception):
-    """The base class for all failures of mcomp operations.
+    """The base class for all failures of mcomp operations. `mcomp.errors` has its subclasses.
 
     Attributes
     ----------
@@ -28,6 +24,8 @@ class Error(Exception):
     ...     print(error.kind, error.outcome, isinstance(error, FileNotFoundError))
     not_found fail True
     """
+
+    __module__ = "mcomp"
 
     kind: str = "usage"
     outcome: str = "fail"

@@ -18,7 +18,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, SupportsIndex
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
@@ -80,7 +80,7 @@ class Source(Protocol):
 
     @property
     def name(self) -> str: ...
-    def mapped(self, mode: str = ...) -> NDArray[Any]: ...
+    def mapped(self, mode: Literal["r+", "r"] = ...) -> NDArray[Any]: ...
     def read(self) -> NDArray[Any]: ...
     def _to_reference(self) -> _pickles.Reference: ...
 
@@ -92,7 +92,7 @@ class _Place(NamedTuple):
     """
 
     source: Source
-    mode: str
+    mode: Literal["r+", "r"]
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
     strides: tuple[int, ...]
@@ -299,7 +299,7 @@ def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options
 
 def _map_again(
     source: Source,
-    mode: str,
+    mode: Literal["r+", "r"],
     dtype: np.dtype[Any],
     shape: tuple[int, ...],
     strides: tuple[int, ...],

@@ -70,7 +70,7 @@ def sync(memory: Any) -> None:
     ------
     ValueError
         If `memory` is private memory, such as a copy of a mapped array.
-    mcomp.MapError
+    mcomp.errors.MapError
         If the mapping is no longer valid, for example after a restore.
 
     Examples
@@ -101,7 +101,7 @@ def pin(memory: Any) -> Iterator[None]:
     ------
     ValueError
         If `memory` is private memory, or is an ndarray that is not contiguous.
-    mcomp.MapError
+    mcomp.errors.MapError
         On leaving the `with` block, if the pin has expired. Repeat the I/O with fewer bytes.
 
     Examples

@@ -83,22 +83,22 @@ class SavedArray(Array):
         )
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NoReturn:
-        """Raise `mcomp.MapError`. A snapshot file is compressed, so it cannot be mapped."""
+        """Raise `mcomp.errors.MapError`. A snapshot file is compressed, so it cannot be mapped."""
         raise _not_in_memory("map", self.name)
 
     map = mapped
 
     @property
-    def addr(self) -> NoReturn:
+    def shards(self) -> NoReturn:
         """Not available. Python falls back to `__getattr__`, which supplies the error message."""
         raise AttributeError
 
-    shards = local = addr
+    local = shards
 
     def __getattr__(self, name: str) -> Any:
         if name in Array.__slots__:
             return super().__getattr__(name)  # type: ignore[misc]
-        if name in ("addr", "shards", "local"):
+        if name in ("shards", "local"):
             raise AttributeError(
                 f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it"
             )

@@ -72,10 +72,10 @@ class Snapshot:  # numpydoc ignore=PR01
     its names and ``name in saved``. ``saved[name]`` returns a read-only `Array` that reads just the
     indexed part of the file, and cannot be mapped.
 
-    Each read verifies the parts of the file that it touches, and raises `mcomp.FileError` if they
-    are damaged. It raises `mcomp.MemoryLostError` if the snapshot could not save the requested
-    data. That happens if the name was created or replaced just as the snapshot was taken, or if a
-    failure had left the memory half-written or lost.
+    Each read verifies the parts of the file that it touches, and raises `mcomp.errors.FileError` if
+    they are damaged. It raises `mcomp.errors.MemoryLostError` if the snapshot could not save the
+    requested data. That happens if the name was created or replaced just as the snapshot was taken,
+    or if a failure had left the memory half-written or lost.
 
     The file stays open while this object or any of its arrays exists, so deleting the file in the
     meantime is harmless.
@@ -197,7 +197,7 @@ class Snapshot:  # numpydoc ignore=PR01
             If the snapshot does not contain the name.
         ValueError
             If the value is a pickle and `allow_pickle` is false.
-        mcomp.MemoryLostError
+        mcomp.errors.MemoryLostError
             If the snapshot lacks some of the value's bytes.
 
         Examples

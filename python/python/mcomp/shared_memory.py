@@ -65,7 +65,7 @@ class SharedMemory:
         If `create` is false and the name does not exist.
     ValueError
         If `size` is negative, or zero when creating, or if `name` is missing when attaching.
-    mcomp.MapError
+    mcomp.errors.MapError
         If the memory cannot be mapped.
 
     Examples

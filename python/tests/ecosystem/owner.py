@@ -16,14 +16,14 @@ import numpy as np
 def visit(array):
     """Runs on each machine. It leaves a pager and a copy behind."""
     mcomp.kept = mcomp.get("object"), np.asarray(mcomp.attach("counts"), copy=False)
-    array.add(0, mcomp.kept[0]["one"])
+    array.fetch_add(0, mcomp.kept[0]["one"])
     return socket.gethostname()
 
 
 def visit_by(*prefix):
     """A pickle needs no variable."""
     code = (
-        "import pickle, socket, sys; pickle.load(sys.stdin.buffer).add(0, 1); "
+        "import pickle, socket, sys; pickle.load(sys.stdin.buffer).fetch_add(0, 1); "
         "print(socket.gethostname())"
     )
     return lambda array: subprocess.check_output(

@@ -37,7 +37,7 @@ def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
     weights, state = returned(name, (model.state_dict(), optimizer.state_dict()))
     assert weights._metadata == model.state_dict()._metadata
     assert weights["0.weight"].data_ptr() == weights["2.weight"].data_ptr()
-    assert len(mcomp.read(name)) < 1.1 * model[0].weight.nbytes
+    assert len(mcomp.raw.read(name)) < 1.1 * model[0].weight.nbytes
     torch.testing.assert_close(state["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
     other = tied_model()
     other.load_state_dict(weights, assign=True)
@@ -171,16 +171,16 @@ def test_a_view_costs_only_its_elements(name):
     matrix = torch.rand(1000, 1000)
     for view in matrix[500], matrix[:, 500], matrix[0].expand(1000, 1000):
         assert torch.equal(returned(name, view), view)
-        assert len(mcomp.read(name)) < 5000
+        assert len(mcomp.raw.read(name)) < 5000
 
 
 def test_a_store_changes_only_its_own_result(name):
     first = returned(name, torch.ones(9))
     first += 1
     assert (first.sum(), mcomp.get(name).sum()) == (18, 9)
-    memory = mcomp.read(name)
+    memory = mcomp.raw.read(name)
     _codec.decode(memory, False).zero_()
-    assert memory == mcomp.read(name)
+    assert memory == mcomp.raw.read(name)
 
 
 def test_a_pickled_module_has_its_tensors_in_the_shared_copy(name):
@@ -228,5 +228,5 @@ def test_a_forged_tensor_is_rejected():
         {"strides": []}, {"dtype": "load"}, {"dtype": "qint8"},
         {"shape": [2**62] * 2, "strides": [0, 0]}, {"requires_grad": True},
     ]:  # fmt: skip
-        with pytest.raises(mcomp.UsageError):
+        with pytest.raises(mcomp.errors.UsageError):
             decode(**changes)

@@ -20,7 +20,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Self, SupportsIndex
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
 
 import numpy as np
 
@@ -194,9 +194,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         return self._name
 
     @property
-    def order(self) -> str:
+    def order(self) -> Literal["C", "F"]:
         """The memory layout: "C" for row-major, or "F" for column-major."""
-        return self._order
+        return cast(Literal["C", "F"], self._order)
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -237,20 +237,6 @@ class Array(Operators):  # numpydoc ignore=PR01
     def nbytes(self) -> int:
         """The size of the elements in bytes, excluding the padding added by `align_rows`."""
         return self._whole.nbytes
-
-    @property
-    def addr(self) -> int:
-        """The address of the first element in the cluster's address space.
-
-        Raw reads and writes at this address don't check that the array still exists, so they keep
-        succeeding after it has been removed. A split array has no address, and raises
-        `AttributeError`. An array is also split if no free range fits it, unless it was created
-        with `server`, which guarantees a single range.
-        """
-        if self._allocation.is_split:
-            # Python now falls back to `Operators.__getattr__`, which supplies the message.
-            raise AttributeError("addr")
-        return self._allocation.addr + self._whole.offset
 
     @property
     def shards(self) -> tuple[_shards.Shard, ...]:
@@ -570,7 +556,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     # Mappings
 
     @contextmanager
-    def map(self, mode: str = "r+", *, prefetch: bool = False) -> Iterator[NDArray[Any]]:
+    def map(
+        self, mode: Literal["r+", "r"] = "r+", *, prefetch: bool = False
+    ) -> Iterator[NDArray[Any]]:
         """Map the array for a `with` block, and flush the stores to the servers at its end.
 
         This is `mapped` followed by `mcomp.sync`. If the `with` block raises, we do not wait for
@@ -590,7 +578,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raises
         ------
-        mcomp.MapError
+        mcomp.errors.MapError
             If this machine does not allow the mapping, or the mapping is lost before the flush.
         ValueError
             If the cluster has replicas. Use `map_release` instead.
@@ -607,7 +595,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         yield memory
         _mappings.sync(memory)
 
-    def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NDArray[Any]:
+    def mapped(self, mode: Literal["r+", "r"] = "r+", *, prefetch: bool = False) -> NDArray[Any]:
         """Map the array into this process, and return the shared memory as an ndarray.
 
         The memory stays mapped for as long as any view of it exists, even if the array is removed.
@@ -633,7 +621,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raises
         ------
-        mcomp.MapError
+        mcomp.errors.MapError
             If this machine does not allow the mapping.
         ValueError
             If the cluster has replicas. Use `map_release` instead.
@@ -845,7 +833,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._handle, operation, self._whole.select(index), self._order, values, self._name
         )
 
-    def add(self, index: Any, value: int) -> int:
+    def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
 
         The addition is applied exactly once, even if the request has to be resent, but a retried
@@ -872,7 +860,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Examples
         --------
         >>> tickets = mcomp.create("tickets", 1, "i8")
-        >>> tickets.add(0, 1), tickets.add(0, 1)
+        >>> tickets.fetch_add(0, 1), tickets.fetch_add(0, 1)
         (0, 1)
         """
         self._check_writable()

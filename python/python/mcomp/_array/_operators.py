@@ -31,11 +31,6 @@ class Operators(Unbuffered):
     else:
         # Hidden from type checkers, which would otherwise accept any attribute name.
         def __getattr__(self, name: str) -> NoReturn:
-            if name == "addr":
-                raise AttributeError(
-                    "a split array has no address: use its name or an index, or create it with "
-                    "server=, which guarantees a single range"
-                )
             remedy = (
                 f": use a[...].{name} to work on a copy, or use map()"
                 if hasattr(np.ndarray, name)

@@ -2,7 +2,7 @@
 
 Dask's graph optimization drops placement annotations, and fuses and renames tasks. So with a
 `distributed.Client`, each task that reads a chunk contains a `ChunkSource` with the chunk's
-machine, and a scheduler plugin (`_dask_plugin`) finds it in the optimized graph. The graph itself
+machine, and a scheduler plugin (`_plugin`) finds it in the optimized graph. The graph itself
 needs no state in Dask's cluster, so it survives a restart, and any scheduler can run it.
 """
 
@@ -152,7 +152,7 @@ def _current_client() -> Any:
 
 def _register_plugin(client: Any) -> None:
     """Make the scheduler place our tasks. The plugin stays registered across `client.restart()`."""
-    from mcomp._dask_plugin import ChunkPlacement
+    from mcomp._dask._plugin import ChunkPlacement
 
     plugin = ChunkPlacement(ChunkSource)
     if client.asynchronous:

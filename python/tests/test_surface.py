@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
 import pytest
+from distributed.core import error_message
 from support import TIMEOUT, command
 
 # A type checker must reject exactly the lines that end with "# wrong".
@@ -83,8 +84,13 @@ def test_all_exceptions_and_warnings_are_public():
     members = vars(mcomp._errors).values()
     classes = {each for each in members if isinstance(each, type) and issubclass(each, Exception)}
     assert classes == {mcomp.Error, *(getattr(mcomp.errors, name) for name in mcomp.errors.__all__)}
-    for each in classes:
-        assert type(pickle.loads(pickle.dumps(each("text")))) is each
+
+
+@pytest.mark.parametrize("kind", mcomp._errors._CLASSES)
+def test_an_error_reaches_the_client_from_a_dask_worker(kind):
+    error = mcomp._errors.make(kind, "text")
+    received = pickle.loads(error_message(error)["exception"].data)
+    assert (type(received), received.kind, str(received)) == (type(error), kind, "text")
 
 
 def test_an_error_keeps_its_public_name_and_its_kind_in_a_pickle(name):

@@ -39,7 +39,9 @@ class ExistsError(Error, FileExistsError):
     """The name is already in use."""
 
 
-class FullError(Error, MemoryError):
+# Dask unpickles exceptions through tblib, which calls `FullError.__new__`. That resolves to
+# `MemoryError.__new__`, which CPython rejects unless `MemoryError` is the first base class.
+class FullError(MemoryError, Error):
     """The cluster, or a requested server, has too little free memory for the allocation."""
 
 

@@ -8,37 +8,22 @@ data. Each case checks its results. A missed target is no failure of the run.
 import contextlib
 import operator
 import socket
-import statistics
 import sys
 import time
-from pathlib import Path
 
 import mcomp
 import numpy as np
 
 import lab
 import others
-from lab import Cost, Row
+import slices
+from lab import Row, peak_bytes, typical
 
 MIB = 1 << 20
 WIDTH = 128
 """Floats in a row of a table: 512 bytes."""
 BATCH = 1024
 MACHINES = 4
-
-
-def typical(action, count):
-    """Calls `action(i)` once to warm up, and then `count` times. Returns the median time, and the
-    mean traffic.
-    """
-    action(0)
-    times = []
-    with lab.measured() as total:
-        for number in range(1, count + 1):
-            start = time.perf_counter()
-            action(number)
-            times.append(time.perf_counter() - start)
-    return Cost(statistics.median(times), total.bytes / count, total.round_trips / count)
 
 
 def compared(title, ours, other, theirs, at_most=None):
@@ -124,13 +109,6 @@ def many_indices(is_quick):
 
 def put_numbers(count):
     mcomp.put("numbers", np.arange(count, dtype="f4"), split=True)
-
-
-def peak_bytes():
-    """Returns the peak of the resident memory since the last call; see proc_pid_clear_refs(5)."""
-    peak_kib = Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]
-    Path("/proc/self/clear_refs").write_text("5")
-    return int(peak_kib) * 1024
 
 
 def index_widely(count):
@@ -554,6 +532,7 @@ CASES = [
     dataset,
     shuffled_raw,
     shuffled_zstd,
+    *slices.CASES,
 ]
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ import json
 import os
 import pickle
 import socket
+import statistics
 import subprocess
 import sys
 import time
@@ -126,16 +127,18 @@ def wait_for(event):
         time.sleep(0.01)
 
 
-def start_cluster(k, *, servers=1, snapshot_level=1, sections=""):
+def start_cluster(k, *, servers=1, replicas=1, encrypt=True, snapshot_level=1, sections=""):
     """Starts a server with `k` of memory on each of the first machines. Later calls use that
     cluster, which has a secret.
     """
     lines = ["[cluster]", 'name = "lab"', f'k = "{k}"', f"n = {servers}"]
+    lines += [f"replicas = {replicas}"]
     for machine in range(servers):
         address = socket.gethostbyname(f"m{machine}")
         lines += ["[[server]]", f'address = "{address}:7401"', f'snapshot = "{address}:7501"']
     lines += ["[snapshot]", 'every = "off"', f"level = {snapshot_level}"]
-    lines += ["[security]", 'secret_file = "mcomp.secret"', sections]
+    lines += ["[security]", 'secret_file = "mcomp.secret"', f"encrypt = {str(encrypt).lower()}"]
+    lines += [sections]
     config = FOLDER / "mcomp.cfg"
     config.write_text("\n".join(lines))
     os.environ["MCOMP_CONFIG"] = str(config)
@@ -178,6 +181,27 @@ def measured():
     after = link(machine)
     cost.bytes = after["bytes"] - before["bytes"]
     cost.round_trips = after["round_trips"] - before["round_trips"]
+
+
+def typical(action, count):
+    """Calls `action(i)` once to warm up, and then `count` times. Returns the median time, and the
+    mean traffic.
+    """
+    action(0)
+    times = []
+    with measured() as total:
+        for number in range(1, count + 1):
+            start = time.perf_counter()
+            action(number)
+            times.append(time.perf_counter() - start)
+    return Cost(statistics.median(times), total.bytes / count, total.round_trips / count)
+
+
+def peak_bytes():
+    """Returns the peak of the resident memory since the last call; see proc_pid_clear_refs(5)."""
+    peak_kib = Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]
+    Path("/proc/self/clear_refs").write_text("5")
+    return int(peak_kib) * 1024
 
 
 @dataclasses.dataclass

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
 
 from mcomp import _command, _core
+from mcomp._errors import WaitError
+
+_LONG_WAIT = 600.0
+"""The longest wait, in seconds, of a single lock request. `acquire_lock` retries after that."""
 
 
 class Client:
@@ -38,3 +43,15 @@ def open_core(
         seeds = ",".join(seeds)
     pager_program = os.environ.get("MCOMP_PROGRAM") or _command.path()
     return _core.Cluster(config, seeds, timeout, pager_program)
+
+
+def acquire_lock(core: _core.Cluster, name: str, timeout: float | None) -> _core.Lock:
+    """Acquire a cluster-wide lock, waiting for up to `timeout` seconds, or forever for None."""
+    deadline = None if timeout is None else time.monotonic() + timeout
+    while True:
+        left = _LONG_WAIT if deadline is None else max(deadline - time.monotonic(), 0)
+        try:
+            return core.lock(name, min(left, _LONG_WAIT))
+        except WaitError as error:
+            if error.kind != "locked" or left < _LONG_WAIT:
+                raise

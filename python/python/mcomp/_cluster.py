@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import operator
 import os
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from mcomp import _core, _pickles
 from mcomp._batch import Batch
-from mcomp._client import Client, open_core
+from mcomp._client import Client, acquire_lock, open_core
 from mcomp._core import Allocation
 from mcomp._default_client import default_client
 from mcomp._display import Status
-from mcomp._errors import Error, LockLostError, NotFoundError, WaitError, make
+from mcomp._errors import Error, LockLostError, NotFoundError, make
 from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
@@ -229,6 +228,7 @@ class Cluster:
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         fill_value: Any = 0,
+        maxshape: int | tuple[int, ...] | None = None,
         replace: bool = False,
         order: Literal["C", "F"] = "C",
         lifetime: Literal["forever", "process"] = "forever",
@@ -255,6 +255,10 @@ class Cluster:
         fill_value : scalar, default 0
             The initial value of every element, cast as in a NumPy assignment. The name only appears
             once the array is filled. With 0, the elements are those of `numpy.zeros`.
+        maxshape : int or tuple of int, optional
+            Let the array grow up to this shape, with `Array.append` and `Array.resize`. It can
+            differ from `shape` only in axis 0, and requires order "C". All its memory is reserved
+            at once.
         replace : bool, default False
             Atomically replace an existing value with this name, as in `put`.
         order : {"C", "F"}, default "C"
@@ -316,6 +320,7 @@ class Cluster:
             dims=dims,
             attrs=attrs,
             fill_value=fill_value,
+            maxshape=maxshape,
             replace=replace,
         )
 
@@ -682,15 +687,7 @@ class Cluster:
         >>> with mcomp.lock("total", timeout=5) as held:
         ...     held.attach("total")[0] += 1
         """
-        deadline = None if timeout is None else time.monotonic() + timeout
-        while True:
-            left = _LONG_WAIT if deadline is None else max(deadline - time.monotonic(), 0)
-            try:
-                lock = self._core.lock(name, min(left, _LONG_WAIT))
-                break
-            except WaitError as error:
-                if error.kind != "locked" or left < _LONG_WAIT:
-                    raise
+        lock = acquire_lock(self._core, name, timeout)
         try:
             yield Held._from_client(Client(lock.cluster))
         finally:
@@ -730,10 +727,6 @@ class Cluster:
         True
         """
         return self._core.barrier(name, parties, wait)
-
-
-_LONG_WAIT = 600.0
-"""The longest wait, in seconds, of a single lock request. `Cluster.lock` retries after that."""
 
 
 class Raw:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
 
 from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
+from mcomp._array._view import View
 from mcomp._errors import make
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class SavedArray(Array):
         self._rows = None
         self._reference = None
         self._open(dataset)
-        self._whole, self._order = _label.decode(self._allocation)
+        self._set_layout(_label.decode(self._allocation))
 
     def _open(self, dataset: _core.Dataset) -> None:
         self._allocation = dataset.find(self._name)
@@ -52,6 +53,14 @@ class SavedArray(Array):
 
     def _connect(self, reference: _pickles.Reference) -> None:
         self._open(_pickles.reopen_snapshot(*reference.location))
+
+    def _current_rows(self, capacity: View) -> View:
+        # The length in a file never changes, so we fill the slot and read it only once.
+        self._whole = super()._current_rows(capacity)
+        return self._whole
+
+    def _frozen(self) -> SavedArray:
+        return self
 
     def _location(self) -> tuple[Any, ...]:
         dataset = cast(_FileHandle, self._handle)._dataset
@@ -61,7 +70,7 @@ class SavedArray(Array):
         path, _ = self._location()
         return {
             "shape": self.shape,
-            "dtype": self.dtype,
+            **self._label_facts(),
             "file": repr(path),
             "size": _display.size(self.nbytes),
         }

@@ -9,6 +9,11 @@ An unpickled array starts with only a `_pickles.Reference`, and leaves the slots
 view empty. Python calls `__getattr__` for an empty slot, which fills it. A connected array thus
 pays nothing for this laziness.
 
+An array that can grow (`_growth`) leaves the slot for its view, `_whole`, empty forever. Each use
+of `_whole` then goes through `__getattr__`, which reads the current length from the cluster, and an
+array of fixed size again pays nothing. A call must work with a single length. So a method that
+needs the view or the shape more than once first calls `_frozen`.
+
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`).
 """
@@ -17,7 +22,7 @@ from __future__ import annotations
 
 import operator
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
@@ -25,7 +30,15 @@ from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
 import numpy as np
 
 from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
-from mcomp._array import _accumulate, _annotations, _assignment, _label, _signals, _transfer
+from mcomp._array import (
+    _accumulate,
+    _annotations,
+    _assignment,
+    _growth,
+    _label,
+    _signals,
+    _transfer,
+)
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element
 from mcomp._errors import Error, MapError, NotFoundError, make
@@ -73,6 +86,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     __slots__ = (
         "_allocation",
+        "_capacity",
         "_handle",
         "_mode",
         "_name",
@@ -83,7 +97,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     )
 
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation, mode: str) -> None:
-        self._whole, self._order = _label.decode(allocation)
+        layout = _label.decode(allocation)
         self._handle = handle_of(core, allocation)
         self._allocation = allocation
         self._name = allocation.name or ""
@@ -92,6 +106,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._rows: tuple[int, int] | None = None
         # Only set from unpickling until the array has connected.
         self._reference: _pickles.Reference | None = None
+        self._set_layout(layout)
 
     @classmethod
     def _unconnected(
@@ -108,7 +123,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     if not TYPE_CHECKING:
         # Hidden from type checkers, which would otherwise accept any attribute name.
         def __getattr__(self, name: str) -> Any:
-            if name in ("_allocation", "_handle", "_order", "_whole"):
+            if name == "_whole" and self._capacity is not None:
+                return self._current_rows(self._capacity)
+            if name in ("_allocation", "_capacity", "_handle", "_order", "_whole"):
                 self._fill_slots(needs_connection=name in ("_allocation", "_handle"))
                 return object.__getattribute__(self, name)
             return super().__getattr__(name)
@@ -124,16 +141,30 @@ class Array(Operators):  # numpydoc ignore=PR01
             return
         if reference.label is None or needs_connection:
             self._connect(reference)
-            self._set_layout(*_label.decode(self._allocation))
+            self._set_layout(_label.decode(self._allocation))
             self._reference = None
         else:
-            self._set_layout(*_label.layout_of(self._name, reference.label))
+            self._set_layout(_label.layout_of(self._name, reference.label))
 
-    def _set_layout(self, whole: View, order: str) -> None:
+    def _set_layout(self, layout: _label.Layout) -> None:
+        self._order = layout.order
         if self._rows is not None:
-            whole = _shards.select_rows(whole, order, slice(*self._rows))
-        self._whole = whole
-        self._order = order
+            self._whole = _shards.select_rows(layout.view, layout.order, slice(*self._rows))
+        elif not layout.can_grow:
+            self._whole = layout.view
+        # If this array can grow, the view of all rows of `maxshape`. A shard never grows.
+        self._capacity = layout.view if layout.can_grow and self._rows is None else None
+
+    def _current_rows(self, capacity: View) -> View:
+        """Read the length of an array that can grow, and return the view of that many rows."""
+        length = _growth.read_length(self._handle, capacity, self._name)
+        return View(capacity.dtype, (length, *capacity.shape[1:]), capacity.strides)
+
+    def _frozen(self) -> Array:
+        """Return an array of the rows that exist now. Unlike this one, it never grows."""
+        if self._capacity is None:
+            return self
+        return self._part(self._capacity, slice(0, len(self)))
 
     def _connect(self, reference: _pickles.Reference) -> None:
         """Set `_allocation` and `_handle`.
@@ -174,17 +205,23 @@ class Array(Operators):  # numpydoc ignore=PR01
         axis = _shards.split_axis(self._whole, self._order)
         if (rows.start, rows.stop) == (0, self.shape[axis] if self.shape else 1):
             return self
+        return self._part(self._whole, rows)
+
+    def _part(self, view: View, rows: slice) -> Array:
+        """Like `_with_rows`, but takes the rows from `view`, and always returns a new array."""
         part = Array.__new__(Array)
         for slot in Array.__slots__:
-            setattr(part, slot, getattr(self, slot))
+            if slot != "_whole":
+                setattr(part, slot, getattr(self, slot))
+        part._capacity = None
         first = self._rows[0] if self._rows else 0
         part._rows = (first + rows.start, first + rows.stop)
-        part._whole = _shards.select_rows(self._whole, self._order, rows)
+        part._whole = _shards.select_rows(view, self._order, rows)
         return part
 
     def _bytes(self) -> tuple[int, int]:
         """Return the start and end offsets of this array's bytes within its allocation."""
-        if self._rows is None:
+        if self._rows is None and self._capacity is None:
             return 0, self._allocation.size
         return self._whole.bounds() if self.size else (0, 0)
 
@@ -201,12 +238,17 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def dtype(self) -> np.dtype[Any]:
         """The data type of the elements."""
-        return self._whole.dtype
+        return (self._capacity or self._whole).dtype
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The number of elements in each dimension."""
+        """The number of elements in each dimension. If the array can grow, this asks its server."""
         return self._whole.shape
+
+    @property
+    def maxshape(self) -> tuple[int, ...]:
+        """The shape up to which the array can grow. For an array of fixed size, this is `shape`."""
+        return (self._capacity or self._whole).shape
 
     @property
     def dims(self) -> tuple[str, ...] | None:
@@ -226,7 +268,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def ndim(self) -> int:
         """The number of dimensions."""
-        return len(self._whole.shape)
+        return len(self.maxshape)
 
     @property
     def size(self) -> int:
@@ -251,10 +293,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> [(shard.server, shard.rows.start, shard.rows.stop) for shard in table.shards]
         [(0, 0, 2), (1, 2, 4), (2, 4, 6)]
         """
-        axis = _shards.split_axis(self._whole, self._order)
-        found = _shards.rows_by_server(self._handle, self._whole, self._order)
+        array = self._frozen()
+        axis = _shards.split_axis(array._whole, self._order)
+        found = _shards.rows_by_server(self._handle, array._whole, self._order)
         return tuple(
-            _shards.Shard(server, axis, rows, self._with_rows(rows)) for server, rows in found
+            _shards.Shard(server, axis, rows, array._with_rows(rows)) for server, rows in found
         )
 
     @property
@@ -270,8 +313,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> with table.local.map() as rows:
         ...     rows += 1
         """
-        return self._with_rows(
-            _shards.local_rows(self._handle, self._whole, self._order, self._name)
+        array = self._frozen()
+        return array._with_rows(
+            _shards.local_rows(self._handle, array._whole, self._order, self._name)
         )
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
@@ -301,7 +345,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         from mcomp import _dask
 
-        return _dask.to_dask(self, self.shards, chunks)
+        array = self._frozen()
+        return _dask.to_dask(array, array.shards, chunks)
 
     def _facts(self) -> dict[str, object]:
         """Return the fields that `repr` and the notebook table show."""
@@ -314,17 +359,27 @@ class Array(Operators):  # numpydoc ignore=PR01
             servers = [shard.server for shard in self.shards]
         else:
             servers = [server for server, _ in self._handle.shard_ends()]
-        facts["shape"] = self.shape
-        facts["dtype"] = self.dtype
+        view = self._whole
+        facts["shape"] = view.shape
+        facts.update(self._label_facts())
         facts["server"] = ",".join(map(str, servers))
-        facts["size"] = _display.size(self.nbytes)
+        facts["size"] = _display.size(view.nbytes)
         return facts
+
+    def _label_facts(self) -> dict[str, object]:
+        """Return those of the `_facts` that come from the label, and so need no request."""
+        shape_key = "shape" if self._capacity is None else "maxshape"
+        return {shape_key: self.maxshape, "dtype": self.dtype}
 
     def _known_facts(self) -> dict[str, object]:
         """Like `_facts`, but never connects or fails. Dask logs the arguments of failed tasks."""
         reference = self._reference
         if reference is None:
-            facts = self._facts()
+            try:
+                facts = self._facts()
+            except Error as error:
+                # The array can grow, and we could not read its length.
+                facts = {**self._label_facts(), "error": error.kind}
             # The labels might be invalid.
             with suppress(Error):
                 if self.dims:
@@ -336,8 +391,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         if reference.label is not None:
             # The dtype might come from a package that this process lacks.
             with suppress(Error):
-                facts["shape"] = self.shape
-                facts["dtype"] = self.dtype
+                facts = self._label_facts()
         facts["connected"] = False
         return facts
 
@@ -355,7 +409,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         if protocol == _JOBLIB_PROTOCOL:
-            return self._reduce(self._checksum())
+            return self._reduce(self._frozen()._checksum())
         return self.__reduce__()
 
     def _reduce(self, cache_key: object) -> tuple[Any, ...]:
@@ -366,9 +420,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     def __dask_tokenize__(self) -> object:
         return _pickles.new_token()
 
-    def _checksum(self) -> int:
+    def _checksum(self) -> tuple[tuple[int, ...], int]:
         start, end = self._bytes()
-        return self._handle.checksum(start, end - start)
+        return self.shape, self._handle.checksum(start, end - start)
 
     # Reads and writes
 
@@ -537,7 +591,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             return 0, b""
         if view.is_contiguous():
             return view.offset, data.tobytes()
-        if not view.is_rows_of(self._whole):
+        if not view.is_rows_of(self._capacity or self._whole):
             raise make(
                 "usage",
                 f"the elements {index!r} of {self.name!r} are not contiguous: "
@@ -552,6 +606,104 @@ class Array(Operators):  # numpydoc ignore=PR01
                 "usage",
                 f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write",
             )
+
+    # Growing
+
+    def append(self, rows: ArrayLike) -> slice:
+        """Add rows to the end of an array that was created with `maxshape`.
+
+        The call is atomic: readers and snapshots see either all of the new rows or none. Any number
+        of threads and processes can append, one after another. If one of them is stopped or killed
+        during its call, the others wait for up to 10 seconds, and then continue without its rows.
+
+        The call is not idempotent, so a retried Dask or Ray task appends twice. In such jobs, call
+        `resize` first, and let each task assign its own rows.
+
+        Parameters
+        ----------
+        rows : array_like
+            Either several rows, with shape ``(n, *a.shape[1:])``, or a single one, with shape
+            ``a.shape[1:]``. They are cast as in a NumPy assignment, but not broadcast.
+
+        Returns
+        -------
+        slice
+            The positions of the new rows along axis 0.
+
+        Raises
+        ------
+        ValueError
+            If the rows have the wrong shape or would exceed `maxshape`, or if the array is
+            read-only or has a fixed size.
+        mcomp.errors.LockLostError
+            If this process was stopped for so long that it lost its turn. No rows were added.
+        mcomp.errors.UnknownOutcomeError
+            If a server failed at the last step, so that the rows may or may not have been added.
+            After any other `mcomp.Error`, they were not.
+
+        Examples
+        --------
+        >>> track = mcomp.create("track", (0, 2), "i4", maxshape=(100, 2))
+        >>> track.append([[1, 2], [3, 4]])
+        slice(0, 2, None)
+        >>> track.append([5, 6])
+        slice(2, 3, None)
+        >>> track.shape, track[-1].tolist()
+        ((3, 2), [5, 6])
+        """
+        capacity = self._capacity_to_fill()
+        if isinstance(rows, Array):
+            rows = rows._frozen()
+        count = _growth.count_rows(rows, capacity, self._name)
+        return self._grow(capacity, lambda length: length + count, rows)
+
+    def resize(self, length: int) -> None:
+        """Grow an array that was created with `maxshape`, filling the new rows with `fill_value`.
+
+        The call is atomic, and behaves like `append` if a process or a server fails.
+
+        Parameters
+        ----------
+        length : int
+            The new number of rows. If the array already has exactly this many, nothing changes.
+
+        Raises
+        ------
+        ValueError
+            If `length` is less than the current length or exceeds `maxshape`, or if the array is
+            read-only or has a fixed size.
+
+        Examples
+        --------
+        >>> counts = mcomp.create("counts", 1, "i4", maxshape=100)
+        >>> counts.resize(3)
+        >>> counts[:].tolist()
+        [0, 0, 0]
+        """
+        capacity = self._capacity_to_fill()
+        if np.iterable(length):
+            raise TypeError(f"invalid length {length!r}: pass only the new number of rows")
+        (stop,) = _lengths(length)
+        self._grow(capacity, lambda _: stop, self.fill_value)
+
+    def _capacity_to_fill(self) -> View:
+        """Return `_capacity`, or raise if we cannot add rows through this array."""
+        self._check_writable()
+        if self._capacity is not None:
+            return self._capacity
+        if self._rows is not None:
+            raise make("usage", f"a shard of {self.name!r} cannot grow: use the whole array")
+        raise make("usage", f"{self.name!r} has a fixed size: create it with maxshape=")
+
+    def _grow(self, capacity: View, new_length: Callable[[int], int], value: Any) -> slice:
+        """Grow to ``new_length(current length)`` rows, and assign `value` to the new ones."""
+        generation = self._allocation.generation
+        reservation = _growth.new_rows(self._handle, generation, capacity, self._name, new_length)
+        with reservation as (fenced, rows):
+            part = self._part(capacity, rows)
+            part._handle = fenced
+            part[...] = value
+        return rows
 
     # Mappings
 
@@ -642,6 +794,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> grid[:]
         array([1., 0., 0.])
         """
+        if self._capacity is not None:
+            return self._frozen().mapped(mode, prefetch=prefetch)
         _check_mode(mode)
         if self.size == 0:
             return self._zeros(self._whole)
@@ -714,9 +868,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         [[0, 7], [0, 7]]
         """
         self._check_writable()
-        start, end = self._bytes()
+        frozen = self._frozen()
+        start, end = frozen._bytes()
         memory = self._handle.map_release(start, end - start)
-        array = np.ndarray(self.shape, self.dtype, memory, 0, self._whole.strides)
+        array = np.ndarray(frozen.shape, self.dtype, memory, 0, frozen._whole.strides)
         try:
             yield array
         finally:
@@ -1046,29 +1201,53 @@ def create(
     dims: Iterable[str] | None,
     attrs: Mapping[str, Any] | None,
     fill_value: Any,
+    maxshape: Any,
     replace: bool,
 ) -> Array:
     """Implement `Cluster.create`."""
     _values.check_name(name)
     if lifetime not in ("forever", "process"):
         raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
-    view = View.dense(np.dtype(dtype), _lengths(shape), order)
+    shape = _lengths(shape)
+    can_grow = maxshape is not None
+    if can_grow:
+        if np.iterable(maxshape) and None in maxshape:
+            raise make(
+                "usage", f"maxshape {maxshape} is unlimited: choose the most rows to reserve"
+            )
+        maxshape = _lengths(maxshape)
+        _growth.check_shapes(shape, maxshape)
+    view = View.dense(np.dtype(dtype), maxshape if can_grow else shape, order)
     if align_rows:
         view = view.with_aligned_rows(order)
-    labels = [_label.encode(view, order), *_annotations.encode(view, dims, attrs, fill_value)]
+    labels = [
+        _label.encode(view, order, can_grow),
+        *_annotations.encode(view, dims, attrs, fill_value),
+    ]
     parts = placement.parts_of_array(core, view, order)
     size = view.padded_bytes
+    if can_grow:
+        size, parts = _growth.with_length_block(view, parts)
+    needs_length = can_grow and shape[0] > 0
     fill = _annotations.fill_element(view.dtype, fill_value)
-    needs_fill = _transfer.bytes_of(fill).any()
+    needs_fill = 0 not in shape and _transfer.bytes_of(fill).any()
     if lifetime == "process":
         if needs_fill or replace:
             raise make("usage", "fill_value and replace require lifetime='forever'")
+        if needs_length:
+            raise make(
+                "usage",
+                f"a growing array with lifetime='process' cannot start with {shape[0]} rows: "
+                "create it with 0 rows, and call resize()",
+            )
         allocation = core.allocate(max(size, 1), name, labels, True, parts, placement.is_flexible)
         return Array(core, allocation, "r+")
     with _values.Drafts(core, replace) as drafts:
         draft = drafts.add(name, size, labels, parts, placement.is_flexible)
-        if needs_fill:
-            with _values.filling(name):
+        with _values.filling(name):
+            if needs_length:
+                _growth.set_initial_length(core.open(draft), view, shape[0])
+            if needs_fill:
                 _open_draft(core, draft, name)[...] = fill
         return Array(core, drafts.publish(), "r+")
 

@@ -4,6 +4,10 @@ Labels are key-value pairs in an allocation's metadata. This one has the key "ar
 object with "dtype", "shape" and "order" as its value. An array with padded rows also has
 "row_stride", the row size in bytes rounded up to a power of two.
 
+An array that can grow has "maxshape" instead of "shape", so that a reader that knows nothing about
+growth rejects it. It also has "length_offset", the byte offset of its current length (see
+`_growth`). That is always the padded size of "maxshape", rounded up to a whole block.
+
 The dtype takes one of these forms:
 
     "<f4"                                      a built-in NumPy type
@@ -23,10 +27,11 @@ import json
 import math
 import re
 import sys
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from mcomp._array import _growth
 from mcomp._array._view import View
 from mcomp._core import Allocation
 from mcomp._errors import make
@@ -38,30 +43,44 @@ _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Z
 NumPy's own parser accepts more, and crashes the process on some inputs, such as "M8[s/0]".
 """
 
+_FIXED_KEYS = {"dtype", "shape", "order", "row_stride"}
+_GROWING_KEYS = {"dtype", "maxshape", "order", "row_stride", "length_offset"}
+
 _MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 """The exceptions that `json` and NumPy raise for an invalid description."""
 
 
-def encode(view: View, order: str) -> tuple[str, str]:
+class Layout(NamedTuple):
+    """The contents of a label. If the array can grow, `view` covers all rows of its `maxshape`."""
+
+    view: View
+    order: str
+    can_grow: bool
+
+
+def encode(view: View, order: str, can_grow: bool = False) -> tuple[str, str]:
     """Return the key and value of the label that describes an array's layout.
 
     Raises `TypeError` if parsing the label would not give back exactly this view.
     """
-    _check(view, order)
-    description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
+    _check(view, order, can_grow)
+    shape_key = "maxshape" if can_grow else "shape"
+    description = {"dtype": _describe(view.dtype), shape_key: view.shape, "order": order}
     if view != View.dense(view.dtype, view.shape, order):
         description["row_stride"] = view.strides[0]
+    if can_grow:
+        description["length_offset"] = _growth.length_offset(view)
     with contextlib.suppress(*_MALFORMED):
         text = json.dumps(description, separators=(",", ":"))
-        if parse(text)[0] == view:
+        if parse(text).view == view:
             return ARRAY, text
     raise TypeError(
         f"{view.dtype!r} cannot be stored exactly: store a view() with a different dtype"
     )
 
 
-def decode(allocation: Allocation) -> tuple[View, str]:
-    """Return the view and order of the array in an allocation, checking that it fits inside."""
+def decode(allocation: Allocation) -> Layout:
+    """Return the layout of the array in an allocation, checking that it fits inside."""
     labels = dict(allocation.labels)
     text = labels.get(ARRAY)
     if OBJECT in labels:
@@ -70,19 +89,23 @@ def decode(allocation: Allocation) -> tuple[View, str]:
         )
     if text is None:
         raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")
-    view, order = layout_of(allocation.name, text)
-    if view.padded_bytes > allocation.size:
+    layout = layout_of(allocation.name, text)
+    view = layout.view
+    size = view.padded_bytes
+    if layout.can_grow:
+        size = _growth.length_offset(view) + _growth.LENGTH_BYTES
+    if size > allocation.size:
         problem = (
             f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
         )
         raise make(
             "usage",
-            f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()",
+            f"{problem}: resize it to {size} bytes, or get its bytes with read()",
         )
-    return view, order
+    return layout
 
 
-def layout_of(name: str | None, text: str) -> tuple[View, str]:
+def layout_of(name: str | None, text: str) -> Layout:
     """Like `parse`, but reports an invalid label as an error about the array `name`."""
     try:
         return parse(text)
@@ -90,13 +113,18 @@ def layout_of(name: str | None, text: str) -> tuple[View, str]:
         raise make("usage", f"{name!r} has an invalid array label: {error}") from error
 
 
-def parse(text: str) -> tuple[View, str]:
-    """Return the view and order that a label's JSON text describes."""
+def parse(text: str) -> Layout:
+    """Return the layout that a label's JSON text describes."""
     description = json.loads(text)
-    shape = _shape_of(description["shape"])
+    can_grow = "maxshape" in description
+    shape = _shape_of(description["maxshape" if can_grow else "shape"])
+    # A key from a later version could change what the bytes mean, so we must not ignore it.
+    unknown = description.keys() - (_GROWING_KEYS if can_grow else _FIXED_KEYS)
+    if unknown:
+        raise ValueError(f"unexpected keys {sorted(unknown)}")
     order = description["order"]
     view = View.dense(_dtype_of(description["dtype"]), shape, order)
-    _check(view, order)
+    _check(view, order, can_grow)
     if "row_stride" in description:
         view = view.with_aligned_rows(order)
         if description["row_stride"] != view.strides[0]:
@@ -104,10 +132,15 @@ def parse(text: str) -> tuple[View, str]:
                 f"row_stride is {description['row_stride']!r}, "
                 f"but these rows need {view.strides[0]}"
             )
-    return view, order
+    if can_grow and description["length_offset"] != _growth.length_offset(view):
+        raise ValueError(
+            f"length_offset is {description['length_offset']!r}, "
+            f"but this maxshape needs {_growth.length_offset(view)}"
+        )
+    return Layout(view, order, can_grow)
 
 
-def _check(view: View, order: str) -> None:
+def _check(view: View, order: str, can_grow: bool) -> None:
     """Raise unless this is a valid NumPy array whose elements can live in shared memory."""
     dtype = view.dtype
     shape = view.shape
@@ -122,6 +155,12 @@ def _check(view: View, order: str) -> None:
         )
     if order not in ("C", "F"):
         raise make("usage", f"invalid order {order!r}: use 'C' or 'F'")
+    if can_grow and (order != "C" or not shape):
+        raise make(
+            "usage",
+            f"an array of maxshape {shape} in order {order!r} cannot grow: "
+            "use order 'C' and at least one dimension",
+        )
     if any(length < 0 for length in shape):
         raise make("usage", f"shape {shape} has a negative dimension: use lengths of 0 or more")
     if math.prod(max(length, 1) for length in shape) * dtype.itemsize > sys.maxsize:

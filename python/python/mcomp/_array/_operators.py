@@ -27,6 +27,7 @@ class Operators(Unbuffered):
         @property
         def shape(self) -> tuple[int, ...]: ...
         def read(self, index: Any = ...) -> NDArray[Any]: ...
+        def _frozen(self) -> Operators: ...
 
     else:
         # Hidden from type checkers, which would otherwise accept any attribute name.
@@ -39,15 +40,18 @@ class Operators(Unbuffered):
             raise AttributeError(f"a shared array has no attribute {name!r}{remedy}")
 
     def __len__(self) -> int:
-        if not self.shape:
+        shape = self.shape
+        if not shape:
             raise TypeError("a 0-dimensional array has no length: use a[()] to read its value")
-        return self.shape[0]
+        return shape[0]
 
     def __iter__(self) -> Iterator[Any]:
-        return map(self._row, range(len(self)))
+        array = self._frozen()
+        return map(array._row, range(len(array)))
 
     def __reversed__(self) -> Iterator[Any]:
-        return map(self._row, reversed(range(len(self))))
+        array = self._frozen()
+        return map(array._row, reversed(range(len(array))))
 
     def _row(self, index: int) -> Any:
         return read_only(self.read(index))[()]
@@ -56,12 +60,13 @@ class Operators(Unbuffered):
         return value in self.read()
 
     def __bool__(self) -> bool:
-        if any(length != 1 for length in self.shape):
+        array = self._frozen()
+        if any(length != 1 for length in array.shape):
             raise ValueError(
-                f"the truth value of an array of shape {self.shape} is ambiguous: "
+                f"the truth value of an array of shape {array.shape} is ambiguous: "
                 "use a[...].any() or a.size"
             )
-        return bool(self.read())
+        return bool(array.read())
 
     def __eq__(self, other: object) -> NoReturn:
         raise TypeError("a shared array has no operators: compare a[...], or use `is`")

@@ -54,7 +54,9 @@ def _is_same_scalar(value: Any, kept: Any) -> bool:
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the scalar or array that `leaf` describes. Arrays are read-only views of a buffer."""
-    view, _ = _label.parse(leaf["layout"])
+    view, _, can_grow = _label.parse(leaf["layout"])
+    if can_grow:
+        raise ValueError("an array within an object cannot have a maxshape")
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)
     if bounds != (0, len(memory)):

@@ -1,0 +1,471 @@
+"""Arrays that grow: every reader sees the current length, and only rows that are complete."""
+
+import contextlib
+import copy
+import json
+import multiprocessing
+import os
+import pickle
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import joblib
+import mcomp
+import numpy as np
+import psutil
+import pytest
+from dask.base import tokenize
+from mcomp._array import _growth
+from mcomp.errors import LockLostError, UnknownOutcomeError
+from numpy.testing import assert_array_equal
+from support import TIMEOUT, command, program, wait_until
+
+WIDTH = 700
+"""The int64 elements in a row that spans two or three blocks, and so could tear."""
+
+APPENDER = """
+import os, signal, numpy as np
+from mcomp._array import _growth
+
+array = mcomp.attach(sys.argv[1])
+author = int(sys.argv[2])
+
+def append(serial):
+    rows = np.full((2, array.maxshape[1]), author * 1_000_000 + serial)
+    print(array.append(rows).start, rows[0, 0])
+"""
+
+STOPS = """
+original = getattr(_growth, sys.argv[3])
+
+def stop_first(*arguments):
+    os.kill(os.getpid(), signal.SIGSTOP)
+    return original(*arguments)
+
+setattr(_growth, sys.argv[3], stop_first)
+try:
+    append(0)
+except mcomp.Error as error:
+    print(type(error).__name__, error.outcome)
+"""
+
+# The functions of `_growth` that an appender calls just before each of its steps.
+BEFORE_WRITE = "_check_growth"
+BEFORE_COMMIT = "_commit"
+BEFORE_RELEASE = "_release"
+
+
+def before(monkeypatch, step, action):
+    """Make the next append of this process call `action` before one of its steps."""
+    original = getattr(_growth, step)
+
+    def once(*arguments):
+        monkeypatch.setattr(_growth, step, original)
+        action()
+        return original(*arguments)
+
+    monkeypatch.setattr(_growth, step, once)
+
+
+@contextlib.contextmanager
+def stopped_appender(name, author, step):
+    with program(APPENDER + STOPS, name, author, step) as process:
+        _, status = os.waitpid(process.pid, os.WUNTRACED)
+        assert os.WIFSTOPPED(status)
+        yield process
+
+
+def resume(process):
+    process.send_signal(signal.SIGCONT)
+    return process.communicate(timeout=TIMEOUT)[0].strip()
+
+
+def lock_holder():
+    """Return the ID of the only session that holds or awaits a lock."""
+    sessions = json.loads(command("--json", "session", "ls"))["sessions"]
+    [holder] = [session["id"] for session in sessions if session["locks"]]
+    return holder
+
+
+def expire(session):
+    """End a session, instead of waiting 10 seconds for it to expire."""
+    command("session", "end", session)
+
+
+def test_append_and_resize(name):
+    array = mcomp.create(name, (1, 2), "i4", maxshape=(7, 2), fill_value=-1)
+    assert (array.shape, array.maxshape) == ((1, 2), (7, 2))
+    assert array.append([[1, 2], [3, 4]]) == slice(1, 3)
+    assert array.append(np.array([5.5, 6])) == slice(3, 4)
+    assert array.append(np.empty((0, 2))) == slice(4, 4)
+    array.resize(5)
+    array.resize(5)
+    for call, text in [
+        (lambda: array.append(np.ones((3, 2))), "8 rows would exceed"),
+        (lambda: array.resize(8), "8 rows would exceed"),
+        (lambda: array.resize(4), "cannot shrink"),
+        (lambda: array.append(1), "shape"),
+        (lambda: array.append([[1], [2]]), "shape"),
+        (lambda: array.append(np.array(["1", "x"])), "invalid literal"),
+        (lambda: mcomp.attach(name, mode="r").append([1, 2]), "mode='r'"),
+        (lambda: array.shards[0].array.append([1, 2]), "shard"),
+    ]:
+        with pytest.raises(ValueError, match=text):
+            call()
+    with pytest.raises(TypeError, match="number of rows"):
+        array.resize((6, 2))
+    assert array[...].tolist() == [[-1, -1], [1, 2], [3, 4], [5, 6], [-1, -1]]
+
+
+def test_records_padded_rows_and_an_array_as_the_source(name):
+    array = mcomp.create(name, 0, "i1,f4", maxshape=9, align_rows=True)
+    array.append((1, 2.5))
+    array.append([(3, 4.5), (5, 6.5)])
+    assert array.append(array) == slice(3, 6)
+    assert array["f0"].tolist() == [1, 3, 5] * 2
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"),
+    [
+        ((2, 3), {"maxshape": (1, 3)}),
+        ((-1, 3), {"maxshape": (1, 3)}),
+        ((2, 3), {"maxshape": (4, 4)}),
+        ((2, 3), {"maxshape": 4}),
+        ((2, 3), {"maxshape": (None, 3)}),
+        ((2, 3), {"maxshape": (4, 3), "order": "F"}),
+        ((), {"maxshape": ()}),
+    ],
+)
+def test_an_invalid_maxshape_creates_nothing(name, shape, options):
+    with pytest.raises(ValueError, match="maxshape"):
+        mcomp.create(name, shape, **options)
+    assert mcomp.ls(name) == []
+
+
+def test_an_array_of_fixed_size_has_no_length_to_read(name):
+    array = mcomp.create(name, (2, 3))
+    with pytest.raises(ValueError, match="fixed size"):
+        array.append(np.ones(3))
+    mcomp.remove(name)
+    assert array.shape == array.maxshape == (2, 3)
+
+
+@pytest.mark.parametrize("maxshape", [(0, 3), (5, 0)])
+@pytest.mark.parametrize("options", [{}, {"split": True}, {"lifetime": "process"}])
+def test_an_array_without_elements(name, maxshape, options):
+    array = mcomp.create(name, (0, maxshape[1]), maxshape=maxshape, **options)
+    array.resize(maxshape[0])
+    assert array.mapped().shape == array.local.shape == mcomp.get(name).shape == maxshape
+
+
+def test_the_format(name):
+    array = mcomp.create(name, (2, 3), "u1", maxshape=(1025, 3), align_rows=True)
+    label = json.loads(dict(array._allocation.labels)["array"])
+    assert label == {
+        "dtype": "|u1",
+        "maxshape": [1025, 3],
+        "order": "C",
+        "row_stride": 4,
+        "length_offset": 8192,
+    }
+    assert mcomp.raw.read((name, 8192), 8) == (2).to_bytes(8, "little")
+
+    mcomp.raw.write((name, 8192), (1026).to_bytes(8, "little"))
+    for call in (array.read, lambda: array.append([1, 2, 3])):
+        with pytest.raises(ValueError, match="damaged"):
+            call()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"shape": [8], "later": 1},
+        {"shape": [8], "length_offset": 4096},
+        {"shape": [8], "maxshape": [8], "length_offset": 4096},
+        {"maxshape": [8]},
+        {"maxshape": [8], "length_offset": 0},
+        {"maxshape": [], "length_offset": 4096},
+        {"maxshape": [8], "length_offset": 4096, "order": "F"},
+        {"maxshape": [8192], "length_offset": 8192},
+    ],
+)
+def test_an_invalid_label_is_rejected(cluster, name, keys):
+    label = json.dumps({"dtype": "|u1", "order": "C", **keys})
+    cluster._core.allocate(8192, name, [("array", label)], False)
+    with pytest.raises(ValueError, match="invalid array label|too few"):
+        mcomp.attach(name)
+
+
+def released(array):
+    with array.map_release() as memory:
+        return memory
+
+
+def copied(array):
+    return mcomp.put(array.name + "/copy", array, replace=True)[...]
+
+
+READS = {
+    "index": lambda array: array[:1000],
+    "negative index": lambda array: array[::-1][::-1],
+    "read": lambda array: array.read(),
+    "asarray": np.asarray,
+    "copy": copy.copy,
+    "iteration": lambda array: [row for row in array],
+    "reversed": lambda array: list(reversed(array))[::-1],
+    "pickle": lambda array: pickle.loads(pickle.dumps(array))[...],
+    "shards": lambda array: np.concatenate(
+        [pickle.loads(pickle.dumps(shard)).array[...] for shard in array.shards]
+    ),
+    "local": lambda array: array.local[...],
+    "mapped": lambda array: array.mapped(),
+    "pickled view": lambda array: pickle.loads(pickle.dumps(array.mapped())),
+    "map_release": released,
+    "dlpack": np.from_dlpack,
+    "dask": lambda array: array.to_dask(4).compute(),
+    "get": lambda array: mcomp.get(array.name),
+    "put": copied,
+}
+
+
+@pytest.mark.parametrize("read", READS)
+def test_each_read_uses_the_current_length_once(name, read, monkeypatch):
+    rows = np.arange(30 * WIDTH).reshape(30, WIDTH)
+    writer = mcomp.create(name, (0, WIDTH), "i8", maxshape=rows.shape, split=True)
+    reader = mcomp.attach(name)
+    assert len(READS[read](reader)) == 0
+    writer.append(rows[:15])
+    original = _growth.read_length
+
+    def read_and_then_grow(*arguments):
+        length = original(*arguments)
+        writer.append(rows[length])
+        return length
+
+    monkeypatch.setattr(_growth, "read_length", read_and_then_grow)
+    assert_array_equal(READS[read](reader), rows[:15])
+    monkeypatch.undo()
+    assert len(reader) == 16
+    mcomp.remove(name + "/copy", missing_ok=True)
+
+
+def test_rows_beyond_the_length_are_out_of_bounds(name):
+    array = mcomp.create(name, 2, "i8", maxshape=5)
+    for call in (
+        lambda: array[2],
+        lambda: array[[0, 2]],
+        lambda: array.write(2, 1),
+        lambda: array.add_at([2], 1),
+        lambda: array.fetch_add(2, 1),
+        lambda: array.wait(2, 1),
+        lambda: mcomp.batch().set(array, 2, 1),
+    ):
+        with pytest.raises(IndexError):
+            call()
+    array[...] = 7
+    with mcomp.batch() as batch:
+        batch.set(array, -1, 8)
+        array.append(0)
+        batch.set(array, -1, 9)
+    assert np.frombuffer(mcomp.raw.read(name, 40), "i8").tolist() == [7, 8, 9, 0, 0]
+
+
+def test_handles_follow_the_length_and_their_parts_do_not(name):
+    array = mcomp.create(name, (1, 2), "i4", maxshape=(5, 2))
+    pickled = pickle.dumps(array)
+    handles = [array, mcomp.attach(name, mode="r"), pickle.loads(pickled)]
+    parts = [array.local, array.shards[0].array, array.mapped(), array.to_dask()]
+    keys = joblib.hash(array), tokenize(array)
+    assert joblib.hash(array) == keys[0]
+    array.resize(3)
+    for handle in handles:
+        assert (len(handle), handle.shape, handle.size, handle.nbytes) == (3, (3, 2), 6, 24)
+        assert "shape=(3, 2) maxshape=(5, 2)" in repr(handle)
+    assert [np.asarray(part).shape for part in parts] == [(1, 2)] * 4
+    assert joblib.hash(array) != keys[0]
+    assert tokenize(array) != keys[1]
+
+    mcomp.remove(name)
+    for handle in (array, pickle.loads(pickled)):
+        assert (handle.maxshape, handle.ndim, handle.dtype) == ((5, 2), 2, "i4")
+        assert " maxshape=(5, 2)" in repr(handle)
+        with pytest.raises(FileNotFoundError):
+            len(handle)
+
+
+def test_a_snapshot_during_an_append_restores_without_its_rows(name, monkeypatch):
+    array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(9, WIDTH), split=True)
+    array.append(np.full((4, WIDTH), 1))
+    snapshots = []
+    before(monkeypatch, BEFORE_COMMIT, lambda: snapshots.append(mcomp.snapshot()))
+    array.append(np.full((4, WIDTH), 2))
+    [snapshot] = snapshots
+    saved = snapshot[name]
+    assert "shape=(4, 700) maxshape=(9, 700)" in repr(saved)
+    unpickled = pickle.loads(pickle.dumps(saved))
+    for rows in (saved, list(saved), unpickled, saved.to_dask(), snapshot.get(name)):
+        assert_array_equal(rows, np.ones((4, WIDTH)))
+    with pytest.raises(ValueError, match="snapshot"):
+        saved.resize(5)
+
+    snapshot.restore(name)
+    with pytest.raises(FileNotFoundError):
+        array.resize(9)
+    restored = mcomp.attach(name)
+    restored.resize(6)
+    assert restored[:, -1].tolist() == [1, 1, 1, 1, 0, 0]
+
+
+@pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT])
+def test_a_rename_or_replacement_during_an_append(cluster, name, step, monkeypatch):
+    array = mcomp.create(name + "/old", 0, "i8", maxshape=5)
+    before(monkeypatch, step, lambda: cluster._core.rename(name + "/old", name))
+    array.append([1, 2])
+    assert mcomp.get(name).tolist() == [1, 2]
+
+    before(monkeypatch, step, lambda: mcomp.create(name, 0, "i8", maxshape=5, replace=True))
+    with pytest.raises(FileNotFoundError, match="no rows were added"):
+        array.append([3])
+    assert mcomp.get(name).tolist() == []
+
+
+def test_an_append_under_a_lock_needs_that_lock(name):
+    mcomp.create(name, 0, "i8", maxshape=5)
+    with mcomp.lock(name) as held:
+        array = held.attach(name)
+        array.append([1])
+        assert array[...].tolist() == [1]
+    with pytest.raises(LockLostError):
+        array.append([2])
+    assert mcomp.get(name).tolist() == [1]
+
+
+def test_a_child_that_is_forked_during_an_append_waits_for_its_turn(name, monkeypatch):
+    array = mcomp.create(name, 0, "i8", maxshape=5)
+    child = multiprocessing.get_context("fork").Process(target=array.append, args=(2,), daemon=True)
+    before(monkeypatch, BEFORE_COMMIT, child.start)
+    array.append(1)
+    child.join(TIMEOUT)
+    assert array[...].tolist() == [1, 2]
+
+
+def test_a_stopped_server_never_causes_a_wrong_outcome(monkeypatch):
+    with mcomp.scratch(1, "1MiB") as cluster, mcomp.connect(cluster.config, timeout=1) as hasty:
+        array = mcomp.create("log", 0, "i8", maxshape=5)
+        server = mcomp.status()[0]["pid"]
+
+        def append_while_stopped(step, value):
+            before(monkeypatch, step, lambda: stop_server(server))
+            try:
+                hasty.attach("log").append(value)
+            finally:
+                os.kill(server, signal.SIGCONT)
+
+        with pytest.raises(mcomp.Error, match="no rows were added") as raised:
+            append_while_stopped(BEFORE_WRITE, 1)
+        assert raised.value.outcome == "fail"
+        assert array.append([]) == slice(0, 0)
+
+        with pytest.raises(UnknownOutcomeError, match="rows 0:1 may or may not"):
+            append_while_stopped(BEFORE_COMMIT, 2)
+        settled = [2] * array.append([]).stop
+        array.append(3)
+        assert array[...].tolist() == [*settled, 3]
+
+
+def stop_server(pid):
+    os.kill(pid, signal.SIGSTOP)
+    threads = psutil.Process(pid).threads()
+    wait_until(lambda: all(psutil.Process(each.id).status() == "stopped" for each in threads))
+
+
+@pytest.fixture(scope="class", params=[1, 3])
+def replicas(request):
+    with mcomp.scratch(3, "32MiB", replicas=request.param):
+        yield request.param
+
+
+@pytest.mark.usefixtures("replicas")
+class TestConcurrentAppenders:
+    def test_threads_without_faults(self, name):
+        array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(40, WIDTH), split=True)
+
+        def append(value):
+            rows = array.append(np.full(WIDTH, value))
+            assert (array[rows] == value).all()
+            return rows.start
+
+        with ThreadPoolExecutor(8) as pool:
+            starts = list(pool.map(append, range(40)))
+        assert array[starts, 0].tolist() == list(range(40))
+
+    @pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT, BEFORE_RELEASE])
+    def test_an_appender_wakes_up_during_the_append_of_its_successor(self, name, step, monkeypatch):
+        array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(30, WIDTH), split=True)
+        assert array.shards[0].server != array._handle.shard_ends()[-1][0]
+        outputs = []
+        with stopped_appender(name, 1, step) as late:
+            expire(lock_holder())
+            before(monkeypatch, BEFORE_COMMIT, lambda: outputs.append(resume(late)))
+            array.resize(len(array) + 1)
+        if step == BEFORE_RELEASE:
+            assert outputs == ["0 1000000"]
+            expected = [1_000_000, 1_000_000, 0]
+        else:
+            assert outputs == ["LockLostError fail"]
+            expected = [0]
+        assert_array_equal(array[...].T, [expected] * WIDTH)
+
+    def test_three_appenders_a_stopped_and_a_killed_one(self, name, replicas):
+        array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(400, WIDTH), split=True)
+        # Each line of input starts a round of appends.
+        rounds = (
+            "for round, _ in enumerate(sys.stdin):\n for i in range(20): append(round * 20 + i)"
+        )
+        observed = []
+
+        def start_round():
+            for appender in appenders:
+                print(file=appender.stdin, flush=True)
+
+        def observe_until(length):
+            def observe():
+                observed.append(mcomp.snapshot()[name][...])
+                observed.extend(array[...] for _ in range(5))
+                return len(observed[-1]) >= length
+
+            wait_until(observe, 0.1)
+
+        with contextlib.ExitStack() as processes:
+            appenders = [
+                processes.enter_context(program(APPENDER + rounds, name, author))
+                for author in (1, 2, 3)
+            ]
+            stopped = processes.enter_context(stopped_appender(name, 4, BEFORE_WRITE))
+            holder = lock_holder()
+            start_round()
+            expire(holder)
+            observe_until(120)
+
+            killed = processes.enter_context(stopped_appender(name, 5, BEFORE_COMMIT))
+            holder = lock_holder()
+            killed.kill()
+            start_round()
+            observe_until(120)
+            # Wait for the real expiry only once.
+            if replicas > 1:
+                expire(holder)
+            observe_until(130)
+            assert resume(stopped) == "LockLostError fail"
+            observe_until(240)
+            reports = "".join(appender.communicate(timeout=TIMEOUT)[0] for appender in appenders)
+
+        expected = np.full((240, WIDTH), -1)
+        for line in reports.splitlines():
+            start, value = map(int, line.split())
+            expected[start : start + 2] = value
+        assert_array_equal(array, expected)
+        for rows in observed:
+            assert len(rows) % 2 == 0
+            assert_array_equal(rows, expected[: len(rows)])

@@ -1006,7 +1006,8 @@ impl Lock {
         self.fence
     }
 
-    /// Releases the lock. Fails if the session had already lost it.
+    /// Releases the lock. Fails if the session had already lost it. If the servers don't reply, the
+    /// call fails too, but the session keeps retrying in the background.
     pub fn unlock(mut self) -> Result<(), Error> {
         self.release()
     }
@@ -1020,7 +1021,18 @@ impl Lock {
             name: self.name.clone(),
             taken_by: self.number,
         };
-        self.session.command(unlock, Duration::ZERO).map(drop)
+        let result = self.session.command(unlock.clone(), Duration::ZERO);
+        // If we couldn't reach any server, we still hold the lock, and the session can outlive the
+        // outage. Nobody else would ever release it, so we leave that to the heartbeat thread. An
+        // unlock with an unknown outcome has been queued for that thread already.
+        if let Err(error) = &result
+            && error.outcome() == Outcome::Fail
+            && !matches!(error, Error::Metadata { .. })
+            && self.session.check_process().is_ok()
+        {
+            self.session.send_later(unlock);
+        }
+        result.map(drop)
     }
 }
 

@@ -120,6 +120,7 @@ export function allocationPanel(live, { addr, size, extents, name, owner }, deta
   const isSplit = extents.length > 1
   const line = extent => html`<p>${bytes(extent.end - extent.addr)} on ${serversOf(live, extent)}</p>`
   const known = facts([
+    ['Array', details?.array],
     isSplit ? ['Extents', extents.map(line)] : ['Address', address(addr)],
     ['Owner', owner],
     mappedOn(live, extents),

@@ -46,7 +46,12 @@ fn allocations_are_found_by_mouse_and_by_keys() {
         name: Some(name.into()),
         ..AllocationSpec::default()
     };
-    let labels = vec![("unit".to_owned(), "kelvin\u{202e}".to_owned())];
+    let labels = [
+        ("unit", "kelvin\u{202e}"),
+        ("array", r#"{"dtype":"<f4","shape":[256,256],"order":"C"}"#),
+        ("dims", r#"["y","x"]"#),
+    ];
+    let labels = Vec::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let grid = session
         .allocate(AllocationSpec {
             labels,
@@ -86,6 +91,7 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     browser.click_inside(".sheet", 40);
     for text in [
         r"kelvin\u{202e}",
+        "float32 (y: 256, x: 256)",
         "68 65 6c 6c 6f",
         &session.id().to_string()[..8],
     ] {

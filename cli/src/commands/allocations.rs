@@ -14,7 +14,7 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
 use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
-use crate::output::{self, table};
+use crate::output::{self, array, table};
 use crate::position::addr_of;
 
 /// How long `mcomp ls` waits for each server's status when it checks for lost memory.
@@ -177,11 +177,14 @@ pub(crate) fn print_allocations(
 }
 
 fn row(allocation: &Allocation, k: u64) -> Vec<String> {
-    let labels: Vec<String> = allocation
-        .labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
+    let description = array::describe(&allocation.labels);
+    let is_array = description.is_some();
+    let mut labels = Vec::from_iter(description);
+    for (key, value) in &allocation.labels {
+        if !(is_array && array::KEYS.contains(&key.as_str())) {
+            labels.push(format!("{key}={value}"));
+        }
+    }
     let servers: Vec<String> = allocation.servers(k).iter().map(u32::to_string).collect();
     let (lease, ends_in) = match &allocation.lease {
         Some(lease) => (

@@ -13,6 +13,7 @@ use crate::commands::snapshot::created_warning;
 use crate::exit::ErrorReport;
 use crate::flags::Buttons;
 use crate::globals::Globals;
+use crate::output::array;
 use crate::up::{self, ControlRequest, Role};
 
 /// How many bytes from the start of an allocation the web page shows.
@@ -147,6 +148,7 @@ impl Dashboard for ClusterDashboard {
         let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
             "addr": addr,
+            "array": array::describe(&allocation.labels),
             "labels": allocation.labels,
             "lease_s": catalog.lease_left_s(allocation),
             "bytes": bytes.as_ref().ok(),

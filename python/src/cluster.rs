@@ -5,7 +5,7 @@ use std::ffi::CString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
+use mcomp_client::meta::{self, AllocationSpec, Fence, Publication, Replaces};
 use mcomp_client::{
     AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Options, Outcome,
     RenewedSession, Session, Signal, Status, UserfaultLevel, ask_seeds,
@@ -663,6 +663,19 @@ impl Cluster {
         .map(Allocation::from)
     }
 
+    /// Like `publish`, but for several allocations in one atomic step.
+    fn publish_all(&self, py: Python<'_>, drafts: Vec<Draft>, replace: bool) -> PyResult<()> {
+        let publications = publications(drafts, replace);
+        call(py, || self.session.current()?.publish_all(publications))
+    }
+
+    /// Raises if the names and labels are too long for a single call of `publish_all`.
+    #[staticmethod]
+    fn check_publications(py: Python<'_>, drafts: Vec<Draft>, replace: bool) -> PyResult<()> {
+        let publications = publications(drafts, replace);
+        call(py, || Session::check_publications(&publications))
+    }
+
     /// Frees this process's unnamed allocations that carry `label`. If the servers don't reply
     /// promptly, we keep retrying in the background.
     fn discard(&self, py: Python<'_>, label: (String, String)) {
@@ -751,4 +764,23 @@ impl Cluster {
         // We can ignore an error, because the session then simply expires.
         py.detach(|| drop(self.session.close()));
     }
+}
+
+/// An unnamed allocation, with the name and labels that it is to be published with.
+type Draft = (Py<Allocation>, String, Vec<(String, String)>);
+
+fn publications(drafts: Vec<Draft>, replace: bool) -> Vec<Publication> {
+    let replaces = if replace {
+        Replaces::Anything
+    } else {
+        Replaces::Nothing
+    };
+    let publication = |(allocation, name, labels): Draft| Publication {
+        addr: allocation.get().0.addr,
+        generation: allocation.get().0.generation,
+        name,
+        labels,
+        replaces,
+    };
+    drafts.into_iter().map(publication).collect()
 }

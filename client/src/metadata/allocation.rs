@@ -133,7 +133,8 @@ impl Session {
     }
 
     /// Attaches a name and labels to one of this session's allocations. From then on, the
-    /// allocation belongs to the cluster rather than to the session.
+    /// allocation belongs to the cluster rather than to the session, unless the labels include
+    /// [`EPHEMERAL`](crate::meta::EPHEMERAL).
     ///
     /// To create a value atomically, allocate without a name, write the contents, and then publish.
     /// Other programs see either the complete contents or nothing. If another allocation already
@@ -207,7 +208,7 @@ impl Session {
         }
         Err(Error::Usage(format!(
             "{} names and their labels need {bytes} bytes, but one command holds at most \
-             {MAX_PUBLISH_BYTES}: publish fewer names at a time",
+             {MAX_PUBLISH_BYTES}: store or restore fewer names at a time",
             publications.len()
         )))
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use mcomp_wire::Status;
-use mcomp_wire::meta::{CommandResult, Owner, Publication, Replaces};
+use mcomp_wire::meta::{CommandResult, Owner, Publication, Replaces, is_ephemeral};
 use uuid::Uuid;
 
 use crate::state::{ApplyContext, invalid};
@@ -15,7 +15,8 @@ use crate::{CommandError, MetadataState, size};
 
 impl MetadataState {
     /// Atomically names and labels some of the session's allocations, and transfers their ownership
-    /// to the cluster. We validate all publications before changing anything.
+    /// to the cluster unless the new labels mark them as ephemeral. We validate all publications
+    /// before changing anything.
     pub(crate) fn publish(
         &mut self,
         session: Uuid,
@@ -35,8 +36,10 @@ impl MetadataState {
         } in publications
         {
             self.assign_name(addr, name, context);
+            if !is_ephemeral(&labels) {
+                self.set_owner(addr, Owner::Cluster);
+            }
             self.set_labels(addr, labels);
-            self.set_owner(addr, Owner::Cluster);
         }
         Ok(CommandResult::Allocation(Box::new(self.allocation(first))))
     }

@@ -309,8 +309,9 @@ pub enum Command {
         replaces: bool,
     },
     /// Atomically assigns names and labels to unnamed allocations: either all of them are
-    /// published, or none. Their ownership passes from the session to the cluster. This lets a
-    /// program fill its allocations first, so that others never see them half-written.
+    /// published, or none. Their ownership passes from the session to the cluster, unless the new
+    /// labels include [`EPHEMERAL`]. This lets a program fill its allocations first, so that others
+    /// never see them half-written.
     ///
     /// The reply contains only the first allocation, so that its size doesn't depend on the length
     /// of the list.

@@ -66,7 +66,7 @@ def model(name):
 def get_privately(name, reason):
     with pytest.warns(mcomp.errors.CopyWarning, match=reason):
         array = mcomp.get(name)["a"]
-    assert (array.min(), array.max(), array.flags.writeable) == (7, 7, False)
+    assert (array.min(), array.max(), array.flags.writeable) == (7, 7, True)
     assert "mcomp" not in file_of(array)[0]
 
 

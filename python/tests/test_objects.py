@@ -112,7 +112,7 @@ def test_values_return_exactly(name):
         assert_same(returned(name, value), value)
 
 
-def test_arrays_are_aligned_read_only_and_stored_once(name):
+def test_arrays_are_aligned_and_stored_once(name):
     large = np.arange(100_000)
     _, *arrays, first, second = returned(name, [b"odd", *ARRAYS, large, large])
     assert first is second
@@ -120,8 +120,33 @@ def test_arrays_are_aligned_read_only_and_stored_once(name):
     assert arrays[1].flags.f_contiguous
     for array in arrays:
         assert array.size == 0 or array.ctypes.data % 64 == 0
-        with pytest.raises(ValueError, match="WRITEABLE"):
-            array.setflags(write=True)
+
+
+def test_a_store_changes_only_its_own_result(name):
+    frame = pd.DataFrame(
+        {
+            "float": [0.5, 1.5],
+            "nullable": pd.array([1, 2], "Int64"),
+            "flag": pd.array([True, None], "boolean"),
+            "text": ["a", "b"],
+            "category": pd.Categorical(["a", "b"]),
+            "zoned": pd.date_range("2020", periods=2, tz="UTC"),
+            "period": pd.period_range("2020", periods=2, freq="D"),
+            "interval": pd.interval_range(0, 2),
+            "arrow": pd.array([1, 2], "int64[pyarrow]"),
+        }
+    )
+    mcomp.put(name, [np.arange(2), frame])
+    earlier = mcomp.get(name)
+    array, changed = mcomp.get(name)
+    array[0] = 7
+    for column in frame:
+        changed.loc[0, column] = changed.loc[1, column]
+    assert array.tolist() == [7, 1]
+    pd.testing.assert_frame_equal(changed, frame.loc[[1, 1]].reset_index(drop=True))
+    for array, unchanged in earlier, mcomp.get(name):
+        assert array.tolist() == [0, 1]
+        pd.testing.assert_frame_equal(unchanged, frame)
 
 
 def test_get_reads_arrays_lists_of_numbers_and_plain_bytes(name):
@@ -200,7 +225,7 @@ def test_other_values_need_allow_pickle_in_both_calls(name):
     assert (found.weights[-1], found.weights.ctypes.data % 64, found.weights.flags.writeable) == (
         998,
         0,
-        False,
+        True,
     )
     with pytest.raises(ValueError, match="allow_pickle"):
         mcomp.get(name)

@@ -82,23 +82,20 @@ class Buffers:
         return buffers
 
     def take(self, index: Any) -> memoryview:
-        """Claim a buffer as a read-only view.
+        """Claim a buffer as a view, which is writable if the object's memory is.
 
         A second claim raises, because otherwise a small forged object could make us copy the same
         buffer any number of times.
         """
-        return self._pop(index).toreadonly()
+        if index not in self._unused:
+            raise ValueError(f"buffer {index!r} is missing or used twice")
+        return self._unused.pop(index)
 
     def share(self, index: Any, convert: Callable[[memoryview], Any]) -> Any:
         """Claim a buffer that several tensors can share, and return ``convert(buffer)``.
 
-        `convert` runs only once per buffer, and receives a view that might be writable.
+        `convert` runs only once per buffer.
         """
         if index not in self._shared:
-            self._shared[index] = convert(self._pop(index))
+            self._shared[index] = convert(self.take(index))
         return self._shared[index]
-
-    def _pop(self, index: Any) -> memoryview:
-        if index not in self._unused:
-            raise ValueError(f"buffer {index!r} is missing or used twice")
-        return self._unused.pop(index)

@@ -245,7 +245,8 @@ def _join_column(part: Any) -> Any:
             return dtype.__from_arrow__(table.column(0))
         case ["extension", str(name), table] if not _DIVIDED_UNIT.search(name):
             dtype = pd.api.types.pandas_dtype(name)
-            return dtype.__from_arrow__(table.column(0))
+            # Without a copy, the column would be a read-only view of Arrow's memory.
+            return dtype.__from_arrow__(table.column(0)).copy()
         case ["categorical", codes, categories, ordered]:
             return pd.Categorical.from_codes(codes, _join_axis(categories), ordered)
         case ["objects", has_ndarrays, gaps, table]:

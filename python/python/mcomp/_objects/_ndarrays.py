@@ -34,7 +34,7 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     if not is_scalar and not _transfer.is_plain(value):
         raise UnsupportedError(
             f"a {type(value).__name__} might carry a mask or units, which would be lost: "
-            "store its parts as plain arrays"
+            "store its parts as plain arrays, or masked floats as filled(np.nan)"
         )
     order = _transfer.order_of(array)
     try:
@@ -53,7 +53,7 @@ def _is_same_scalar(value: Any, kept: Any) -> bool:
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
-    """Decode the scalar or array that `leaf` describes. Arrays are read-only views of a buffer."""
+    """Decode the scalar or array that `leaf` describes. Arrays are views of a buffer."""
     view, _, can_grow = _label.parse(leaf["layout"])
     if can_grow:
         raise ValueError("an array within an object cannot have a maxshape")
@@ -64,7 +64,5 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
             f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of "
             f"{len(memory)} bytes"
         )
-    # `frombuffer` keeps our read-only memoryview as the array's base, so `setflags` cannot make the
-    # array writable.
     array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)
     return array[()] if leaf["kind"] == "scalar" else array

@@ -90,7 +90,7 @@ def _has_ambiguous_layers(kind: Any) -> bool:
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the table that `leaf` describes, without copying its columns."""
     arrow = import_arrow()
-    memory = buffers.take(leaf["buffer"])
+    memory = buffers.take(leaf["buffer"]).toreadonly()
     try:
         options = arrow.ipc.IpcReadOptions(use_threads=False)
         schema = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).schema

@@ -6,6 +6,7 @@ import inspect
 
 import mcomp
 import mcomp.shared_memory
+import mcomp.xarray
 import mcomp.zarr
 import numpy as np
 import pytest
@@ -18,7 +19,9 @@ def public_api():
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
     objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Batch, Raw]
-    api = {module.__name__: module for module in (mcomp, mcomp.errors, mcomp.raw, mcomp.zarr)}
+    modules = mcomp, mcomp.errors, mcomp.raw, mcomp.xarray, mcomp.zarr
+    api = {module.__name__: module for module in modules}
+    api.update({f"xarray.{name}": getattr(mcomp.xarray, name) for name in mcomp.xarray.__all__})
     for value in objects:
         api[value.__qualname__] = value
         if inspect.isclass(value):

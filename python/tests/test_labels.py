@@ -145,3 +145,47 @@ def test_a_replacement_appears_filled_or_not_at_all(name):
         for values in pool.map(replace_and_read, range(1, 33)):
             assert len(values) == 1
             assert values != [0]
+
+
+def test_an_array_with_the_lifetime_of_a_process_can_be_filled_and_replace_another(name):
+    mcomp.create(name, 1)
+    with mcomp.connect() as owner:
+        owner.create(name, 2, maxshape=5, fill_value=3, replace=True, lifetime="process")
+        assert mcomp.get(name).tolist() == [3, 3]
+    assert mcomp.ls(name) == []
+
+
+def test_too_many_labels_for_one_restore_are_refused_before_anything_changes():
+    with mcomp.scratch(1, "1MiB"):
+        arrays = [mcomp.create(f"a/{i % 2}/{i}", 1, attrs={"a": "a" * 4000}) for i in range(18)]
+        saved = mcomp.snapshot()
+        arrays[0][0] = 1
+        with pytest.raises(ValueError, match="restore fewer names"):
+            saved.restore("a/")
+        assert arrays[0][0] == 1
+        assert len(saved.restore("a/0/") + saved.restore("a/1/")) == 18
+        assert mcomp.get("a/0/0") == 0
+
+
+def test_ls_describes_arrays():
+    growing = '{"dtype":"<f4","maxshape":[1000,180],"order":"C"}'
+    with mcomp.scratch(1, "1MiB") as cluster:
+        mcomp.create("named", (2, 3), "f4", dims=("t", "\x1b[2J"), attrs=ATTRS, fill_value=1)
+        for dtype in "?", "u1", "c16", "M8[s]", ">i2", "U3", "i1,i1", "bfloat16":
+            mcomp.create(dtype, (), dtype)
+        mcomp.create("growing", (0, 180), "f4", maxshape=(1000, 180))
+        _values.store(cluster._core, "forged", None, 1, (("array", growing), ("dims", '["x"]')))
+        header, *lines = command("ls").splitlines()
+    assert {line.split()[3]: line[header.index("LABELS") :] for line in lines} == {
+        "named": r"float32 (t: 2, \u{1b}[2J: 3)",
+        "?": "bool ()",
+        "u1": "uint8 ()",
+        "c16": "complex128 ()",
+        "M8[s]": "datetime64[s] ()",
+        ">i2": ">i2 ()",
+        "U3": "<U3 ()",
+        "i1,i1": "record ()",
+        "bfloat16": "bfloat16 ()",
+        "growing": "float32 (<=1000, 180)",
+        "forged": f'array={growing} dims=["x"]',
+    }

@@ -8,7 +8,6 @@ import operator
 import signal
 import sys
 
-import dask.array
 import mcomp
 import ml_dtypes
 import numpy as np
@@ -212,7 +211,7 @@ def test_put_rejects_values_that_would_change(name):
     for value in [
         masked, [masked], np.zeros(2).view(Metres), [np.zeros(2).view(Metres)], np.array([None]),
         [np.array([None])], pd.array([1, None], dtype="Int64"),
-        pd.date_range("2020", periods=2, tz="UTC"), dask.array.from_array(masked),
+        pd.date_range("2020", periods=2, tz="UTC"),
     ]:  # fmt: skip
         with pytest.raises(TypeError):
             mcomp.put(name, value)

@@ -97,7 +97,8 @@ def test_a_scattered_array_works_like_any_other(options, replicas):
     with array.map() if replicas == 1 else array.map_release() as memory:
         assert np.array_equal(memory, expected + 1)
         memory -= 1
-    assert np.array_equal(np.concatenate([shard.array[...] for shard in array.shards]), expected)
+    parts = [shard.array[...] for shard in array.shards]
+    assert np.array_equal(np.concatenate(parts, array.shards[0].axis), expected)
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ from mcomp._objects import _copies
 
 if TYPE_CHECKING:
     from mcomp import shared_memory as shared_memory
+    from mcomp import xarray as xarray
     from mcomp import zarr as zarr
     from mcomp._array import Array
     from mcomp._jobs._scratch import Scratch
@@ -218,7 +219,7 @@ __all__ = [
 
 # We import these on first use, so that `import mcomp` is fast and does not require NumPy.
 _LAZY_CLASSES = {"Array": "_array", "Shard": "_shards", "Snapshot": "_snapshots"}
-_LAZY_MODULES = ["shared_memory", "zarr"]
+_LAZY_MODULES = ["shared_memory", "xarray", "zarr"]
 
 
 def __dir__() -> list[str]:

@@ -370,20 +370,24 @@ class Cluster:
 
         The name appears atomically, so other processes see either the whole value or none of it.
 
-        If the value itself is an ndarray or an `Array`, its copy is a mutable `Array`. A list of
-        numbers of one type becomes a read-only `Array`. Any other value, including a container of
-        arrays, becomes an immutable object, which you load with `get`.
+        If the value itself is an array, its copy is a mutable `Array`. A list of numbers of one
+        type becomes a read-only `Array`. Any other value, including a container of arrays, becomes
+        an immutable object, which you load with `get`.
+
+        Arrays of h5py, zarr, netCDF4, Dask and xarray are copied piece by piece, so they need not
+        fit in this process's memory. Their missing (masked) floats become NaN. For a whole
+        `xarray.Dataset`, use `mcomp.xarray.put`.
 
         Parameters
         ----------
         name : str
             The name by which other processes find the value.
         value : object
-            An ndarray, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
+            An array, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
             scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
         dims : tuple of str, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
-            names of `value`, if that is an `Array`.
+            names of `value`, if that is an `Array` or an `xarray.DataArray`.
         attrs : dict, optional
             As in `create`, with the same restriction and default as `dims`.
         replace : bool, default False
@@ -411,6 +415,8 @@ class Cluster:
             If there is not enough free memory.
         TypeError
             If `get` could not return the value unchanged, and `allow_pickle` is false.
+        ValueError
+            If an array of integers has missing elements, or `dims` or `attrs` are invalid.
 
         Examples
         --------
@@ -436,8 +442,8 @@ class Cluster:
         keeps one version for it, unless a writer needs that memory.
 
         All of a user's processes on one machine share a single copy of an immutable object. The
-        arrays and tables in the result are read-only views of that copy, and tensors are
-        copy-on-write. They stay valid whatever happens to the name or the cluster afterwards.
+        arrays and tensors in the result are copy-on-write views of it, so a store changes only this
+        result. They stay valid whatever happens to the name or the cluster afterwards.
 
         Parameters
         ----------
@@ -514,7 +520,7 @@ class Cluster:
 
         return _array.attach(self._core, name, mode, wait)
 
-    def remove(self, name: str, *, missing_ok: bool = False) -> None:
+    def remove(self, name: str, *, recursive: bool = False, missing_ok: bool = False) -> None:
         """Delete a name and free its memory.
 
         Existing handles then raise `FileNotFoundError`, in every process. Existing mappings keep
@@ -524,25 +530,35 @@ class Cluster:
         ----------
         name : str
             The name of an array, an object or a raw allocation.
+        recursive : bool, default False
+            Also delete all names that start with `name` and a slash, such as the variables of a
+            dataset. They are deleted one by one, after `name` itself, which need not exist.
         missing_ok : bool, default False
             Do nothing if the name does not exist.
 
         Raises
         ------
         FileNotFoundError
-            If the name does not exist and `missing_ok` is false.
+            If there is nothing to delete and `missing_ok` is false.
 
         Examples
         --------
         >>> _ = mcomp.create("grid", 3)
         >>> mcomp.remove("grid")
         >>> mcomp.remove("grid", missing_ok=True)
+        >>> _ = mcomp.create("run/u", 3), mcomp.create("run/v", 3), mcomp.create("run2", 3)
+        >>> mcomp.remove("run", recursive=True)
+        >>> mcomp.ls()
+        ['run2']
         """
+        children = self.ls(name.removesuffix("/") + "/") if recursive else []
         try:
             self._core.free_named(name)
         except NotFoundError:
-            if not missing_ok:
+            if not missing_ok and not children:
                 raise
+        for child in children:
+            self.remove(child, missing_ok=True)
 
     def ls(self, prefix: str = "") -> list[str]:
         """List the names in the cluster.

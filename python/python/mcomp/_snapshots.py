@@ -245,8 +245,9 @@ class Snapshot:  # numpydoc ignore=PR01
         MemoryError
             If the cluster has no room for both versions.
         ValueError
-            If there are too many names for one atomic step. The names and their metadata (such as
-            dtype and shape) must fit in 64 KiB, which is enough for about 700 arrays.
+            If there are too many names for one atomic step. The names and their metadata (dtype,
+            shape, `dims` and `attrs`) must fit in 64 KiB, which is enough for about 700 arrays
+            without attributes. Nothing has changed then, so restore longer prefixes one by one.
 
         Examples
         --------

@@ -1,6 +1,7 @@
 """`put` and `get`, which choose among three ways of storing a value.
 
-- An ndarray, or an existing `Array`, is copied into a new mutable `Array`.
+- An ndarray, an existing `Array`, or an array of another package (`_array._sources`) is copied into
+  a new mutable `Array`.
 - A list of numbers of one type becomes an immutable `Array`, which `get` turns back into a list.
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).
@@ -46,7 +47,7 @@ def put(
         from mcomp import _array
 
         with _values.Drafts(core, replace) as drafts:
-            _array.put(
+            copy = _array.add_draft(
                 drafts,
                 name,
                 value,
@@ -56,6 +57,7 @@ def put(
                 align_rows=align_rows,
                 is_immutable=is_list,
             )
+            copy()
             return _array.Array(core, drafts.publish(), "r+")
     if dims is not None or attrs is not None:
         raise make(
@@ -68,13 +70,22 @@ def put(
             "usage",
             f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray",
         )
+    with _values.Drafts(core, replace) as drafts:
+        add_object(drafts, name, value, allow_pickle, placement)
+        drafts.publish()
+    return None
+
+
+def add_object(
+    drafts: _values.Drafts, name: str, value: Any, allow_pickle: bool, placement: Placement
+) -> None:
+    """Encode a value as an immutable object, and write it to a new draft."""
     pieces = _codec.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
     size = sum(map(len, pieces))
-    parts = placement.parts(core, size, 1)
-    labels = label, _values.IMMUTABLE
-    _values.store(core, name, pieces, size, labels, replace, parts, placement.is_flexible)
-    return None
+    parts = placement.parts(drafts.core, size, 1)
+    draft = drafts.add(name, size, (label, _values.IMMUTABLE), parts, placement.is_flexible)
+    _values.write(drafts.core.open(draft), pieces, name)
 
 
 def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
@@ -121,15 +132,17 @@ def value_of(array: Array) -> Any:
 def _is_array(value: Any) -> bool:
     """Return whether a value should be stored as a mutable array.
 
-    Arrays of Python objects don't qualify, since they can only be pickled.
+    ndarrays of Python objects don't qualify, since they can only be pickled.
     """
     if sys.modules.get("numpy") is None:
         return False
     import numpy as np
 
     from mcomp import _array
-    from mcomp._array import _transfer
+    from mcomp._array import _sources, _transfer
 
+    if _sources.is_source(value):
+        return True
     is_array = (
         _transfer.is_plain(value)
         or type(value) in (np.matrix, np.recarray)

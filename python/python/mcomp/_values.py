@@ -38,6 +38,9 @@ OBJECT = "object"
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
 
+EPHEMERAL = ("lifetime", "session")
+"""The label that makes the cluster free an allocation when its creator's session ends."""
+
 _STAGED = 4 << 20
 """We join buffers smaller than this before writing, since a copy is cheaper than a round trip."""
 
@@ -173,7 +176,7 @@ def load(
 class Drafts:
     """Unnamed allocations that we fill, and then publish under their names in one atomic step.
 
-    Use this as a context manager, which frees the drafts if its `with` block raises. They are
+    Use this as a context manager, which frees the drafts unless they have been published. They are
     ephemeral, so they are also freed if this process dies.
     """
 
@@ -183,12 +186,13 @@ class Drafts:
         # This unique label lets us discard a draft even if `allocate` raised without returning it.
         self._label = "draft", os.urandom(16).hex()
         self._publications: list[tuple[_core.Allocation, str, list[tuple[str, str]]]] = []
+        self._needs_discard = False
 
     def __enter__(self) -> Drafts:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is not None:
+    def __exit__(self, *_: object) -> None:
+        if self._needs_discard:
             self.core.discard(self._label)
 
     def add(
@@ -214,15 +218,28 @@ class Drafts:
             labels = (*labels, _EMPTY)
         # The draft already carries its labels, so that it can be used as an array, and so that the
         # cluster rejects oversized labels before we copy any data.
-        draft_labels = [self._label, *(label for label in labels if label != IMMUTABLE)]
+        draft_labels = [self._label]
+        draft_labels += [label for label in labels if label not in (IMMUTABLE, EPHEMERAL)]
+        self._needs_discard = True
         draft = self.core.allocate(max(size, 1), None, draft_labels, True, parts, flexible)
         self._publications.append((draft, name, list(labels)))
         return draft
 
     def publish(self) -> _core.Allocation:
-        """Give the draft its name, and return the published allocation."""
+        """Give the only draft its name, and return the published allocation."""
         [publication] = self._publications
-        return self.core.publish(*publication, self._replace)
+        allocation = self.core.publish(*publication, self._replace)
+        self._needs_discard = False
+        return allocation
+
+    def check_size(self) -> None:
+        """Raise if the drafts have too many names and labels for `publish_all`."""
+        self.core.check_publications(self._publications, self._replace)
+
+    def publish_all(self) -> None:
+        """Give all drafts their names."""
+        self.core.publish_all(self._publications, self._replace)
+        self._needs_discard = False
 
 
 @contextlib.contextmanager

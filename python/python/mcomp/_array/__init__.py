@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import operator
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
@@ -37,8 +37,10 @@ from mcomp._array import (
     _growth,
     _label,
     _signals,
+    _sources,
     _transfer,
 )
+from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element
 from mcomp._errors import Error, MapError, NotFoundError, make
@@ -46,6 +48,7 @@ from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
     import dask.array
+    import xarray
     from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 _JOBLIB_PROTOCOL = 3
@@ -64,6 +67,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     ``a[i]`` reads elements into a private ndarray, and ``a[i] = v`` writes them. Both accept any
     NumPy index, and if an assignment repeats an index, the last value wins. ``a[i] += 1`` is a read
     followed by a write, so it can lose concurrent updates; use `add_at` instead.
+
+    The value can also be an array of h5py, zarr, netCDF4, Dask or xarray, which is copied piece by
+    piece. Masked elements become NaN, and raise `ValueError` if the dtype has no NaN.
 
     These reads and writes are atomic within each block of 4 KiB. In order "C", a row whose size is
     a power of two up to 4 KiB is therefore never seen half-written. See `align_rows` in
@@ -348,6 +354,43 @@ class Array(Operators):  # numpydoc ignore=PR01
         array = self._frozen()
         return _dask.to_dask(array, array.shards, chunks)
 
+    def to_xarray(self, chunks: Any = "auto") -> xarray.DataArray:
+        """Wrap this array in a lazy `xarray.DataArray`, with its name, `dims` and `attrs`.
+
+        The data is that of `to_dask`, so assigning to the result changes nothing in the cluster.
+        An array has no coordinates; `mcomp.xarray.attach` returns them along with a dataset.
+
+        Parameters
+        ----------
+        chunks : int, tuple, str or dict, default "auto"
+            As in `to_dask`. A dict maps dimension names to chunk lengths, and the dimensions that
+            it omits are not divided.
+
+        Returns
+        -------
+        xarray.DataArray
+            Without `dims`, its dimensions are called "dim_0", "dim_1" and so on.
+
+        Raises
+        ------
+        ValueError
+            If `chunks` names an unknown dimension.
+
+        Examples
+        --------
+        >>> rain = mcomp.put("rain", np.ones((3, 2)), dims=("day", "station"))
+        >>> rain.to_xarray().sum("day").values
+        array([3., 3.])
+        """
+        import xarray
+
+        dims = self.dims or tuple(f"dim_{axis}" for axis in range(self.ndim))
+        if isinstance(chunks, dict):
+            check_dims(chunks, dims)
+            chunks = tuple(chunks.get(dim, -1) for dim in dims)
+        data = self.to_dask(chunks)
+        return xarray.DataArray(data, dims=dims, name=self.name, attrs=dict(self.attrs))
+
     def _facts(self) -> dict[str, object]:
         """Return the fields that `repr` and the notebook table show."""
         # For a whole array, we list every server that holds any of its bytes, even a server that
@@ -457,7 +500,34 @@ class Array(Operators):  # numpydoc ignore=PR01
         return list(self[positions]) if positions.size > 0 else []
 
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        _transfer.write(self._handle, *self._assignment(index, value), self._name)
+        if _sources.is_source(value):
+            self._assign_source(index, _sources.source_of(value))
+        else:
+            _transfer.write(self._handle, *self._assignment(index, value), self._name)
+
+    def _assign_source(self, index: Any, source: _sources.Source) -> None:
+        """Assign an array that might not fit in this process's memory."""
+        self._check_writable()
+        view = self._whole.select(index)
+        source.check_fits(view, self.dims)
+        # With index arrays, the order of the writes matters, because an index can be repeated.
+        can_stream = view.kind is Kind.BASIC and view.shape[-len(source.shape) :] == source.shape
+        if source.is_in_memory or not can_stream:
+            self[index] = source.load()
+        elif source.might_read(self._is_same_memory):
+            # As in NumPy, the result must be as if the source had been computed first. Otherwise
+            # `a[...] = a.to_dask().T` would read chunks that it has already overwritten.
+            with _values.Drafts(self._handle, replace=True) as drafts:
+                copy = add_draft(drafts, self._name, source.data, _shards.Placement.of(None, False))
+                _source_of(copy()).copy_to(_Selection(self, view), self._name, is_draft=False)
+        else:
+            source.copy_to(_Selection(self, view), self._name, is_draft=False)
+
+    def _is_same_memory(self, value: Any) -> bool | None:
+        """Return whether a value is an array in our allocation, or None if it is no `Array`."""
+        if not isinstance(value, Array):
+            return None
+        return type(value) is Array and value._allocation.generation == self._allocation.generation
 
     def read(self, index: Any = ..., out: NDArray[Any] | None = None) -> NDArray[Any]:
         """Copy the selected elements into private memory.
@@ -577,7 +647,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         Both are transposed so that iterating in C order follows the layout in the cluster.
         """
         self._check_writable()
-        view = self._whole.select(index)
+        return self._converted(self._whole.select(index), index, value)
+
+    def _converted(self, view: View, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
+        """Like `_assignment`, for a caller that has already resolved `index` to `view`."""
+        value = _sources.in_memory(value, view.dtype)
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
 
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
@@ -984,9 +1058,9 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
         self._check_writable()
-        _accumulate.accumulate(
-            self._handle, operation, self._whole.select(index), self._order, values, self._name
-        )
+        view = self._whole.select(index)
+        values = _sources.in_memory(values, view.dtype)
+        _accumulate.accumulate(self._handle, operation, view, self._order, values, self._name)
 
     def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
@@ -1232,16 +1306,7 @@ def create(
     fill = _annotations.fill_element(view.dtype, fill_value)
     needs_fill = 0 not in shape and _transfer.bytes_of(fill).any()
     if lifetime == "process":
-        if needs_fill or replace:
-            raise make("usage", "fill_value and replace require lifetime='forever'")
-        if needs_length:
-            raise make(
-                "usage",
-                f"a growing array with lifetime='process' cannot start with {shape[0]} rows: "
-                "create it with 0 rows, and call resize()",
-            )
-        allocation = core.allocate(max(size, 1), name, labels, True, parts, placement.is_flexible)
-        return Array(core, allocation, "r+")
+        labels.append(_values.EPHEMERAL)
     with _values.Drafts(core, replace) as drafts:
         draft = drafts.add(name, size, labels, parts, placement.is_flexible)
         with _values.filling(name):
@@ -1252,36 +1317,55 @@ def create(
         return Array(core, drafts.publish(), "r+")
 
 
-def put(
+def add_draft(
     drafts: _values.Drafts,
     name: str,
-    value: ArrayLike,
+    value: Any,
     placement: _shards.Placement,
     *,
     dims: Iterable[str] | None = None,
     attrs: Mapping[str, Any] | None = None,
     align_rows: bool = False,
     is_immutable: bool = False,
-) -> None:
-    """Add a draft with a copy of `value` to `drafts`. See `Cluster.put` for the arguments."""
-    fill_value = 0
-    if isinstance(value, Array):
-        dims = value.dims if dims is None else dims
-        attrs = value.attrs if attrs is None else attrs
-        fill_value = value.fill_value
-    data = np.asarray(value)
-    order = "C" if align_rows else _transfer.order_of(data)
-    view = View.dense(data.dtype, data.shape, order)
+) -> Callable[[], Array]:
+    """Allocate a draft for a copy of `value`. See `Cluster.put` for the arguments.
+
+    Returns a function that makes the copy, and returns the draft as an array.
+    """
+    source = _source_of(value)
+    order = "C" if align_rows else source.order
+    view = View.dense(source.dtype, source.shape, order)
     if align_rows:
         view = view.with_aligned_rows(order)
+    dims = source.dims if dims is None else dims
+    attrs = source.attrs if attrs is None else attrs
+    fill_value = value.fill_value if isinstance(value, Array) else 0
     labels = [_label.encode(view, order), *_annotations.encode(view, dims, attrs, fill_value)]
     if is_immutable:
         labels.append(_values.IMMUTABLE)
     parts = placement.parts_of_array(drafts.core, view, order)
-    draft = drafts.add(name, view.padded_bytes, labels, parts, placement.is_flexible)
-    if view.size > 0:
-        memory = _transfer.padded(*view.in_memory_order(data, order))
-        _values.write(drafts.core.open(draft), memory, name)
+    allocation = drafts.add(name, view.padded_bytes, labels, parts, placement.is_flexible)
+
+    def copy() -> Array:
+        draft = _open_draft(drafts.core, allocation, name)
+        if not source.is_in_memory:
+            with _values.filling(name):
+                source.copy_to(_Selection(draft, view), name, is_draft=True)
+        elif view.size > 0:
+            data = _sources.in_memory(source.data, view.dtype)
+            _values.write(draft._handle, _transfer.padded(*view.in_memory_order(data, order)), name)
+        return draft
+
+    return copy
+
+
+def _source_of(value: Any) -> _sources.Source:
+    if isinstance(value, Array):
+        value = value._frozen()
+        return _sources.Source(
+            value, value.dtype, value.shape, order=value.order, dims=value.dims, attrs=value.attrs
+        )
+    return _sources.source_of(value if _sources.is_source(value) else np.asarray(value))
 
 
 def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Array:
@@ -1289,6 +1373,33 @@ def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Arra
     array = Array(core, draft, "r+")
     array._name = name
     return array
+
+
+class _Selection:
+    """The elements of an array that a source is copied to, one slab or chunk at a time.
+
+    If the view has more axes than the source, we broadcast along the leading ones.
+    """
+
+    def __init__(self, array: Array, view: View) -> None:
+        self._array = array
+        self._view = view
+        self.is_fenced = array._handle.fence is not None
+
+    def __setitem__(self, box: _sources.Box, values: NDArray[Any]) -> None:
+        array = self._array
+        view = self._view.select((..., *box))
+        _transfer.write(array._handle, *array._converted(view, ..., values), array._name)
+
+    def __dask_tokenize__(self) -> object:
+        return _pickles.new_token()
+
+
+def check_dims(used: Iterable[str], dims: Collection[str]) -> None:
+    """Raise unless all `used` names are among `dims`."""
+    for dim in used:
+        if dim not in dims:
+            raise make("usage", f"there is no dimension {dim!r}: use one of {sorted(dims)}")
 
 
 def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:

@@ -170,7 +170,8 @@ def _check(view: View, order: str, can_grow: bool) -> None:
 
 
 def _describe(dtype: np.dtype[Any]) -> Any:
-    if dtype.metadata:
+    # h5py marks its strings of fixed length with their encoding, which doesn't affect their bytes.
+    if dtype.metadata and set(dtype.metadata) != {"h5py_encoding"}:
         raise TypeError(
             f"the metadata {dict(dtype.metadata)} of dtype {dtype} cannot be stored: "
             "store a view() without it"

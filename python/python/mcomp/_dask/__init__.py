@@ -11,15 +11,18 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
+import io
 import itertools
 import math
 import os
 import pickle
 import socket
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+import cloudpickle
 import dask.array
 import numpy as np
 from dask.array.core import getter, normalize_chunks, slices_from_chunks
@@ -94,6 +97,29 @@ class ChunkSource:
 def _load(pickled: bytes) -> Array:
     """Unpickle an array. We cache the result, because its first use costs an extra request."""
     return pickle.loads(pickled)
+
+
+def might_contain(lazy: dask.array.Array, judge: Callable[[Any], bool | None]) -> bool:
+    """Return whether the graph of a Dask array might contain an object that `judge` accepts.
+
+    If `judge` returns None, we look inside the object. Pickling is the only way to visit all that a
+    task refers to, such as the variables of a closure. If it fails, we must assume the worst.
+    """
+    verdicts = set()
+
+    class Visitor(cloudpickle.Pickler):  # type: ignore[misc]
+        def persistent_id(self, value: Any) -> bool | None:
+            if isinstance(value, ChunkSource):
+                value = _load(value.pickled)
+            verdict = judge(value)
+            verdicts.add(verdict)
+            return verdict
+
+    try:
+        Visitor(io.BytesIO()).dump(lazy.dask)
+    except Exception:
+        return True
+    return True in verdicts
 
 
 def _shard_of(index: tuple[slice, ...], shards: tuple[Shard, ...]) -> int:

@@ -57,6 +57,16 @@ _FLOAT = struct.Struct(">d")
 _MAX_DEPTH = 100
 """The maximum nesting of containers, low enough that no reader runs out of stack."""
 
+_LAZY_TYPES = (
+    ("dask.array", "Array"),
+    ("h5py", "HLObject"),
+    ("netCDF4", "Dataset"),
+    ("netCDF4", "Variable"),
+    ("zarr", "Array"),
+    ("zarr", "Group"),
+)
+"""The types whose instances never hold their own data, as the package and name of each."""
+
 _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError, struct.error)
 """The exceptions that Python, NumPy and PyTorch raise when we decode a malformed object."""
 
@@ -83,10 +93,10 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
 
 
 def decode(memory: Any, allow_pickle: bool) -> Any:
-    """Decode the object in `memory`. Arrays in the result are read-only views of that buffer.
+    """Decode the object in `memory`. Arrays and tensors in the result are views of that buffer.
 
-    PyTorch has no read-only tensors. So if `memory` is writable, tensors are views of it, and it
-    must be private to this process. If it is read-only, tensors are copies.
+    If `memory` is writable, so are they, and it must be private to this result. If it is read-only,
+    tensors are copies, because PyTorch has no read-only tensors.
     """
     try:
         tree, buffers = _split(memoryview(memory).cast("B"))
@@ -205,11 +215,13 @@ class _Encoder:
             return _tables.describe(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-        remedy = (
-            "convert it with np.asarray()"
-            if hasattr(kind, "__array__")
-            else "convert it to a dict, a string or another plain value"
-        )
+        _check_holds_its_data(value)
+        if _is_instance(value, "xarray", "Dataset"):
+            remedy = "use mcomp.xarray.put()"
+        elif hasattr(kind, "__array__"):
+            remedy = "convert it with np.asarray()"
+        else:
+            remedy = "convert it to a dict, a string or another plain value"
         raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
 
     def pickled(self, value: Any) -> Any:
@@ -253,6 +265,7 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Pickle a mapped array by value. A reference would let an immutable object change."""
         value = _pickles.unwrap(value)
+        _check_holds_its_data(value)
         if _is_instance(value, "numpy", "ndarray"):
             from mcomp._array import _transfer
 
@@ -282,6 +295,29 @@ class _Unpickler(pickle.Unpickler):
 def _is_instance(value: Any, package: str, name: str) -> bool:
     """Check `isinstance` without importing the package. If it isn't loaded, it has no instances."""
     return isinstance(value, getattr(sys.modules.get(package), name, ()))
+
+
+def _check_holds_its_data(value: Any) -> None:
+    """Reject a value whose elements are in a file, or have not been computed yet.
+
+    Its pickle would only hold a path or a recipe, so the object would change along with the file,
+    and a snapshot would lack the data.
+    """
+    kind = type(value)
+    if kind.__module__.partition(".")[0] not in ("dask", "h5py", "netCDF4", "xarray", "zarr"):
+        return
+    if _is_instance(value, "xarray", "Dataset"):
+        is_lazy = not all(variable._in_memory for variable in value.variables.values())
+    elif _is_instance(value, "xarray", "DataArray") or _is_instance(value, "xarray", "Variable"):
+        is_lazy = not value._in_memory
+    else:
+        is_lazy = any(_is_instance(value, package, name) for package, name in _LAZY_TYPES)
+    if is_lazy:
+        raise TypeError(
+            f"this {kind.__module__.partition('.')[0]} {kind.__name__} only refers to its data, so "
+            "it cannot be part of an object: put() each array under a name of its own, or use "
+            "mcomp.xarray.put()"
+        )
 
 
 def _is_frame(value: Any) -> bool:

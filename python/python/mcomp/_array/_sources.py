@@ -1,0 +1,291 @@
+"""Copying from the arrays of h5py, zarr, netCDF4, Dask and xarray, which we call *sources*.
+
+A source can be larger than this process's memory, so we never load it at once. A Dask array is
+computed chunk by chunk, and its tasks write to the cluster themselves. We read any other source in
+*slabs*, boxes of whole chunks of its file, so that each chunk is decompressed only once.
+
+We never import these packages to recognize their types: a package that isn't loaded has no
+instances.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.lib.format import drop_metadata
+from numpy.typing import NDArray
+
+from mcomp import _display
+from mcomp._array import _transfer
+from mcomp._array._view import View
+from mcomp._errors import make
+
+_SLAB_BYTES = 8 << 20
+"""The size of a slab, unless a single compressed chunk is larger."""
+
+_MAX_CHUNKS = 1024
+"""The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
+
+_TYPES = (
+    ("h5py", "Dataset"),
+    ("zarr", "Array"),
+    ("netCDF4", "Variable"),
+    ("dask.array", "Array"),
+    ("xarray", "DataArray"),
+    ("xarray", "Variable"),
+)
+
+Box = tuple[slice, ...]
+"""The position of a slab or chunk within its source, as one slice for each axis."""
+
+
+class Target(Protocol):
+    """Where we copy a source to. It is pickled if Dask workers write to it."""
+
+    is_fenced: bool
+    """Whether the writes carry a lock's fencing token, which must not leave this process."""
+
+    def __setitem__(self, box: Box, values: NDArray[Any]) -> None: ...
+
+
+@dataclass
+class Source:
+    """An array of any of the supported packages, behind one interface."""
+
+    data: Any
+    """An ndarray, a Dask array, or anything else that we can index with a `Box`."""
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+
+    chunks: Sequence[int] | None = None
+    """The shape of the units in which the elements are stored, or None if they are contiguous."""
+
+    is_compressed: bool = True
+    """Whether reading part of a chunk might cost as much as reading all of it."""
+
+    order: str = "C"
+    dims: tuple[str, ...] | None = None
+    attrs: Mapping[str, Any] | None = None
+
+    @property
+    def is_dask(self) -> bool:
+        """Whether the elements are the result of a Dask computation."""
+        return _is_instance(self.data, "dask.array", "Array")
+
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether `data` is an ndarray, so that there is nothing to gain from slabs."""
+        return isinstance(self.data, np.ndarray)
+
+    def check_fits(self, view: View, dims: tuple[str, ...] | None) -> None:
+        """Reject an assignment to `view`, in an array with these `dims`, before reading data."""
+        if math.prod(self.shape) > view.size > 0:
+            raise ValueError(f"could not broadcast shape {self.shape} into shape {view.shape}")
+        # We assign by position, so equal lengths would hide that the source is transposed.
+        ours = [dim for dim in self.dims or () if dim in (dims or ())]
+        theirs = [dim for dim in dims or () if dim in ours]
+        if ours != theirs:
+            raise make(
+                "usage",
+                f"the value has the dimensions {self.dims}, but the array has {dims}: "
+                "transpose() the value",
+            )
+
+    def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
+        """Return whether computing this source might read the array that we are assigning to.
+
+        `is_target` recognizes that array, and returns None for an object that is no array of ours.
+        """
+        if not self.is_dask:
+            return False
+        from mcomp import _dask
+
+        def judge(value: Any) -> bool | None:
+            if isinstance(value, np.ndarray):
+                return not value.dtype.hasobject and _transfer._is_mapped(value)
+            # An open file cannot be pickled, and we don't have to look inside it.
+            if _is_instance(value, "h5py", "Dataset") or _is_instance(value, "netCDF4", "Variable"):
+                return False
+            return is_target(value)
+
+        return _dask.might_contain(self.data, judge)
+
+    def load(self) -> NDArray[Any]:
+        """Read all elements at once. The result can be a masked array."""
+        if self.is_in_memory:
+            return self.data
+        return self._read((slice(None),) * len(self.shape), self.shape)
+
+    def copy_to(self, target: Target, name: str, is_draft: bool) -> None:
+        """Copy all elements to `target`. `name` labels errors and the progress bar.
+
+        Unless the target is a draft, others can see a partial copy, and an error must say so.
+        """
+        # We run a Dask graph in a single call, so that tasks which several chunks depend on run
+        # only once.
+        if self.is_dask and not target.is_fenced:
+            self.data.store(target, lock=False)
+            return
+        source = self
+        if self.is_dask:
+            # Dask's workers cannot write for us, so they keep the result, and we fetch it in slabs.
+            source = replace(self, data=self.data.persist(), chunks=self.data.chunksize)
+        total = math.prod(self.shape) * self.dtype.itemsize
+        with _display.progress(name, total, writes=not is_draft) as advance:
+            for box in source._slabs():
+                shape = tuple(part.stop - part.start for part in box)
+                target[box] = source._read(box, shape)
+                advance(math.prod(shape) * self.dtype.itemsize)
+
+    def _read(self, box: Box, shape: tuple[int, ...]) -> NDArray[Any]:
+        # An HDF5 element can itself be an array. Its axes are part of our shape, but h5py does not
+        # accept an index for them.
+        part = self.data[box[: self.data.ndim]]
+        values = np.asanyarray(part.compute() if self.is_dask else part)
+        if values.shape != shape:
+            raise ValueError(
+                f"the source returned shape {values.shape} instead of {shape}: don't resize it "
+                "while it is copied, and for netCDF characters, call set_auto_chartostring(False)"
+            )
+        return values
+
+    def _slabs(self) -> Iterator[Box]:
+        if 0 in self.shape:
+            return
+        slab = self._slab_shape()
+        starts = [range(0, length, step) for length, step in zip(self.shape, slab, strict=True)]
+        for corner in itertools.product(*starts):
+            axes = zip(corner, slab, self.shape, strict=True)
+            yield tuple(slice(start, min(start + step, length)) for start, step, length in axes)
+
+    def _slab_shape(self) -> list[int]:
+        element = [1] * self.data.ndim + list(self.shape[self.data.ndim :])
+        if self.chunks is None:
+            return self._repeat(element, self.shape, sys.maxsize)
+        chunk = [*map(min, self.chunks, self.shape), *element[self.data.ndim :]]
+        if not self.is_compressed and math.prod(chunk) * self.dtype.itemsize > _SLAB_BYTES:
+            return self._repeat(element, chunk, sys.maxsize)
+        return self._repeat(chunk, self.shape, _MAX_CHUNKS)
+
+    def _repeat(self, unit: list[int], bounds: Sequence[int], max_units: int) -> list[int]:
+        """Return the shape of a slab that consists of whole units, and has at least one.
+
+        We extend the slab along the fastest axis first, which keeps it as contiguous as possible.
+        """
+        units = min(_SLAB_BYTES // (math.prod(unit) * self.dtype.itemsize), max_units)
+        slab = list(unit)
+        axes = range(len(slab))
+        for axis in reversed(axes) if self.order == "C" else axes:
+            count = max(min(units, math.ceil(bounds[axis] / unit[axis])), 1)
+            slab[axis] *= count
+            units //= count
+        return slab
+
+
+def is_source(value: Any) -> bool:
+    """Return whether a value is an array of one of the supported packages."""
+    # Every assignment passes through here, so the usual values skip the search.
+    if isinstance(value, (np.ndarray, np.generic, int, float, list)):
+        return False
+    return any(_is_instance(value, package, name) for package, name in _TYPES)
+
+
+def source_of(value: Any) -> Source:
+    """Describe an ndarray, or a value that `is_source` accepts."""
+    if _is_instance(value, "xarray", "DataArray"):
+        return _of_xarray(value.variable)
+    if _is_instance(value, "xarray", "Variable"):
+        return _of_xarray(value)
+    if _is_instance(value, "netCDF4", "Variable"):
+        return _of_netcdf(value)
+    if _is_instance(value, "h5py", "Dataset"):
+        return _of_hdf5(value)
+    if _is_instance(value, "zarr", "Array"):
+        return Source(value, value.dtype, value.shape, value.chunks)
+    if isinstance(value, np.ndarray):
+        return Source(value, value.dtype, value.shape, order=_transfer.order_of(value))
+    if any(math.isnan(length) for length in value.shape):
+        raise make(
+            "usage",
+            f"the Dask array has the unknown shape {value.shape}: call compute_chunk_sizes() first",
+        )
+    return Source(value, value.dtype, tuple(map(int, value.shape)))
+
+
+def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
+    """Prepare a value for an array of `dtype`: load a source, and replace masked elements by NaN.
+
+    NumPy would drop the mask and expose what is below it, which in a netCDF file is typically 1e20.
+    """
+    if is_source(value):
+        value = source_of(value).load()
+    if not _is_instance(value, "numpy.ma", "MaskedArray"):
+        return value
+    # The mask of a record has one flag for each field.
+    if not np.ascontiguousarray(value.mask).view(bool).any():
+        return value.data
+    if dtype.kind not in "fc":
+        raise ValueError(
+            f"the values have masked elements, but dtype {dtype} has no NaN: assign them to an "
+            "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
+        )
+    return np.where(value.mask, np.nan, value.data)
+
+
+def _of_hdf5(dataset: Any) -> Source:
+    if dataset.shape is None:
+        raise TypeError(f"the HDF5 data set {dataset.name!r} is empty and has no shape: skip it")
+    # h5py describes enumerations in the dtype's metadata. We only keep their integers.
+    dtype = drop_metadata(dataset.dtype.base)
+    is_compressed = dataset.id.get_create_plist().get_nfilters() > 0
+    return Source(
+        dataset, dtype, dataset.shape + dataset.dtype.shape, dataset.chunks, is_compressed
+    )
+
+
+def _of_netcdf(variable: Any) -> Source:
+    # The declared dtype is that of the packed integers in the file, so we read an empty slice to
+    # learn the dtype of the unpacked values.
+    sample = variable[(slice(0, 0),) * variable.ndim]
+    dtype = variable.dtype if sample is np.ma.masked else np.asanyarray(sample).dtype
+    chunks = variable.chunking()
+    if chunks in (None, "contiguous"):
+        return Source(variable, dtype, variable.shape)
+    return Source(variable, dtype, variable.shape, chunks, _has_filters(variable.filters()))
+
+
+def _of_xarray(variable: Any) -> Source:
+    # xarray has no public way to ask whether `data` would read a whole file.
+    if variable.chunks is None and not variable._in_memory:
+        source = Source(variable, variable.dtype, variable.shape)
+        preferred = variable.encoding.get("preferred_chunks")
+        if preferred and all(isinstance(length, int) for length in preferred.values()):
+            source.chunks = [preferred.get(dim, 1) for dim in variable.dims]
+            source.is_compressed = _has_filters(variable.encoding)
+    elif is_source(variable.data) or type(variable.data).__module__.startswith(("numpy", "mcomp.")):
+        source = source_of(variable.data)
+    else:
+        raise TypeError(
+            f"the xarray variable holds a {type(variable.data).__name__}, which might carry more "
+            "than its elements: convert it with as_numpy()"
+        )
+    source.dims = variable.dims
+    source.attrs = variable.attrs
+    return source
+
+
+def _has_filters(settings: Mapping[str, Any]) -> bool:
+    """Return False if netCDF4's settings of a variable show that its chunks are stored verbatim."""
+    filters = "zlib", "szip", "zstd", "bzip2", "blosc", "shuffle", "fletcher32"
+    return any(settings.get(name, True) for name in filters)
+
+
+def _is_instance(value: Any, package: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(package), name, ()))

@@ -1,0 +1,301 @@
+"""Arrays of h5py, zarr, netCDF4, Dask and xarray as the value of `put` and of an assignment."""
+
+import contextlib
+import json
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import dask.array
+import h5py
+import mcomp
+import netCDF4
+import numpy as np
+import pytest
+import xarray as xr
+import zarr
+from distributed import Client
+from mcomp._array import _sources
+from support import command, run, wait_until
+
+CUBE = np.arange(7 * 5 * 6, dtype="f4").reshape(7, 5, 6)
+CHUNKS = (3, 2, 4)
+DIMS = ("t", "y", "x")
+
+
+@pytest.fixture
+def hdf5(tmp_path):
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        yield file
+
+
+@pytest.fixture
+def netcdf(tmp_path):
+    with netCDF4.Dataset(tmp_path / "a.nc", "w") as file:
+        for dim, length in zip(DIMS, CUBE.shape, strict=True):
+            file.createDimension(dim, length)
+        yield file
+
+
+@pytest.fixture
+def sources(hdf5, netcdf, tmp_path, monkeypatch):
+    """CUBE in every supported form, with slabs so small that each source has several."""
+    monkeypatch.setattr(_sources, "_SLAB_BYTES", 200)
+    netcdf.createVariable("chunked", "f4", DIMS, chunksizes=CHUNKS, zlib=True)[:] = CUBE
+    netcdf.createVariable("packed", "i2", DIMS).scale_factor = np.float32(0.5)
+    netcdf["packed"][:] = CUBE
+    labelled = xr.DataArray(CUBE, dims=DIMS)
+    labelled.to_dataset(name="a").to_netcdf(tmp_path / "b.nc", encoding={"a": {"zlib": True}})
+    with xr.open_dataarray(tmp_path / "b.nc") as lazy:
+        yield [
+            hdf5.create_dataset("contiguous", data=CUBE),
+            hdf5.create_dataset("chunked", data=CUBE, chunks=CHUNKS, compression="gzip"),
+            hdf5.create_dataset("one chunk", data=CUBE, chunks=CUBE.shape),
+            zarr.create_array(tmp_path / "a.zarr", data=CUBE, chunks=CHUNKS),
+            netcdf["chunked"],
+            netcdf["packed"],
+            dask.array.from_array(CUBE, CHUNKS),
+            labelled,
+            labelled.chunk(2),
+            lazy,
+        ]
+
+
+def assert_equal(array, expected):
+    np.testing.assert_array_equal(array[...], expected, strict=True)
+
+
+def assert_no_draft():
+    def drafts():
+        listed = json.loads(command("ls", "--json"))["allocations"]
+        return [each for each in listed if "draft" in each["labels"]]
+
+    wait_until(lambda: not drafts())
+
+
+@pytest.mark.parametrize("options", [{}, {"split": True}, {"align_rows": True}])
+def test_put_copies_the_elements(name, sources, options):
+    for source in sources:
+        assert_equal(mcomp.put(name, source, replace=True, **options), CUBE)
+
+
+@pytest.mark.parametrize("order", "CF")
+@pytest.mark.parametrize(
+    "index", [np.s_[1, :7], np.s_[:, 13::-2, ::-1], np.s_[0, [3, 1, 4, 1, 5, 9, 2]]]
+)
+def test_assignment_is_as_in_numpy(name, sources, order, index):
+    expected = np.zeros((2, 14, 5, 6))
+    expected[index] = CUBE
+    for source in sources:
+        array = mcomp.create(name, expected.shape, order=order, replace=True)
+        array[index] = source
+        assert_equal(array, expected)
+        with pytest.raises(ValueError, match="broadcast"):
+            array[0, :6] = source
+        with pytest.raises(ValueError, match="mode='r'"):
+            mcomp.attach(name, mode="r")[index] = source
+
+
+def test_each_compressed_chunk_is_read_once(name, sources, monkeypatch):
+    reads = []
+    read = h5py.Dataset.__getitem__
+    monkeypatch.setattr(
+        h5py.Dataset, "__getitem__", lambda self, box: reads.append(box) or read(self, box)
+    )
+    mcomp.put(name, sources[1])
+    assert len(reads) > 1
+    for box in reads:
+        assert all(part.start % length == 0 for part, length in zip(box, CHUNKS, strict=True))
+
+
+def test_a_data_array_brings_its_labels(name):
+    source = xr.DataArray(np.ones((2, 2), order="F"), dims=("y", "x"), attrs={"units": "K"})
+    array = mcomp.put(name, source)
+    assert (array.dims, array.attrs, array.order) == (("y", "x"), {"units": "K"}, "F")
+    with pytest.raises(ValueError, match="transpose"):
+        array[...] = source.T
+    array = mcomp.put(name, source, dims=("a", "b"), attrs={}, replace=True)
+    assert (array.dims, array.attrs) == (("a", "b"), {})
+
+
+def test_unusual_hdf5_data_sets(name, hdf5):
+    hdf5["scalar"] = 1.5
+    hdf5["empty"] = np.zeros((0, 3))
+    hdf5["strings"] = np.array([b"ab", b"c"])
+    hdf5["records"] = np.array([(1, b"a")], ">i2,S2")
+    hdf5.create_dataset("vectors", (4,), "(3,)i2", chunks=(2,))[1] = [1, 2, 3]
+    hdf5.create_dataset("enum", data=[1, 0], dtype=h5py.enum_dtype({"no": 0, "yes": 1}))
+    for source in hdf5.values():
+        assert_equal(mcomp.put(name, source, replace=True), source[...])
+    assert_equal(mcomp.put(name, hdf5["strings"][...], replace=True), hdf5["strings"][...])
+
+    hdf5["variable length"] = ["a", "bc"]
+    hdf5["null"] = h5py.Empty("f4")
+    for key in "variable length", "null":
+        with pytest.raises(TypeError, match="Python objects|no shape"):
+            mcomp.put(name, hdf5[key], replace=True, allow_pickle=True)
+
+
+def test_missing_floats_become_nan(name, netcdf):
+    variable = netcdf.createVariable("sst", "f4", ("y",), fill_value=1e20)
+    variable[:2] = 1
+    expected = np.array([1, 1, np.nan, np.nan, np.nan], "f4")
+    for source in variable, dask.array.from_array(variable[:], 2):
+        assert_equal(mcomp.put(name, source, replace=True), expected)
+    for source in variable, variable[:]:
+        array = mcomp.create(name, (3, 5), "f4", replace=True)
+        array[0] = source
+        array[[1]] = source
+        array.add_at(2, source)
+        assert_equal(array, np.stack([expected] * 3))
+    scalar = netcdf.createVariable("scalar", "f4")
+    assert_equal(mcomp.put(name, scalar, replace=True), np.float32("nan"))
+
+
+@pytest.mark.parametrize("dims", [("y",), ()])
+def test_missing_integers_raise_unless_the_target_has_nan(name, netcdf, dims):
+    variable = netcdf.createVariable("count", "i4", dims)
+    old = mcomp.create(name, 5, "i4")
+    with pytest.raises(ValueError, match="has no NaN"):
+        mcomp.put(name, variable, replace=True)
+    with pytest.raises(ValueError, match="has no NaN"):
+        old[...] = variable
+    assert not old[...].any()
+    assert_no_draft()
+    floats = mcomp.create(name, 5, replace=True)
+    floats[...] = variable
+    assert np.isnan(floats[...]).all()
+
+
+def test_dask_computes_a_shared_task_once(name):
+    calls = []
+
+    def produce():
+        calls.append(1)
+        return CUBE
+
+    source = dask.array.from_delayed(dask.delayed(produce)(), CUBE.shape, CUBE.dtype).rechunk(2)
+    assert_equal(mcomp.put(name, source), CUBE)
+    assert calls == [1]
+    with pytest.raises(ValueError, match="compute_chunk_sizes"):
+        mcomp.put(name, source[source > 1], replace=True)
+
+
+def test_a_dask_source_can_read_its_own_target(name):
+    square = np.arange(36.0).reshape(6, 6)
+    array = mcomp.put(name, square)
+    memory = np.asarray(array.mapped())
+    lock = threading.Lock()
+
+    def from_function(read):
+        rows = [dask.array.from_delayed(dask.delayed(read)(i), (6,), float) for i in range(6)]
+        return dask.array.stack(rows)
+
+    for source in [
+        array.to_dask(2).T,
+        dask.array.from_array(mcomp.attach(name), 2).T,
+        array.to_xarray(2).T,
+        from_function(lambda i: array[:, i]),
+        from_function(lambda i: memory[:, i].copy()),
+        from_function(lambda i: lock and array[:, i]),
+    ]:
+        array[...] = square
+        with dask.config.set(scheduler="synchronous"):
+            array[...] = source
+        assert_equal(array, square.T)
+    assert_no_draft()
+
+
+def test_another_dask_source_needs_no_room_for_a_copy(hdf5):
+    with mcomp.scratch(1, "1MiB"):
+        array = mcomp.create("large", (7, 100_000), "u1")
+        small = mcomp.put("small", np.ones(100_000, "u1"))
+        source = dask.array.from_array(hdf5.create_dataset("a", array.shape, "u1", fillvalue=2))
+        array[...] = source + small.to_dask()
+        assert (array[...] == 3).all()
+
+
+def test_sources_can_be_appended(name, sources):
+    array = mcomp.create(name, (0, 5, 6), "f4", maxshape=(100, 5, 6))
+    for source in sources:
+        assert_equal(array[array.append(source)], CUBE)
+
+
+def test_dask_workers_supply_a_put_and_an_append(name, tmp_path):
+    source = dask.array.ma.masked_equal(dask.array.from_array(CUBE, (4, 5, 6)), 3)
+    expected = np.where(CUBE == 3, np.float32("nan"), CUBE)
+    # Unlike threads of our own, these workers unpickle their tasks.
+    with Client(
+        processes=False,
+        dashboard_address=None,
+        local_directory=tmp_path,
+        host="127.0.0.1",
+        protocol="tcp",
+    ):
+        assert_equal(mcomp.put(name, source), expected)
+        array = mcomp.create(name, (0, 5, 6), "f4", maxshape=(14, 5, 6), replace=True)
+        array.append(source)
+        array[...] = array.to_dask(4)[::-1]
+    assert_equal(array, expected[::-1])
+
+
+def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):
+    lazy = [each for each in sources if not getattr(each, "_in_memory", False)]
+    containers = [hdf5, netcdf, zarr.open_group(tmp_path / "group"), sources[-1].to_dataset()]
+    for value in [*containers, *([each] for each in lazy), *({1j: each} for each in lazy)]:
+        with pytest.raises(TypeError, match="only refers to its data"):
+            mcomp.put(name, value, allow_pickle=True)
+    loaded = xr.Dataset({"a": (DIMS, CUBE)})
+    with pytest.raises(TypeError, match=r"use mcomp\.xarray\.put"):
+        mcomp.put(name, loaded)
+    mcomp.put(name, loaded, allow_pickle=True)
+    xr.testing.assert_identical(mcomp.get(name, allow_pickle=True), loaded)
+
+
+def test_threads_copy_at_the_same_time(name, hdf5):
+    sources = [hdf5.create_dataset("a", data=CUBE), dask.array.from_array(CUBE, CHUNKS)]
+    shared = mcomp.create(name, (16, *CUBE.shape), "f4")
+
+    def copy(number):
+        with contextlib.ExitStack() as cleanup:
+            own = mcomp.put(f"{name}/{number}", sources[number % 2])
+            cleanup.callback(mcomp.remove, own.name)
+            assert_equal(own, CUBE)
+        shared[number] = sources[number % 2]
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(copy, range(16)))
+    assert (shared[...] == CUBE).all()
+
+
+MEASURE = """
+import re, sys, h5py, mcomp
+
+def peak():
+    return int(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1]) << 10
+
+with h5py.File(sys.argv[1]) as file:
+    mcomp.create("warm", 1)
+    before = peak()
+    for source in file.values():
+        array = mcomp.put("large", source)
+        assert array[-1, -1] == source[-1, -1] == 2
+        mcomp.remove("large")
+    print(peak() - before)
+"""
+
+
+def test_put_needs_little_memory(tmp_path):
+    # Each data set has 128 MiB, but we write almost nothing, so the file is sparse.
+    layouts = [
+        ((4096, 4096), {}),
+        ((2, 1 << 23), {}),
+        ((1 << 16, 256), {"chunks": (1 << 16, 1), "compression": "gzip"}),
+        ((4096, 4096), {"chunks": (4096, 4096)}),
+        ((4096, 4096), {"chunks": (16, 16)}),
+    ]
+    with h5py.File(tmp_path / "large.h5", "w") as file:
+        for number, (shape, options) in enumerate(layouts):
+            file.create_dataset(str(number), shape, "f8", **options)[-1, -1] = 2
+    with mcomp.scratch(1, "130MiB"):
+        assert int(run(sys.executable, "-c", MEASURE, tmp_path / "large.h5")) < 64 << 20

@@ -21,7 +21,7 @@ program scale_field
 
     allocate (sums, source=sum(field, dim=1))
     call check(mcomp_create_array(cluster, "sums", "float64", lengths(2:2), sums_handle))
-    call check(mcomp_write(sums_handle, 0_c_int64_t, sums, 8 * size(sums, kind=c_size_t)))
+    call check(mcomp_put_patch(sums_handle, [1_c_int64_t], lengths(2:2), sums))
 
 contains
 

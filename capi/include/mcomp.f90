@@ -9,15 +9,63 @@
 ! - Clients, handles and mappings are values of type(c_ptr). Free clients and handles with
 !   mcomp_close, and mappings with mcomp_unmap.
 !
-! As in C, addresses are byte offsets that start at 0, not element indices. Lengths of reads and
-! writes are in bytes, and timeouts are in milliseconds.
+! The bounds of a patch are element indices that start at 1. Everything else is as in C: addresses
+! are byte offsets, and they start at 0, as do the numbers of servers and shards. Lengths of reads
+! and writes are in bytes, and timeouts are in milliseconds.
 module mcomp
     use, intrinsic :: iso_c_binding
     implicit none
-    private :: text, order_or_f
+    private :: text, string_at, order_or_f, listed, check_ranks, store_bounds
+    private :: check_patch, address_of
+    private :: get_patch, get_int8, get_int16, get_int32, get_int64, get_float32, get_float64, &
+        get_complex64, get_complex128
+    private :: put_patch, put_int8, put_int16, put_int32, put_int64, put_float32, put_float64, &
+        put_complex64, put_complex128
+    private :: accumulate_patch, accumulate_int8, accumulate_int16, accumulate_int32, &
+        accumulate_int64, accumulate_float32, accumulate_float64, accumulate_complex64, &
+        accumulate_complex128
 
     ! A timeout that never expires.
     integer(c_int64_t), parameter :: mcomp_forever = -1
+    integer(c_int), parameter :: mcomp_max_dims = 32
+
+    ! The codes that functions return.
+    integer(c_int), parameter :: mcomp_ok = 0, mcomp_no = 1, mcomp_unknown = 2, mcomp_usage = 64, &
+        mcomp_bad_data = 65, mcomp_unavailable = 69, mcomp_bug = 70, mcomp_full = 73, &
+        mcomp_local_io = 74, mcomp_try_again = 75, mcomp_protocol = 76, mcomp_not_permitted = 77, &
+        mcomp_configuration = 78, mcomp_timed_out = 124, mcomp_cancelled = 130
+
+    ! The operations and element types of accumulations.
+    integer(c_int), parameter :: mcomp_add = 1, mcomp_min = 2, mcomp_max = 3
+    integer(c_int), parameter :: mcomp_int8 = 1, mcomp_int16 = 2, mcomp_int32 = 3, &
+        mcomp_int64 = 4, mcomp_uint8 = 5, mcomp_uint16 = 6, mcomp_uint32 = 7, mcomp_uint64 = 8, &
+        mcomp_float32 = 9, mcomp_float64 = 10
+
+    ! Read, overwrite or update the patch array(lo(1):hi(1), lo(2):hi(2), ...):
+    !
+    !     code = mcomp_get_patch(array, lo, hi, values)
+    !     code = mcomp_put_patch(array, lo, hi, values)
+    !     code = mcomp_accumulate_patch(array, lo, hi, values)        ! adds
+    !     code = mcomp_accumulate_patch(array, lo, hi, values, op=mcomp_max)
+    !
+    ! `values` must have the array's type. If it also has the array's rank, it can be larger than
+    ! the patch: its extents are the leading dimensions, and only its first elements in each
+    ! dimension are used. A vector or a scalar holds the elements back to back, in column-major
+    ! order. Any other rank needs the shape of the patch, apart from extents of 1.
+    !
+    ! The array can have either order. Its element (i, j) is always [i - 1, j - 1] in Python.
+    interface mcomp_get_patch
+        module procedure get_int8, get_int16, get_int32, get_int64, get_float32, get_float64, &
+            get_complex64, get_complex128
+    end interface
+    interface mcomp_put_patch
+        module procedure put_int8, put_int16, put_int32, put_int64, put_float32, put_float64, &
+            put_complex64, put_complex128
+    end interface
+    interface mcomp_accumulate_patch
+        module procedure accumulate_int8, accumulate_int16, accumulate_int32, accumulate_int64, &
+            accumulate_float32, accumulate_float64, accumulate_complex64, accumulate_complex128
+    end interface
 
     interface
         ! Call these functions directly. They take the same arguments as in mcomp.h.
@@ -25,6 +73,26 @@ module mcomp
             import
             type(c_ptr), value :: handle
         end subroutine
+        integer(c_int64_t) function mcomp_size(handle) bind(c)
+            import
+            type(c_ptr), value :: handle
+        end function
+        integer(c_size_t) function mcomp_shard_count(handle) bind(c)
+            import
+            type(c_ptr), value :: handle
+        end function
+        integer(c_int) function mcomp_shard(handle, index, server, offset, bytes) bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_size_t), value :: index
+            integer(c_int32_t), intent(out), optional :: server
+            integer(c_int64_t), intent(out), optional :: offset, bytes
+        end function
+        integer(c_int) function mcomp_local_server(cluster, server) bind(c)
+            import
+            type(c_ptr), value :: cluster
+            integer(c_int32_t), intent(out) :: server
+        end function
         integer(c_int) function mcomp_read(handle, addr, into, bytes) bind(c)
             import
             type(c_ptr), value :: handle
@@ -39,6 +107,35 @@ module mcomp
             type(*), intent(in) :: values(*)
             integer(c_size_t), value :: bytes
         end function
+        integer(c_int) function mcomp_fill(handle, addr, bytes, byte) bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_int64_t), value :: addr, bytes
+            integer(c_int8_t), value :: byte
+        end function
+        integer(c_int) function mcomp_gather(handle, offsets, count, bytes, into) bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_int64_t), intent(in) :: offsets(*)
+            integer(c_size_t), value :: count, bytes
+            type(*) :: into(*)
+        end function
+        integer(c_int) function mcomp_scatter(handle, offsets, count, bytes, values) bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_int64_t), intent(in) :: offsets(*)
+            integer(c_size_t), value :: count, bytes
+            type(*), intent(in) :: values(*)
+        end function
+        integer(c_int) function mcomp_accumulate(handle, op, element, offsets, count, bytes, &
+                values) bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_int), value :: op, element
+            integer(c_int64_t), intent(in) :: offsets(*)
+            integer(c_size_t), value :: count, bytes
+            type(*), intent(in) :: values(*)
+        end function
         integer(c_int) function mcomp_write_signal(handle, addr, values, bytes, counters, counter) &
                 bind(c)
             import
@@ -51,6 +148,13 @@ module mcomp
             import
             type(c_ptr), value :: handle
             integer(c_int64_t), value :: addr, delta
+            integer(c_int64_t), intent(out), optional :: previous
+        end function
+        integer(c_int) function mcomp_compare_exchange(handle, addr, expected, desired, previous) &
+                bind(c)
+            import
+            type(c_ptr), value :: handle
+            integer(c_int64_t), value :: addr, expected, desired
             integer(c_int64_t), intent(out), optional :: previous
         end function
         integer(c_int) function mcomp_wait(handle, addr, seen, timeout_ms, word) bind(c)
@@ -134,6 +238,57 @@ module mcomp
             integer(c_int64_t), intent(out) :: lengths(*)
             type(c_ptr), intent(out) :: handle
         end function
+        integer(c_int) function c_describe_array(handle, dtype, ndim, lengths, strides) &
+                bind(c, name="mcomp_describe_array")
+            import
+            type(c_ptr), value :: handle
+            type(c_ptr), intent(out) :: dtype
+            integer(c_size_t), intent(out) :: ndim
+            integer(c_int64_t), intent(out) :: lengths(*), strides(*)
+        end function
+        integer(c_int) function c_get_patch(array, dtype, order, ndim, start, count, into, ld) &
+                bind(c, name="mcomp_get_patch")
+            import
+            type(c_ptr), value :: array, into
+            character(kind=c_char), intent(in) :: dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
+        end function
+        integer(c_int) function c_put_patch(array, dtype, order, ndim, start, count, values, ld) &
+                bind(c, name="mcomp_put_patch")
+            import
+            type(c_ptr), value :: array, values
+            character(kind=c_char), intent(in) :: dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
+        end function
+        integer(c_int) function c_accumulate_patch(array, op, dtype, order, ndim, start, count, &
+                values, ld) bind(c, name="mcomp_accumulate_patch")
+            import
+            type(c_ptr), value :: array, values
+            integer(c_int), value :: op
+            character(kind=c_char), intent(in) :: dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
+        end function
+        integer(c_int) function c_local_patch(array, ndim, start, count) &
+                bind(c, name="mcomp_local_patch")
+            import
+            type(c_ptr), value :: array
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(out) :: start(*), count(*)
+        end function
+        integer(c_int) function c_server_patch(array, server, ndim, start, count) &
+                bind(c, name="mcomp_server_patch")
+            import
+            type(c_ptr), value :: array
+            integer(c_int32_t), value :: server
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(out) :: start(*), count(*)
+        end function
         integer(c_int) function c_map(handle, place, mapping, memory, bytes) &
                 bind(c, name="mcomp_map")
             import
@@ -147,6 +302,10 @@ module mcomp
         end function
         type(c_ptr) function c_error() bind(c, name="mcomp_error")
             import
+        end function
+        integer(c_int) function c_usage_error(message) bind(c, name="mcomp_usage_error")
+            import
+            character(kind=c_char), intent(in) :: message(*)
         end function
         integer(c_size_t) function c_strlen(string) bind(c, name="strlen")
             import
@@ -188,22 +347,29 @@ contains
     ! Allocates a zeroed array with the dimensions in `lengths`, and opens a handle for it. `dtype`
     ! is a NumPy type name such as "float64".
     !
-    ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. Only
-    ! arrays in order "C" can be split over several servers. To split along the last Fortran index,
-    ! pass order "C" and reverse `lengths`.
+    ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. With
+    ! split=.true., it is divided among all servers. In order "F", each server then holds a range of
+    ! the last index.
     integer(c_int) function mcomp_create_array(cluster, name, dtype, lengths, handle, order, &
-            servers) result(code)
+            servers, split) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
         integer(c_int64_t), intent(in) :: lengths(:)
         type(c_ptr), intent(out) :: handle
         character, intent(in), optional :: order
         integer(c_int32_t), intent(in), optional :: servers(:)
+        logical, intent(in), optional :: split
         integer(c_size_t) :: ndim
+        logical :: is_split
         ndim = size(lengths)
+        is_split = .false.
+        if (present(split)) is_split = split
         if (present(servers)) then
             code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, &
                 lengths, servers, size(servers, kind=c_size_t), handle)
+        else if (is_split) then
+            code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, &
+                lengths, [integer(c_int32_t) ::], 0_c_size_t, handle)
         else
             code = c_create_array(cluster, text(name), text(dtype), order_or_f(order), ndim, &
                 lengths, handle)
@@ -223,6 +389,41 @@ contains
             size(lengths, kind=c_size_t), lengths, handle)
     end function
 
+    ! Describes the array of a handle from mcomp_open. `strides` are in bytes.
+    integer(c_int) function mcomp_describe_array(handle, dtype, lengths, strides) result(code)
+        type(c_ptr), intent(in) :: handle
+        character(:), allocatable, intent(out), optional :: dtype
+        integer(c_int64_t), allocatable, intent(out), optional :: lengths(:), strides(:)
+        type(c_ptr) :: name
+        integer(c_size_t) :: ndim
+        integer(c_int64_t) :: all_lengths(mcomp_max_dims), all_strides(mcomp_max_dims)
+        code = c_describe_array(handle, name, ndim, all_lengths, all_strides)
+        if (code /= mcomp_ok) return
+        if (present(dtype)) dtype = string_at(name)
+        if (present(lengths)) lengths = all_lengths(:ndim)
+        if (present(strides)) strides = all_strides(:ndim)
+    end function
+
+    ! Finds the bounds of the patch that the servers on this machine hold. If they hold nothing,
+    ! then hi < lo in the dimension along which the array is split.
+    integer(c_int) function mcomp_local_patch(array, lo, hi) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(out) :: lo(:), hi(:)
+        integer(c_int64_t) :: start(size(lo)), count(size(lo))
+        code = c_local_patch(array, size(lo, kind=c_size_t), start, count)
+        if (code == mcomp_ok) code = store_bounds(start, count, lo, hi)
+    end function
+
+    ! Like mcomp_local_patch, but for the server with the given ID.
+    integer(c_int) function mcomp_server_patch(array, server, lo, hi) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int32_t), intent(in) :: server
+        integer(c_int64_t), intent(out) :: lo(:), hi(:)
+        integer(c_int64_t) :: start(size(lo)), count(size(lo))
+        code = c_server_patch(array, server, size(lo, kind=c_size_t), start, count)
+        if (code == mcomp_ok) code = store_bounds(start, count, lo, hi)
+    end function
+
     ! Maps a handle's whole allocation. Use c_f_pointer to turn `memory` into a Fortran array, which
     ! is valid until you call mcomp_unmap.
     integer(c_int) function mcomp_map(handle, mapping, memory) result(code)
@@ -240,10 +441,17 @@ contains
     ! Returns the message of the calling thread's last error.
     function mcomp_message() result(message)
         character(:), allocatable :: message
+        message = string_at(c_error())
+    end function
+
+    ! Copies a NUL-terminated C string to a Fortran string.
+    function string_at(address) result(string)
+        type(c_ptr), intent(in) :: address
+        character(:), allocatable :: string
         character(kind=c_char), pointer :: letters(:)
-        call c_f_pointer(c_error(), letters, [c_strlen(c_error())])
-        allocate (character(size(letters)) :: message)
-        message = transfer(letters, message)
+        call c_f_pointer(address, letters, [c_strlen(address)])
+        allocate (character(size(letters)) :: string)
+        string = transfer(letters, string)
     end function
 
     ! Converts a Fortran string to a NUL-terminated C string.
@@ -258,5 +466,295 @@ contains
         character, intent(in), optional :: order
         order_or_f = iachar("F", c_signed_char)
         if (present(order)) order_or_f = iachar(order, c_signed_char)
+    end function
+
+    ! Formats numbers for an error message, as in "[3, 4]".
+    function listed(numbers)
+        integer(c_int64_t), intent(in) :: numbers(:)
+        character(22 * size(numbers) + 2) :: listed
+        write (listed, '("[", *(i0, :, ", "))') numbers
+        listed = trim(listed) // "]"
+    end function
+
+    integer(c_int) function check_ranks(lo_size, hi_size) result(code)
+        integer, intent(in) :: lo_size, hi_size
+        code = mcomp_ok
+        if (lo_size /= hi_size) code = c_usage_error(text("lo and hi have the sizes " // &
+            trim(listed([integer(c_int64_t) :: lo_size, hi_size])) // &
+            ": give each one element for each dimension of the array"))
+    end function
+
+    ! Converts a patch from the form that C uses to Fortran's bounds.
+    integer(c_int) function store_bounds(start, count, lo, hi) result(code)
+        integer(c_int64_t), intent(in) :: start(:), count(:)
+        integer(c_int64_t), intent(out) :: lo(:), hi(:)
+        code = check_ranks(size(lo), size(hi))
+        if (code /= mcomp_ok) return
+        lo = start + 1
+        hi = start + count
+    end function
+
+    ! Computes the counts and the leading dimensions of a patch, and checks that `values` can hold
+    ! it. The library checks the rest, but it doesn't know the size of the buffer.
+    integer(c_int) function check_patch(lo, hi, values, count, ld) result(code)
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        type(*), intent(in) :: values(..)
+        integer(c_int64_t), intent(out) :: count(size(lo)), ld(size(lo))
+        integer(c_int64_t) :: extents(rank(values))
+        logical :: fits
+
+        code = check_ranks(size(lo), size(hi))
+        if (code /= mcomp_ok) return
+        if (any(lo < 1)) then
+            code = c_usage_error(text("lo is " // trim(listed(lo)) // ": indices start at 1"))
+            return
+        end if
+        count = max(hi, lo - 1) - (lo - 1)
+        ld = count
+        if (any(count == 0)) return
+
+        ! The last extent of an assumed-size array, such as values(n, *), is unknown and shows as
+        ! -1. We have to trust the caller there.
+        extents = shape(values, c_int64_t)
+        if (rank(values) == size(count)) then
+            ld = extents
+            fits = all(extents >= count .or. extents == -1)
+        else if (rank(values) <= 1) then
+            fits = product(extents) >= product(count) .or. any(extents == -1)
+        else
+            associate (have => pack(extents, extents /= 1), need => pack(count, count /= 1))
+                fits = size(have) == size(need)
+                if (fits) fits = all(have == need)
+            end associate
+        end if
+        if (.not. fits) code = c_usage_error(text("values of shape " // trim(listed(extents)) // &
+            " don't fit the patch from " // trim(listed(lo)) // " to " // trim(listed(hi)) // &
+            ": pass an array of shape " // trim(listed(count))))
+    end function
+
+    ! Like c_loc, which is not defined for an empty array.
+    type(c_ptr) function address_of(values)
+        type(*), intent(in), contiguous, target :: values(..)
+        address_of = c_null_ptr
+        if (all(shape(values, c_int64_t) /= 0)) address_of = c_loc(values)
+    end function
+
+    integer(c_int) function get_patch(array, dtype, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: dtype
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        type(*), intent(inout), contiguous, target :: values(..)
+        integer(c_int64_t) :: count(size(lo)), ld(size(lo))
+        code = check_patch(lo, hi, values, count, ld)
+        if (code /= mcomp_ok) return
+        code = c_get_patch(array, text(dtype), order_or_f(), size(lo, kind=c_size_t), lo - 1, &
+            count, address_of(values), ld)
+    end function
+
+    integer(c_int) function put_patch(array, dtype, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: dtype
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        type(*), intent(in), contiguous, target :: values(..)
+        integer(c_int64_t) :: count(size(lo)), ld(size(lo))
+        code = check_patch(lo, hi, values, count, ld)
+        if (code /= mcomp_ok) return
+        code = c_put_patch(array, text(dtype), order_or_f(), size(lo, kind=c_size_t), lo - 1, &
+            count, address_of(values), ld)
+    end function
+
+    integer(c_int) function accumulate_patch(array, dtype, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: dtype
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        type(*), intent(in), contiguous, target :: values(..)
+        integer(c_int), intent(in), optional :: op
+        integer(c_int64_t) :: count(size(lo)), ld(size(lo))
+        integer(c_int) :: op_or_add
+        op_or_add = mcomp_add
+        if (present(op)) op_or_add = op
+        code = check_patch(lo, hi, values, count, ld)
+        if (code /= mcomp_ok) return
+        code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
+            size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+    end function
+
+    ! The rest of this file lets the compiler choose the dtype from the type of `values`. Fortran
+    ! has no templates, so this takes one function for each operation and type.
+
+    integer(c_int) function get_int8(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int8_t), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "int8", lo, hi, values)
+    end function
+
+    integer(c_int) function get_int16(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int16_t), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "int16", lo, hi, values)
+    end function
+
+    integer(c_int) function get_int32(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int32_t), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "int32", lo, hi, values)
+    end function
+
+    integer(c_int) function get_int64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int64_t), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "int64", lo, hi, values)
+    end function
+
+    integer(c_int) function get_float32(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_float), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "float32", lo, hi, values)
+    end function
+
+    integer(c_int) function get_float64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_double), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "float64", lo, hi, values)
+    end function
+
+    integer(c_int) function get_complex64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_float_complex), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "complex64", lo, hi, values)
+    end function
+
+    integer(c_int) function get_complex128(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_double_complex), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "complex128", lo, hi, values)
+    end function
+
+    integer(c_int) function put_int8(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int8_t), intent(in), contiguous :: values(..)
+        code = put_patch(array, "int8", lo, hi, values)
+    end function
+
+    integer(c_int) function put_int16(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int16_t), intent(in), contiguous :: values(..)
+        code = put_patch(array, "int16", lo, hi, values)
+    end function
+
+    integer(c_int) function put_int32(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int32_t), intent(in), contiguous :: values(..)
+        code = put_patch(array, "int32", lo, hi, values)
+    end function
+
+    integer(c_int) function put_int64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int64_t), intent(in), contiguous :: values(..)
+        code = put_patch(array, "int64", lo, hi, values)
+    end function
+
+    integer(c_int) function put_float32(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_float), intent(in), contiguous :: values(..)
+        code = put_patch(array, "float32", lo, hi, values)
+    end function
+
+    integer(c_int) function put_float64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_double), intent(in), contiguous :: values(..)
+        code = put_patch(array, "float64", lo, hi, values)
+    end function
+
+    integer(c_int) function put_complex64(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_float_complex), intent(in), contiguous :: values(..)
+        code = put_patch(array, "complex64", lo, hi, values)
+    end function
+
+    integer(c_int) function put_complex128(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_double_complex), intent(in), contiguous :: values(..)
+        code = put_patch(array, "complex128", lo, hi, values)
+    end function
+
+    integer(c_int) function accumulate_int8(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int8_t), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "int8", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_int16(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int16_t), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "int16", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_int32(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int32_t), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "int32", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_int64(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        integer(c_int64_t), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "int64", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_float32(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_float), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "float32", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_float64(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        real(c_double), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "float64", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_complex64(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_float_complex), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "complex64", lo, hi, values, op)
+    end function
+
+    integer(c_int) function accumulate_complex128(array, lo, hi, values, op) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        complex(c_double_complex), intent(in), contiguous :: values(..)
+        integer(c_int), intent(in), optional :: op
+        code = accumulate_patch(array, "complex128", lo, hi, values, op)
     end function
 end module

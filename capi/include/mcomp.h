@@ -80,6 +80,10 @@ uint32_t mcomp_abi_version(void);
 const char *mcomp_error(void);
 const char *mcomp_error_kind(void);
 
+/* Makes `message` the calling thread's last error, and returns MCOMP_USAGE. With this, a binding
+ * for another language, such as mcomp.f90, reports the mistakes that only it can detect. */
+int mcomp_usage_error(const char *message);
+
 /* Creates a client from the configuration file or bundle at the path `config`. If `config` is NULL,
  * the library tries $MCOMP_CONFIG, ./mcomp.cfg, and the configuration that `mcomp join` has
  * installed. Connections are opened lazily, by the first call that needs each server. */
@@ -175,14 +179,19 @@ int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype
                        size_t ndim, const uint64_t *shape, mcomp **handle);
 
 /* Like mcomp_create_array, but places the array on chosen servers, as mcomp_alloc_on does. With
- * several servers, the array is split along its first dimension, which requires order 'C'. */
+ * several servers, the array is split along its first dimension in order 'C', and along its last
+ * dimension in order 'F'. */
 int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order,
                           size_t ndim, const uint64_t *shape, const uint32_t *servers, size_t count,
                           mcomp **handle);
 
 /* Like mcomp_open, but for an array, whose `ndim` lengths are stored in `shape`. Returns
  * MCOMP_USAGE unless the array has this dtype and number of dimensions, and its elements are
- * contiguous in this order. */
+ * contiguous in this order.
+ *
+ * Python can append rows to an array that it has created with `maxshape`. For such a growing array,
+ * this function and the array functions below first read the current length, which costs a round
+ * trip. They report that length, and reject a patch that reaches beyond it. */
 int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                      size_t ndim, uint64_t *shape, mcomp **handle);
 
@@ -226,8 +235,46 @@ enum {
  * Each element is updated atomically, but the call as a whole is not atomic. No operand is applied
  * twice: if a server restarts, the call waits for up to `client.timeout` (see mcomp.cfg) and then
  * resumes where it left off. */
-int mcomp_accumulate(const mcomp *cluster, int op, int type, const uint64_t *offsets, size_t count,
-                     size_t len, const void *data);
+int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *offsets,
+                     size_t count, size_t len, const void *data);
+
+/* Copy a patch, which is a rectangular section of an array, to or from a buffer. The patch has
+ * count[d] elements in dimension d, beginning at the index start[d]. It can be empty.
+ *
+ * `dtype`, `order` and `ld` describe the buffer. `dtype` and `ndim` must be those of the array.
+ * `order` is 'C' or 'F', and the elements are transposed if the array has the other order.
+ *
+ * `ld` is NULL if the buffer has exactly the shape of the patch. Otherwise it holds the buffer's
+ * ndim - 1 leading dimensions, in elements, as in Global Arrays: all its lengths except the first
+ * in order 'C', or except the last in order 'F'. The rest of the buffer is not accessed. So this
+ * reads rows 100 to 109 and columns 40 to 44 of a matrix into the middle of `double tile[16][8]`:
+ *
+ *     uint64_t start[] = {100, 40}, count[] = {10, 5}, ld[] = {8};
+ *     mcomp_get_patch(matrix, "float64", 'C', 2, start, count, &tile[3][1], ld);
+ *
+ * Up to 1 MiB per server take a single round trip. Each element is accessed atomically, but the
+ * call as a whole is not atomic. When a put returns, every process sees its elements. */
+int mcomp_get_patch(const mcomp *array, const char *dtype, char order, size_t ndim,
+                    const uint64_t *start, const uint64_t *count, void *into, const uint64_t *ld);
+int mcomp_put_patch(const mcomp *array, const char *dtype, char order, size_t ndim,
+                    const uint64_t *start, const uint64_t *count, const void *data,
+                    const uint64_t *ld);
+
+/* Like mcomp_put_patch, but combines the elements with those of the array, as mcomp_accumulate
+ * does. Complex numbers only support MCOMP_ADD, and bool and float16 support no operation. */
+int mcomp_accumulate_patch(const mcomp *array, int op, const char *dtype, char order, size_t ndim,
+                           const uint64_t *start, const uint64_t *count, const void *data,
+                           const uint64_t *ld);
+
+/* Find the patch of an array that the servers on this machine hold, or that one server holds.
+ * `start` and `count` each receive `ndim` numbers. The patch is a range of the dimension along
+ * which the array is split (see mcomp_create_array_on), and its count there can be 0. A row or
+ * column that spans two servers belongs to the server with its first byte.
+ *
+ * Return MCOMP_USAGE if these servers hold several ranges that are not adjacent. */
+int mcomp_local_patch(const mcomp *array, size_t ndim, uint64_t *start, uint64_t *count);
+int mcomp_server_patch(const mcomp *array, uint32_t server, size_t ndim, uint64_t *start,
+                       uint64_t *count);
 
 /* Atomic operations on the 64-bit word at `addr`, which must be a multiple of 8. *previous receives
  * the word's old value. A compare-exchange returns MCOMP_OK even if the comparison fails; it has

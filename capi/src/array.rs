@@ -16,7 +16,7 @@ unsafe extern "C" fn mcomp_create_array(
     cluster: Option<&Cluster>,
     name: Text,
     dtype: Text,
-    order: u8,
+    order: c_char,
     ndim: usize,
     shape: Option<NonNull<u64>>,
     handle: Out<'_, Option<Box<Cluster>>>,
@@ -37,7 +37,7 @@ unsafe extern "C" fn mcomp_create_array_on(
     cluster: Option<&Cluster>,
     name: Text,
     dtype: Text,
-    order: u8,
+    order: c_char,
     ndim: usize,
     shape: Option<NonNull<u64>>,
     servers: Option<NonNull<u32>>,
@@ -64,7 +64,7 @@ unsafe extern "C" fn mcomp_open_array(
     cluster: Option<&Cluster>,
     name: Text,
     dtype: Text,
-    order: u8,
+    order: c_char,
     ndim: usize,
     shape: Option<NonNull<u64>>,
     handle: Out<'_, Option<Box<Cluster>>>,
@@ -76,10 +76,13 @@ unsafe extern "C" fn mcomp_open_array(
         let order = order_of(order)?;
         let array = required(cluster, "cluster")?.open(name)?;
         let layout = layout_of(&array)?;
-        check_layout(name, &layout, dtype, order, ndim)?;
+        check_dtype(&array, &layout, dtype)?;
+        check_ndim(&array, &layout, ndim)?;
+        check_dense(&array, &layout, order)?;
+        let lengths = layout.current_shape(&array)?;
         // SAFETY: the caller provides room for `ndim` lengths at `shape`, and we have just checked
         // that the array has `ndim` dimensions.
-        unsafe { store(&layout.shape, shape) };
+        unsafe { store(&lengths, shape) };
         *handle = Some(Box::new(array));
         Ok(())
     })
@@ -95,19 +98,20 @@ unsafe extern "C" fn mcomp_describe_array(
 ) -> c_int {
     with(handle, |handle| {
         let layout = layout_of(handle)?;
+        let lengths = layout.current_shape(handle)?;
         dtype.set(layout.dtype.name.as_ptr());
         ndim.set(layout.shape.len());
         // SAFETY: the caller provides room for `MAX_DIMS` numbers at each pointer, and no layout
         // has more dimensions than that.
         unsafe {
-            store(&layout.shape, shape);
+            store(&lengths, shape);
             store(&layout.strides, strides);
         }
         Ok(())
     })
 }
 
-fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
+fn new_layout(dtype: &Text, order: c_char, shape: &[u64]) -> Result<Layout, Error> {
     let too_large = || {
         Error::Usage(format!(
             "the shape {shape:?} is too large: use smaller lengths, and at most {MAX_DIMS} \
@@ -119,15 +123,11 @@ fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
 
 /// Divides an array among `servers`, and returns each part's server and size in bytes.
 fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
-    match (servers, &layout.shape[..], layout.order) {
-        ([_], ..) => cluster.split_rows(1, layout.size, servers),
-        (_, [rows, ..], ArrayOrder::C) => cluster.split_rows(*rows, layout.strides[0], servers),
-        _ => Err(Error::Usage(
-            "the array has no rows to split: use order 'C' with at least one dimension, or a \
-             single server"
-                .to_owned(),
-        )),
+    if servers.len() == 1 {
+        return cluster.split_rows(1, layout.size, servers);
     }
+    let axis = layout.split_axis()?;
+    cluster.split_rows(layout.shape[axis], layout.strides[axis], servers)
 }
 
 fn create(
@@ -155,50 +155,64 @@ fn create(
         .map(Box::new)
 }
 
-/// Checks that the array has the dtype, order and number of dimensions that the caller expects, and
-/// no padding. Otherwise the caller would misread it through a plain pointer.
-fn check_layout(
-    name: &str,
-    layout: &Layout,
-    dtype: Dtype,
-    order: ArrayOrder,
-    ndim: usize,
-) -> Result<(), Error> {
-    let Layout { shape, strides, .. } = layout;
-    let problem = if layout.dtype != dtype {
-        format!(
-            "has dtype {:?}, not {:?}: open it with its own dtype",
-            layout.dtype.name, dtype.name
-        )
-    } else if shape.len() != ndim {
-        format!(
-            "has shape {shape:?}, not {ndim} dimensions: open it with ndim {}",
-            shape.len()
-        )
-    } else if layout.is_dense_in(order) {
+pub(crate) fn check_dtype(array: &Cluster, layout: &Layout, dtype: Dtype) -> Result<(), Error> {
+    if layout.dtype == dtype {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "{:?} has dtype {:?}, not {:?}: access it with its own dtype",
+        name_of(array),
+        layout.dtype.name,
+        dtype.name
+    )))
+}
+
+pub(crate) fn check_ndim(array: &Cluster, layout: &Layout, ndim: usize) -> Result<(), Error> {
+    if layout.shape.len() == ndim {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "{:?} has shape {:?}, not {ndim} dimensions: access it with {} dimensions",
+        name_of(array),
+        layout.current_shape(array)?,
+        layout.shape.len()
+    )))
+}
+
+/// Checks that the array has the order that the caller expects, and no padding. Otherwise the
+/// caller would misread it through a plain pointer.
+fn check_dense(array: &Cluster, layout: &Layout, order: ArrayOrder) -> Result<(), Error> {
+    let problem = if layout.is_dense_in(order) {
         return Ok(());
     } else if layout.is_dense_in(layout.order) {
         format!(
-            "has order {:?}, not {order:?}: open it with its own order, and reverse the indices",
+            "has order {:?}, not {order:?}: open it with its own order, and reverse the indices \
+             when you map it",
             layout.order
         )
     } else {
         format!(
-            "has padded rows, with the strides {strides:?}: use mcomp_open and \
-             mcomp_describe_array"
+            "has padded rows, with the strides {:?}: use mcomp_open and mcomp_describe_array",
+            layout.strides
         )
     };
-    Err(Error::Usage(format!("{name:?} {problem}")))
+    Err(Error::Usage(format!("{:?} {problem}", name_of(array))))
 }
 
-fn layout_of(handle: &Cluster) -> Result<Layout, Error> {
+/// Returns the name that an array had when it was opened, for error messages.
+pub(crate) fn name_of(array: &Cluster) -> &str {
+    let name = array.allocation().and_then(|own| own.name.as_deref());
+    name.unwrap_or_default()
+}
+
+pub(crate) fn layout_of(handle: &Cluster) -> Result<Layout, Error> {
     let no_handle = || {
         Error::Usage("the whole cluster is not an array: pass a handle from mcomp_open".to_owned())
     };
     Layout::of(handle.allocation().ok_or_else(no_handle)?)
 }
 
-fn dtype_of(text: &Text) -> Result<Dtype, Error> {
+pub(crate) fn dtype_of(text: &Text) -> Result<Dtype, Error> {
     let text = text.required("dtype")?;
     let unknown = || {
         Error::Usage(format!(
@@ -208,7 +222,8 @@ fn dtype_of(text: &Text) -> Result<Dtype, Error> {
     Dtype::parse(text).ok_or_else(unknown)
 }
 
-fn order_of(letter: u8) -> Result<ArrayOrder, Error> {
+pub(crate) fn order_of(letter: c_char) -> Result<ArrayOrder, Error> {
+    let [letter] = letter.to_ne_bytes();
     let unknown = || {
         Error::Usage(format!(
             "{:?} is not an order: use 'C' or 'F'",
@@ -222,7 +237,7 @@ fn order_of(letter: u8) -> Result<ArrayOrder, Error> {
 ///
 /// # Safety
 /// `target` must be NULL or have room for all of `numbers`.
-unsafe fn store(numbers: &[u64], target: Option<NonNull<u64>>) {
+pub(crate) unsafe fn store(numbers: &[u64], target: Option<NonNull<u64>>) {
     if let Some(target) = target {
         // SAFETY: the caller guarantees that there is room. The two can't overlap, because
         // `numbers` is the library's own memory.

@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mcomp_client::{Cluster, Error, printable};
 
-use crate::arguments::required;
+use crate::arguments::{Text, required};
 
 /// A failed call. `code` is the exit code that the `mcomp` command uses for the same error.
 #[derive(Default)]
@@ -78,4 +78,9 @@ extern "C" fn mcomp_error() -> *const c_char {
 extern "C" fn mcomp_error_kind() -> *const c_char {
     LAST.try_with(|last| last.borrow().kind.as_ptr())
         .unwrap_or(c"".as_ptr())
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_usage_error(message: Text) -> c_int {
+    code_of(|| Err(Error::Usage(message.required("message")?.to_owned()).into()))
 }

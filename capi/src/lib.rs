@@ -12,6 +12,7 @@ mod arguments;
 mod array;
 mod failure;
 mod label;
+mod patch;
 mod placement;
 mod signal;
 
@@ -276,7 +277,7 @@ unsafe extern "C" fn mcomp_accumulate(
 ) -> c_int {
     with(cluster, |cluster| {
         let op = constant(op, AccumulateOp::from_wire, "op")?;
-        let element = constant(element, ElementType::from_wire, "type")?;
+        let element = constant(element, ElementType::from_wire, "element")?;
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
         // SAFETY: the caller guarantees that both buffers are readable during this call. If they
@@ -360,13 +361,13 @@ extern "C" fn mcomp_map_read_only(
 extern "C" fn mcomp_map_at(
     cluster: Option<&Cluster>,
     place: Text,
-    start: usize,
+    start: *mut u8,
     mapping: Out<'_, Option<Box<Mapping>>>,
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
 ) -> c_int {
     let start = || {
-        NonZeroUsize::new(start)
+        NonZeroUsize::new(start.addr())
             .ok_or_else(|| Error::Usage("start is NULL: pass an address".to_owned()))
     };
     let map_range = |cluster: &Cluster, addr, len| cluster.map_range_at(addr, len, start()?);

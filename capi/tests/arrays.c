@@ -33,8 +33,6 @@ static void create(void) {
     REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', MCOMP_MAX_DIMS + 1, shape, &array),
              "too large");
     REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 2, NULL, &array), "NULL");
-    REJECTED(mcomp_create_array_on(cluster, "c/bad", "f8", 'F', 2, rows, servers, 2, &array),
-             "order 'C'");
     REJECTED(mcomp_create_array_on(cluster, "c/bad", "f8", 'C', 0, NULL, NULL, 0, &array),
              "dimension");
 }

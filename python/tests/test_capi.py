@@ -1,5 +1,6 @@
 """Programs in C and Fortran, compiled with the installed library of capi/."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -20,6 +21,13 @@ from support import (
 )
 
 CAPI = ROOT / "capi"
+
+
+def needs(program):
+    return pytest.mark.skipif(
+        not (shutil.which(program) or os.getenv("MCOMP_TEST_ALL")),
+        reason=f"{program} is not installed",
+    )
 
 
 @pytest.fixture(scope="module")
@@ -135,10 +143,7 @@ def test_a_mapping_continues_after_dlclose(build, machine):
     mcomp.raw.free("word")
 
 
-@pytest.mark.skipif(
-    not (shutil.which("gfortran") or os.getenv("MCOMP_TEST_ALL")),
-    reason="gfortran is not installed",
-)
+@needs("gfortran")
 def test_fortran_changes_an_array_of_python(build):
     field = mcomp.put("field", np.asfortranarray(np.arange(6.0).reshape(2, 3)))
     program = build("gfortran", "examples/scale.f90")
@@ -181,6 +186,98 @@ def test_c_and_python_have_the_same_arrays(build):
             array = mcomp.attach(f"c/{name}")
             assert array._allocation.labels == twin._allocation.labels
             assert name not in ("on", "split", "all") or array.shards == twin.shards
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_patches_in_c(build, replicas):
+    with mcomp.scratch(3, "2MiB", replicas=replicas):
+        mcomp.create("py/padded", (23, 11, 19), "i4", align_rows=True, split=True)
+        mcomp.put("py/immutable", [2.5])
+        label = json.dumps({"dtype": "|u1", "shape": [3 * 4096], "order": "C"})
+        allocate("py/scattered", label, [(0, 4096), (1, 4096), (0, 4096)])
+        # The last row holds the operands for the sum, the minimum and the maximum in the others.
+        numbers = np.array([[1, -2, 100]] * 3 + [[-1, 3, 100]])
+        dtypes = "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8"
+        for dtype in dtypes:
+            mcomp.put(f"py/{dtype}", numbers.astype(dtype))
+
+        on_server_0 = run(build("cc", "tests/patches.c"), timeout=TIMEOUT)
+
+        columns = mcomp.attach("c/columns").shards[1]
+        assert (columns.server, on_server_0) == (0, f"0:50 {columns.span.start}:300")
+        for name in "c/c", "c/f", "py/padded":
+            assert mcomp.get(name).ravel().tolist() == list(range(23 * 11 * 19))
+        sums = np.zeros((40, 40))
+        sums[0] = 1
+        sums[5:35, 7:] = 8 * 20
+        np.testing.assert_array_equal(mcomp.get("c/sums"), sums)
+        for dtype in dtypes:
+            old, operands = numbers.astype(dtype)[2:]
+            expected = [function(old, operands) for function in (np.add, np.minimum, np.maximum)]
+            np.testing.assert_array_equal(mcomp.get(f"py/{dtype}")[:3], expected)
+
+
+def allocate(name, label, parts):
+    """Creates an array with a label or a placement that `mcomp.create` would never choose."""
+    size = sum(size for _, size in parts)
+    mcomp._default._core.allocate(size, name, [("array", label)], False, parts, False)
+
+
+@needs("gfortran")
+def test_patches_in_fortran(build):
+    with mcomp.scratch(3, "1MiB"):
+        mcomp.put("py/rows", np.arange(6).reshape(2, 3), align_rows=True)
+        run(build("gfortran", "tests/patches.f90"), timeout=TIMEOUT)
+        expected = np.zeros((50, 300))
+        expected[1:4, 98:105] = 3 * np.arange(1, 22).reshape(3, 7, order="F")
+        np.testing.assert_array_equal(mcomp.get("f/grid"), expected)
+
+
+@needs("mpirun")
+def test_mpi_ranks_multiply_matrices(build, tmp_path):
+    program = build("mpifort", "examples/matrix_product.f90")
+    mpirun = [
+        "mpirun",
+        "-n",
+        "3",
+        "--oversubscribe",
+        "--allow-run-as-root",
+        "--timeout",
+        str(TIMEOUT),
+    ]
+    only_loopback = {
+        "TMPDIR": str(tmp_path),
+        "OMPI_MCA_btl": "self,tcp",
+        "OMPI_MCA_btl_tcp_if_include": "lo",
+        "OMPI_MCA_oob_tcp_if_include": "lo",
+    }
+    with mcomp.scratch(3, "1MiB"):
+        # The blocks don't divide the matrix evenly.
+        output = run(*mpirun, program, "100", "32", env=os.environ | only_loopback)
+        assert output.endswith("the product is right")
+        i, j = np.ogrid[1:101, 1:101]
+        np.testing.assert_array_equal(mcomp.get("product/c"), (i + 2 * j) @ (i - 3 * j))
+        assert len(mcomp.attach("product/c").shards) == 3
+
+
+def test_c_rejects_invalid_growing_arrays(build):
+    program = build("cc", "tests/growing.c")
+    valid = {"dtype": "<i8", "maxshape": [9, 2], "order": "C", "length_offset": 4096}
+    for changes, size, length, words in [
+        ({}, 4104, 9, "lengths 9 9 9"),
+        ({}, 4104, 10, "its length 10 exceeds"),
+        ({}, 4096, None, "resize it to 4104 bytes"),
+        ({"length_offset": 144}, 4104, 1, "does not describe"),
+        ({"length_offset": 2**64 - 1}, 4104, 1, "does not describe"),
+        ({"order": "F"}, 4104, 1, "does not describe"),
+        ({"maxshape": []}, 4104, 1, "does not describe"),
+        ({"shape": [9, 2]}, 4104, 1, "does not describe"),
+    ]:
+        allocate("rows", json.dumps(valid | changes), [(0, size)])
+        if length is not None:
+            mcomp.raw.write(("rows", 4096), length.to_bytes(8, "little"))
+        assert words in run(program, input="\n", timeout=TIMEOUT)
+        mcomp.remove("rows")
 
 
 def test_python_watches_a_simulation_and_reads_its_checkpoints(build):

@@ -1,9 +1,12 @@
 """The network of `mcomp-bench lab`, and the benchmarks on it. No test here depends on speed."""
 
+import ctypes
 import os
+import shutil
 import socket
 import sys
 import time
+from pathlib import Path
 
 import mcomp
 import numpy as np
@@ -129,3 +132,48 @@ def test_rows_take_one_round_trip_for_each_server():
     costs = lab.run(serve_rows)
     assert [cost.round_trips for cost in costs] == [2] * 5
     assert max(cost.bytes for cost in costs) < 2 * 1024 * 256
+
+
+def use_patches():
+    """Returns the first column and the number of columns on this machine, and the cost of each
+    patch function of the C library for a tile that spans both servers.
+    """
+    library = ctypes.CDLL(Path(shutil.which("mcomp-bench")).resolve().with_name("libmcomp.so"))
+    cluster, array, ndim = ctypes.c_void_p(), ctypes.c_void_p(), ctypes.c_size_t(2)
+    pair = ctypes.c_uint64 * 2
+    assert library.mcomp_connect(None, ctypes.byref(cluster)) == 0
+    assert library.mcomp_open(cluster, b"matrix", ctypes.byref(array)) == 0
+    start, count = pair(), pair()
+    assert library.mcomp_local_patch(array, ndim, start, count) == 0
+
+    buffer = (ctypes.c_float * (120 * 200))()
+    tile = b"f4", ord("F"), ndim, pair(7, 150), pair(100, 200), buffer, ctypes.byref(pair(120))
+    calls = [
+        lambda: library.mcomp_get_patch(array, *tile),
+        lambda: library.mcomp_put_patch(array, *tile),
+        lambda: library.mcomp_accumulate_patch(array, 1, *tile),
+    ]
+    costs = []
+    for call in calls:
+        call()
+        with lab.measured() as cost:
+            assert call() == 0
+        costs.append(cost)
+    return (start[1], count[1]), costs
+
+
+def create_matrix():
+    mcomp.create("matrix", (512, 512), "f4", order="F", split=True)
+
+
+def serve_patches():
+    lab.start_cluster("16MiB", servers=2)
+    lab.on(0, create_matrix).result()
+    return [lab.on(machine, use_patches).result() for machine in (1, 2)]
+
+
+def test_a_patch_in_c_takes_one_round_trip_for_each_server():
+    (beside_server_1, _), (without_server, costs) = lab.run(serve_patches)
+    assert (beside_server_1, without_server) == ((256, 256), (0, 0))
+    assert [cost.round_trips for cost in costs] == [2] * 3
+    assert max(cost.bytes for cost in costs) < 1.1 * 4 * 100 * 200 + 4096

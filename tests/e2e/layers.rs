@@ -265,7 +265,10 @@ const MODULES: &[(&str, &str)] = &[
         "python",
         "error resident subclass | buffer | cluster | dataset",
     ),
-    ("capi", "arguments label | failure | array placement signal"),
+    (
+        "capi",
+        "arguments label | failure | array signal | patch placement",
+    ),
     (
         "bench",
         "buffer limits peer placement raw_request scratch target usage | measure socket | lab \

@@ -14,6 +14,7 @@ import time
 import mcomp
 import numpy as np
 
+import global_arrays
 import lab
 import others
 import slices
@@ -529,6 +530,7 @@ CASES = [
     dask_sum,
     dask_submit,
     stencil,
+    global_arrays.matrix_product,
     dataset,
     shuffled_raw,
     shuffled_zstd,

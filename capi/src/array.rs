@@ -223,7 +223,7 @@ pub(crate) fn dtype_of(text: &Text) -> Result<Dtype, Error> {
 }
 
 pub(crate) fn order_of(letter: c_char) -> Result<ArrayOrder, Error> {
-    let [letter] = letter.to_ne_bytes();
+    let [letter] = letter.to_le_bytes();
     let unknown = || {
         Error::Usage(format!(
             "{:?} is not an order: use 'C' or 'F'",

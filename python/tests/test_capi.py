@@ -260,6 +260,23 @@ def test_mpi_ranks_multiply_matrices(build, tmp_path):
         assert len(mcomp.attach("product/c").shards) == 3
 
 
+def test_c_follows_the_length_of_a_growing_array(build):
+    rows = mcomp.create("rows", (0, 2), "i8", maxshape=(1000, 2), split=True)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(["timeout", str(TIMEOUT), build("cc", "tests/growing.c")], **pipes) as c:
+
+        def ask():
+            print(file=c.stdin, flush=True)
+            return c.stdout.readline().strip()
+
+        assert ask().endswith("within the shape [0, 2]")
+        rows.append([3, 4])
+        assert ask() == "lengths 1 1 1, last 4, beyond 64"
+        rows.append(np.full((600, 2), 5))
+        assert ask() == "lengths 601 601 601, last 5, beyond 64"
+    mcomp.remove("rows")
+
+
 def test_c_rejects_invalid_growing_arrays(build):
     program = build("cc", "tests/growing.c")
     valid = {"dtype": "<i8", "maxshape": [9, 2], "order": "C", "length_offset": 4096}

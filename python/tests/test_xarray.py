@@ -100,6 +100,23 @@ def test_replacing_removes_only_the_old_variables(name):
     assert_identical(mcomp.xarray.attach(name), xr.Dataset({"a": 2}))
 
 
+def test_a_slow_replacement_leaves_the_variables_of_a_later_one(name, monkeypatch):
+    dataset = xr.Dataset({"a": 1, "b": 1})
+    mcomp.xarray.put(name, dataset)
+
+    def publish_and_pause(drafts):
+        monkeypatch.undo()
+        drafts.publish_all()
+        mcomp.xarray.put(name, dataset, replace=True)
+        # This can reuse the address of the old variable.
+        mcomp.create(f"{name}/other", ())
+
+    monkeypatch.setattr(mcomp._values.Drafts, "publish_all", publish_and_pause)
+    mcomp.xarray.put(name, xr.Dataset({"a": 2}), replace=True)
+    assert_identical(mcomp.xarray.attach(name), dataset)
+    assert f"{name}/other" in mcomp.ls(name)
+
+
 def fail(block):
     raise OSError("the file is gone")
 

@@ -25,9 +25,9 @@ from typing import Any
 import numpy as np
 import xarray as xr
 
-from mcomp import _array, _store, _values
+from mcomp import _array, _core, _store, _values
 from mcomp._cluster import Cluster, default_cluster
-from mcomp._errors import NotFoundError, UsageError, make
+from mcomp._errors import LockLostError, NotFoundError, UsageError, make
 from mcomp._places import find
 from mcomp._shards import Placement
 
@@ -122,10 +122,7 @@ def put(
     cluster = cluster or default_cluster
     divided = Placement.of(None, split)
     anywhere = Placement.of(None, False)
-    old_variables: Iterable[str] = ()
-    if replace:
-        with suppress(NotFoundError, UsageError):
-            old_variables = _manifest(cluster, name)["variables"]
+    obsolete = _obsolete_arrays(cluster, name, dataset) if replace else []
 
     # We allocate everything before we copy anything, so that most errors show up at once.
     with _values.Drafts(cluster._core, replace) as drafts:
@@ -154,9 +151,11 @@ def put(
         for copy in copies:
             copy()
         drafts.publish_all()
-    for key in old_variables:
-        if key not in forms:
-            cluster.remove(f"{name}/{key}", missing_ok=True)
+    # We free these by generation, because a later version of the dataset might reuse their names.
+    for allocation in obsolete:
+        # If the array is gone and its address has been reused, the error is `LockLostError`.
+        with suppress(NotFoundError, LockLostError):
+            cluster._core.free(allocation.addr, allocation.generation)
 
 
 def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | None = None) -> xr.Dataset:
@@ -217,6 +216,16 @@ def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | None = None) -
         f"{name!r} was replaced {_ATTACH_ATTEMPTS} times while it was being opened: "
         "replace it less often, or write to its arrays instead",
     )
+
+
+def _obsolete_arrays(cluster: Cluster, name: str, new: xr.Dataset) -> list[_core.Allocation]:
+    """Find the arrays of the dataset `name` whose variables are missing from its new version."""
+    try:
+        old_keys = _manifest(cluster, name)["variables"]
+    except (NotFoundError, UsageError):
+        return []
+    names = {f"{name}/{key}" for key in old_keys if key not in new.variables}
+    return [each for each in cluster._core.with_prefix(f"{name}/") if each.name in names]
 
 
 def _open(cluster: Cluster, name: str, chunks: Any) -> xr.Dataset:

@@ -15,7 +15,8 @@ array of fixed size again pays nothing. A call must work with a single length. S
 needs the view or the shape more than once first calls `_frozen`.
 
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
-(`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`).
+(`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`). A value that lives in a
+file or in Dask takes these steps piece by piece (`_sources`).
 """
 
 from __future__ import annotations

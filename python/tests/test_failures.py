@@ -91,6 +91,23 @@ def test_a_full_memory_a_dead_server_and_a_restore():
         mcomp.create("after", 1)
 
 
+def test_a_lock_that_was_released_during_an_outage_becomes_free():
+    with mcomp.scratch(1, "1MiB") as cluster, mcomp.connect(cluster.config, timeout=1) as hasty:
+
+        def release_without_a_server():
+            with hasty.lock("lock"):
+                command("kill", "0")
+                # This call discards the broken connection, so that the unlock is never even sent.
+                with pytest.raises(ConnectionError):
+                    hasty.ls()
+
+        with pytest.raises(ConnectionError):
+            release_without_a_server()
+        command("start", "0")
+        with mcomp.lock("lock", timeout=TIMEOUT):
+            pass
+
+
 def test_a_scratch_cluster_that_cannot_start_says_why():
     with pytest.raises(mcomp.Error, match="plenty"):
         mcomp.scratch(size="plenty")

@@ -8,6 +8,7 @@ import os
 import pickle
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import joblib
 import mcomp
@@ -269,6 +270,18 @@ def test_rows_beyond_the_length_are_out_of_bounds(name):
         array.append(0)
         batch.set(array, -1, 9)
     assert np.frombuffer(mcomp.raw.read(name, 40), "i8").tolist() == [7, 8, 9, 0, 0]
+
+
+def test_a_batch_reads_the_length_again_only_for_a_new_row(name):
+    array = mcomp.create(name, (3, 2), "i8", maxshape=(5, 2))
+    counting = mock.patch.object(_growth, "read_length", wraps=_growth.read_length)
+    with counting as read_length, mcomp.batch() as batch:
+        for row in np.arange(3):
+            batch.set(array, (row, 1), row)
+        assert read_length.call_count == 1
+        array.resize(4)
+        batch.set(array, 3, 3)
+    assert array[:, 1].tolist() == [0, 1, 2, 3]
 
 
 def test_handles_follow_the_length_and_their_parts_do_not(name):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import numbers
 import operator
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -62,6 +63,8 @@ class Batch:
         self._core = cluster._core
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
+        # For each array that can grow, by `id`: that array, and the rows that we last saw in it.
+        self._known_rows: dict[int, tuple[Array, Array]] = {}
 
     def __enter__(self) -> Batch:
         return self
@@ -209,5 +212,21 @@ class Batch:
                 f"{array.name!r} was attached under a lock: "
                 "create the batch on the client that lock() yielded",
             )
-        offset, data = array._as_write(index, value)
+        offset, data = self._rows_for(array, index)._as_write(index, value)
         self._items.append(("write", handle_of(self._core, array._allocation), offset, data))
+
+    def _rows_for(self, array: Array, index: Any) -> Array:
+        """Return an array in which `index` selects the same elements as in `array`.
+
+        Indexing an array that can grow costs a round trip for its length, which would defeat the
+        purpose of a batch. But it never shrinks, so we needn't ask again about a row that exists.
+        """
+        if array._capacity is None:
+            return array
+        row = index[0] if isinstance(index, tuple) and index else index
+        _, known = self._known_rows.get(id(array), (array, None))
+        is_number = isinstance(row, numbers.Integral) and not isinstance(row, bool)
+        if known is None or not (is_number and 0 <= row < len(known)):
+            known = array._frozen()
+            self._known_rows[id(array)] = array, known
+        return known

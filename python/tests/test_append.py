@@ -10,11 +10,13 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+import h5py
 import joblib
 import mcomp
 import numpy as np
 import psutil
 import pytest
+import xarray
 from dask.base import tokenize
 from mcomp._array import _growth
 from mcomp.errors import LockLostError, UnknownOutcomeError
@@ -126,6 +128,19 @@ def test_records_padded_rows_and_an_array_as_the_source(name):
     assert array["f0"].tolist() == [1, 3, 5] * 2
 
 
+def test_rows_from_files_and_other_packages(name, tmp_path):
+    array = mcomp.create(name, (0, 2, 2), maxshape=(9, 2, 2), dims=("time", "y", "x"))
+    step = xarray.DataArray([[1, 2], [3, 4]], dims=("y", "x"))
+    with h5py.File(tmp_path / "steps.h5", "w") as file:
+        array.append(file.create_dataset("steps", data=[step.values] * 2))
+    array.append(array.to_dask(1) * 2)
+    array.append(step)
+    array.append(np.ma.masked_equal(step.values, 2))
+    with pytest.raises(ValueError, match="transpose"):
+        array.append(step.T)
+    assert_array_equal(array[:, 0, 1], [2, 2, 4, 4, 2, np.nan])
+
+
 @pytest.mark.parametrize(
     ("shape", "options"),
     [
@@ -225,6 +240,7 @@ READS = {
     "map_release": released,
     "dlpack": np.from_dlpack,
     "dask": lambda array: array.to_dask(4).compute(),
+    "xarray": lambda array: array.to_xarray().values,
     "get": lambda array: mcomp.get(array.name),
     "put": copied,
 }

@@ -416,7 +416,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         return {shape_key: self.maxshape, "dtype": self.dtype}
 
     def _known_facts(self) -> dict[str, object]:
-        """Like `_facts`, but never connects or fails. Dask logs the arguments of failed tasks."""
+        """Like `_facts`, but never fails, and never connects an unpickled array.
+
+        Dask logs the arguments of failed tasks.
+        """
         reference = self._reference
         if reference is None:
             try:
@@ -502,7 +505,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
         if _sources.is_source(value):
-            self._assign_source(index, _sources.source_of(value))
+            self._frozen()._assign_source(index, _sources.source_of(value))
         else:
             _transfer.write(self._handle, *self._assignment(index, value), self._name)
 
@@ -698,7 +701,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         ----------
         rows : array_like
             Either several rows, with shape ``(n, *a.shape[1:])``, or a single one, with shape
-            ``a.shape[1:]``. They are cast as in a NumPy assignment, but not broadcast.
+            ``a.shape[1:]``. They are converted as in ``a[...] = rows``, but not broadcast. A Dask
+            array is computed while the other appenders wait.
 
         Returns
         -------

@@ -17,6 +17,9 @@ it. Two rules make that sufficient, whichever servers hold the rows and the leng
   case we see its length, or can never commit.
 - We write every row that we commit, even if it is all zeros. A late write of our predecessor then
   either comes first and is overwritten, or is rejected, or lands beyond the length.
+
+With replicas, a block remembers the tokens of only two locks, so this shares the limit of all locks
+that docs/replication.md describes under "Fencing".
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from typing import Any
 import numpy as np
 
 from mcomp import _core
+from mcomp._array import _sources
 from mcomp._array._view import BLOCK, View
 from mcomp._client import acquire_lock
 from mcomp._errors import Error, make
@@ -82,9 +86,13 @@ def read_length(handle: _core.Cluster, capacity: View, name: str) -> int:
 
 def count_rows(rows: Any, capacity: View, name: str) -> int:
     """Return how many rows an argument of `Array.append` contains."""
-    # Take the shape of an array in a file without loading it. For a Python sequence, NumPy needs
-    # the dtype to tell the fields of a record from an axis.
-    shape = tuple(rows.shape) if hasattr(rows, "shape") else np.asarray(rows, capacity.dtype).shape
+    if _sources.is_source(rows):
+        shape = _sources.source_of(rows).shape
+    elif hasattr(rows, "shape"):
+        shape = tuple(rows.shape)
+    else:
+        # NumPy needs the dtype to tell the fields of a record from an axis.
+        shape = np.asarray(rows, capacity.dtype).shape
     row_shape = capacity.shape[1:]
     if shape == row_shape:
         return 1

@@ -695,7 +695,7 @@ impl Cluster {
         }
     }
 
-    fn note_failure(&self, reconnect_epoch: u32, error: &Error) {
+    pub(crate) fn note_failure(&self, reconnect_epoch: u32, error: &Error) {
         if let Error::StaleEpoch(error) = error {
             self.servers()
                 .reconnect_epoch

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::cluster::MAX_PART;
 use crate::error::ServerLabel;
 use crate::transport::connection::SessionConnection;
-use crate::transport::pipeline::SendWindow;
+use crate::transport::pipeline::{SMALL_WINDOW, SendWindow};
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error, Space};
 
@@ -177,7 +177,9 @@ impl DedicatedConnection {
 
     fn send(&mut self, request: &OutgoingRequest<'_>) -> Result<(), Error> {
         let (request_len, reply_len) = request.frame_lens();
-        while !self.window.admits(request_len, reply_len) {
+        while !self.window.admits(request_len, reply_len, SMALL_WINDOW)
+            || self.window.could_deadlock(request_len, reply_len)
+        {
             self.flush()?;
             self.receive()?;
         }

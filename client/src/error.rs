@@ -10,7 +10,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use mcomp_net::{CallError, Cancelled, ConnectError};
 use mcomp_pager::MapError;
-use mcomp_wire::{FrameError, NewMemory, OutOfRange, Status};
+use mcomp_wire::{FrameError, InvalidPattern, NewMemory, OutOfRange, Status};
 
 use crate::records::Records;
 
@@ -373,6 +373,12 @@ impl Error {
 impl From<OutOfRange> for Error {
     fn from(OutOfRange { addr, len, size }: OutOfRange) -> Error {
         Error::OutOfRange { addr, len, size }
+    }
+}
+
+impl From<InvalidPattern> for Error {
+    fn from(error: InvalidPattern) -> Error {
+        Error::Usage(error.to_string())
     }
 }
 

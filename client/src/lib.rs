@@ -128,6 +128,7 @@
 //! |---|---|
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`], [`Cluster::read_vectored`] |
 //! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
+//! | a tile, a column or a channel | [`Cluster::read_strided`], [`Cluster::write_strided`] |
 //! | sums, minima and maxima from many writers, including floats | [`Cluster::accumulate`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory | [`Cluster::map`] |
@@ -225,7 +226,7 @@ pub use mcomp_wire::mapping::{
     BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
 };
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
-pub use mcomp_wire::{ClusterSize, Status, meta, printable};
+pub use mcomp_wire::{ClusterSize, InvalidPattern, Pattern, Source, Status, meta, printable};
 pub use members::ask_seeds;
 pub use metadata::{
     AllocationHistory, AllocationRestore, Lock, RenewedSession, Session, SoftReference,

@@ -15,7 +15,7 @@ use mcomp_client::{Error, PinnedPages};
 use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyInt, PyTuple};
 
 use crate::error::call;
 
@@ -89,13 +89,16 @@ impl Drop for Buffer {
     }
 }
 
-/// A function argument that holds byte offsets, copied from a contiguous Python buffer of uint64.
+/// A function argument that holds byte offsets, from a single int or a contiguous buffer of uint64.
 pub(crate) struct Offsets(pub(crate) Vec<u64>);
 
 impl FromPyObject<'_, '_> for Offsets {
     type Error = PyErr;
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Offsets> {
+        if let Ok(offset) = object.cast::<PyInt>() {
+            return Ok(Offsets(vec![offset.extract()?]));
+        }
         let buffer = Buffer::readable(&object)?;
         let size = buffer.0.itemsize;
         if size != 8 {

@@ -7,19 +7,20 @@ use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Publication, Replaces};
 use mcomp_client::{
-    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Options, Outcome,
-    RenewedSession, Session, Signal, Status, UserfaultLevel, ask_seeds,
+    AccumulateOp, Cluster as Client, ElementType, Error, Options, Outcome, RenewedSession, Session,
+    Signal, Status, UserfaultLevel, ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
-use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping, Offsets, ReleaseMapping};
-use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
+use crate::buffer::{Buffer, Mapping, ReleaseMapping};
+use crate::error::{call, cancellation, duration, exception, time_limit};
 use crate::resident::refresh_limit;
+use crate::strided::{Data, Selection};
 
+mod batch;
 mod lock;
 mod soft_reference;
 
@@ -48,10 +49,6 @@ pub(crate) struct Cluster {
     /// through this client.
     pub(crate) session: Arc<RenewedSession>,
 }
-
-/// One request in a batch: the operation's name, the cluster or open allocation to access, the
-/// address within it, and the operand.
-type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
 
 /// The location of a 64-bit counter: a cluster or open allocation, and an address within it.
 type Counter<'py> = (Bound<'py, Cluster>, u64);
@@ -384,53 +381,61 @@ impl Cluster {
         Ok(mcomp_client::mapped_address(Buffer::readable(buffer)?.bytes().as_ptr()).is_some())
     }
 
-    /// Reads `length` bytes at each of the `offsets`, and stores these ranges back to back in
-    /// `into`. `offsets` is a buffer of uint64.
-    fn gather(
+    /// Reads the selected bytes, and stores them back to back in `into`.
+    fn read_strided(
         &self,
         py: Python<'_>,
-        offsets: Offsets,
-        length: usize,
+        selection: Selection,
         into: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
+        let Selection(starts, layout) = selection;
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         refresh_limit(py)?;
-        self.access(py, |client| client.gather(&offsets.0, length, bytes))
+        self.access(py, |client| {
+            client.read_strided(&starts.0, &layout.0, bytes)
+        })
     }
 
-    /// Writes `length` bytes at each of the `offsets`. `data` holds these ranges back to back, and
-    /// `offsets` is a buffer of uint64.
-    fn scatter(
+    /// Writes `data` to the selected bytes. Afterwards, increments the 64-bit counter at `signal`
+    /// if that is given: a cluster or open allocation, and an address within it.
+    #[pyo3(signature = (selection, data, signal = None))]
+    fn write_strided(
         &self,
         py: Python<'_>,
-        offsets: Offsets,
-        length: usize,
-        data: &Bound<'_, PyAny>,
+        selection: Selection,
+        data: Data,
+        signal: Option<Counter<'_>>,
     ) -> PyResult<()> {
-        let buffer = Buffer::readable(data)?;
-        let bytes = buffer.bytes();
-        self.access(py, |client| client.scatter(&offsets.0, length, bytes))
+        let Selection(starts, layout) = selection;
+        let source = data.source()?;
+        let Some((counters, addr)) = signal else {
+            return self.access(py, |client| {
+                client.write_strided(&starts.0, &layout.0, source)
+            });
+        };
+        self.signal(py, (counters.get(), addr), |client, signal| {
+            client.write_strided_and_signal(&starts.0, &layout.0, source, signal)
+        })
     }
 
-    /// Like `scatter`, but instead of overwriting each element, the servers combine it with the
-    /// corresponding element of `data`. `op` is "add", "min" or "max", and `dtype` is a NumPy type
-    /// code such as "f4".
+    /// Like `write_strided`, but instead of overwriting each element, the servers combine it with
+    /// the corresponding element of `data`. `op` is "add", "min" or "max", and `dtype` is a NumPy
+    /// type code such as "f4".
     fn accumulate(
         &self,
         py: Python<'_>,
         op: &str,
         dtype: &str,
-        offsets: Offsets,
-        length: usize,
-        data: &Bound<'_, PyAny>,
+        selection: Selection,
+        data: Data,
     ) -> PyResult<()> {
         let op = named(AccumulateOp::ALL, op)?;
         let element = named(ElementType::ALL, dtype)?;
-        let buffer = Buffer::readable(data)?;
-        let bytes = buffer.bytes();
+        let Selection(starts, layout) = selection;
+        let operands = data.source()?;
         self.access(py, |client| {
-            client.accumulate_runs(op, element, &offsets.0, length, bytes)
+            client.accumulate_strided(op, element, &starts.0, &layout.0, operands)
         })
     }
 
@@ -551,53 +556,11 @@ impl Cluster {
         })
     }
 
-    /// Like `scatter`, but afterwards increments the 64-bit counter at `signal`, as
-    /// `write_and_signal` does.
-    fn scatter_and_signal(
-        &self,
-        py: Python<'_>,
-        offsets: Offsets,
-        length: usize,
-        data: &Bound<'_, PyAny>,
-        signal: Counter<'_>,
-    ) -> PyResult<()> {
-        let buffer = Buffer::readable(data)?;
-        let bytes = buffer.bytes();
-        let counter = (signal.0.get(), signal.1);
-        self.signal(py, counter, |client, signal| {
-            client.scatter_and_signal(&offsets.0, length, bytes, signal)
-        })
-    }
-
     /// Sends several requests together, and returns one result per request. If a request fails, its
     /// result is the exception, which is returned rather than raised.
-    fn batch(&self, py: Python<'_>, items: Vec<BatchItem<'_>>) -> PyResult<Vec<Py<PyAny>>> {
+    fn batch(&self, py: Python<'_>, items: Vec<batch::BatchItem<'_>>) -> PyResult<Vec<Py<PyAny>>> {
         refresh_limit(py)?;
-        let mut batch = self.client.batch();
-        for (operation, handle, addr, operand) in &items {
-            batch.on(&handle.get().client);
-            match operation.as_str() {
-                "read" => batch.read(*addr, operand.extract()?),
-                "write" => batch.write(*addr, operand.extract::<&[u8]>()?),
-                "add" => batch.atomic(*addr, AtomicOp::Add, operand.extract()?),
-                _ => {
-                    return Err(PyValueError::new_err(format!(
-                        "a batch has no operation {operation:?}"
-                    )));
-                }
-            };
-        }
-        let to_python = |(result, (_, handle, ..)): (_, &BatchItem<'_>)| match result {
-            Ok(BatchOutcome::Bytes(bytes)) => bytes.into_py_any(py),
-            Ok(BatchOutcome::Previous(value)) => value.into_py_any(py),
-            Ok(_) => Ok(py.None()),
-            Err(error) => exception_of(py, &handle.get().with_name(error)).into_py_any(py),
-        };
-        call(py, || Ok(batch.run()))?
-            .into_iter()
-            .zip(&items)
-            .map(to_python)
-            .collect()
+        batch::run(py, self, &items)
     }
 
     /// Allocates `size` bytes of zeroed memory. An ephemeral allocation is freed when this

@@ -10,9 +10,10 @@ use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
 use mcomp_snapshot::{PrefixRestore, SnapshotError, create_cancellable, keys_for_file};
 use pyo3::prelude::*;
 
-use crate::buffer::{Buffer, Offsets};
+use crate::buffer::Buffer;
 use crate::cluster::{Allocation, Cluster};
 use crate::error::{call_with, cancellation, exception, report};
+use crate::strided::Selection;
 
 /// An open snapshot, from which we can read named allocations without a running cluster. Its files
 /// stay open for as long as this object exists.
@@ -144,21 +145,20 @@ impl Dataset {
         call(py, || self.0.read_at(name, offset, bytes))
     }
 
-    /// Reads `length` bytes at each of the `offsets` in the allocation `name`, and stores these
-    /// ranges back to back in `into`.
-    fn gather(
+    /// Reads the selected bytes of the allocation `name`, and stores them back to back in `into`.
+    fn read_strided(
         &self,
         py: Python<'_>,
         name: &str,
-        offsets: Offsets,
-        length: usize,
+        selection: Selection,
         into: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
+        let Selection(starts, layout) = selection;
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         call(py, || {
             self.0
-                .gather(name, &offsets.0, length, bytes, &cancellation())
+                .read_strided(name, &starts.0, &layout.0, bytes, &cancellation())
         })
     }
 

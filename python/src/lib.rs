@@ -17,6 +17,7 @@ mod cluster;
 mod dataset;
 mod error;
 mod resident;
+mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
 mod subclass;
 

@@ -3,6 +3,7 @@
 $MCOMP_TEST_SEED selects other random cases.
 """
 
+import functools
 import math
 import os
 import random
@@ -29,6 +30,8 @@ SHAPES = [
     (130, 25),
     (40, 9, 11),
     (3, 1500),
+    (6, 5, 1100),
+    (3,) * 9,
 ]
 INTEGERS = ["i1", "u1", ">i2", "u2", "i4", "u4", "i8", "u8", ">u8"]
 WILD_PARTS = [
@@ -57,6 +60,7 @@ class Cases(random.Random):
         if array.dtype.names and self.random() < 0.3:
             return self.choice(FIELDS)
         common = self.choice([(), (1,), (3,), (3,), (40,), (2, 3), (0,)])
+        self.only_slices = self.random() < 0.4
         parts, rest = [], list(array.shape)
         while rest and self.random() < 0.85:
             parts.append(self.part(rest, common))
@@ -72,7 +76,10 @@ class Cases(random.Random):
 
     def part(self, rest, common):
         """A part for the first lengths of `rest`, which it removes."""
-        kind = self.choice(["integer", "slice", "slice", "array", "array", "array", "mask"])
+        kinds = ["integer", "slice", "slice"]
+        if not self.only_slices:
+            kinds += ["array", "array", "array", "mask"]
+        kind = self.choice(kinds)
         if kind == "mask":
             shape = [rest.pop(0) for _ in range(self.randint(1, len(rest)))]
             return self.as_any(self.numbers(shape, 0, self.choice([2, 30])) == 0)
@@ -80,7 +87,7 @@ class Cases(random.Random):
         if kind == "integer":
             return self.choice([int, np.int64, np.array])(self.randrange(-length, length))
         if kind == "slice":
-            ends = [self.choice([None, self.randint(-length, length)]) for _ in range(2)]
+            ends = [self.choice([None, None, self.randint(-length, length)]) for _ in range(2)]
             return slice(*ends, self.choice([None, None, 2, -1, -3, 9]))
         shape = [self.choice([each, each, 1]) for each in common[self.choice([0, 0, 1]) :]]
         dtype = np.iinfo(self.choice(INTEGERS))
@@ -191,10 +198,33 @@ def compare_accumulation(shared, local, index, cases):
             local[...] = flat.reshape(local.shape)
 
 
-@pytest.fixture(scope="module", params=[1, 3], ids=["one replica", "three replicas"])
+class Batched:
+    """An array whose reads, writes and additions each go through a batch."""
+
+    def __init__(self, cluster, array):
+        self.cluster, self.array = cluster, array
+        self.read, self.min_at, self.max_at = array.read, array.min_at, array.max_at
+
+    def run(self, method, *arguments):
+        with self.cluster.batch() as batch:
+            getattr(batch, method)(self.array, *arguments)
+        return batch.results[0]
+
+    __getitem__ = functools.partialmethod(run, "get")
+    __setitem__ = functools.partialmethod(run, "set")
+    add_at = functools.partialmethod(run, "add_at")
+
+
+@pytest.fixture(scope="module", params=["local reads", "requests", "three replicas"])
 def servers(request):
-    with mcomp.scratch(servers=3, size="16MiB", replicas=request.param) as cluster:
-        yield cluster
+    replicas = 3 if request.param == "three replicas" else 1
+    with mcomp.scratch(servers=3, size="16MiB", replicas=replicas) as cluster:
+        if request.param == "requests":
+            # Only a server can check the fencing token of a lock, so this rules out local reads.
+            with cluster.lock("requests") as held:
+                yield held
+        else:
+            yield cluster
 
 
 @pytest.mark.parametrize("split", [False, True], ids=["plain", "split"])
@@ -205,21 +235,22 @@ def test_random_indices(servers, split, monkeypatch):
         options = {
             "align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3
         }
-        if split:
-            local, options["split"] = np.ascontiguousarray(local), True
+        options["split"] = split
         shared = servers.put("indexed", local, replace=True, **options)
         # Small arrays get several pieces too.
         monkeypatch.setattr(
-            mcomp._array._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16])
+            mcomp._array._transfer, "_MAX_OFFSETS", cases.choice([max(local.size // 8, 2), 1 << 16])
         )
+        monkeypatch.setattr(mcomp._display, "PART", cases.choice([3 * 4096, 64 << 20]))
         for _ in range(20):
             index, compare = (
                 cases.index(local),
                 cases.choice([compare_reads, compare_writes, compare_accumulation]),
             )
+            is_batched = cases.random() < 0.25 and not local.dtype.names
             try:
                 with warnings.catch_warnings(action="ignore"):
-                    compare(shared, local, index, cases)
+                    compare(Batched(servers, shared) if is_batched else shared, local, index, cases)
                 assert_same(shared[...], local)
             except Exception as error:
                 error.add_note(
@@ -243,3 +274,56 @@ def test_every_duplicate_counts_across_requests_and_pieces(servers):
     values = np.arange(20_000)
     array.add_at(np.full(len(values), -1, "i2"), values)
     assert array[...].tolist() == [0, 0, values.sum()]
+
+
+LARGE_SLICES = [
+    np.s_[...],
+    np.s_[::-1, ::2],
+    np.s_[3:-3, 100:900, 1],
+    np.s_[..., 0],
+    np.s_[:, 7],
+    np.s_[[5, 900, 2], ::3],
+]
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_large_slices_take_several_requests_for_each_server(servers, order):
+    local = np.zeros((1001, 1003, 3), "i4", order)
+    shared = servers.put("large", local, replace=True, split=True)
+    numbers = np.random.default_rng(SEED)
+    for index in LARGE_SLICES:
+        shape = local[index].shape
+        # All elements, a scalar, and values that are broadcast along the first or the last axis.
+        for value_shape in (shape, (), shape[1:], (*shape[:-1], 1)):
+            value = numbers.integers(0, 1000, value_shape, "i4")
+            shared[index] = value
+            shared.add_at(index, value)
+            local[index] = 2 * value
+            assert np.array_equal(shared[index], local[index]), (index, value_shape)
+        assert np.array_equal(shared[...], local), index
+    servers.remove("large")
+
+
+def test_a_batch_keeps_its_order_and_reports_each_failure(servers):
+    """Its requests and its replies are both too large for the sockets' buffers."""
+    table = servers.put("table", np.zeros((40_000, 32)), replace=True, split=True)
+    removed = servers.put("removed", np.zeros(3))
+    servers.remove("removed")
+    while outcome(removed.add_at, 0, 1) is None:
+        pass
+    ids = np.random.default_rng(SEED).permutation(len(table))
+    ones = np.ones(table.shape)
+    batch = servers.batch()
+    for _ in range(2):
+        batch.add_at(table, ids, ones)
+        batch.add_at(removed, 0, 1)
+        batch.get(table, ids)
+    batch.add_at(table, ..., 1)
+    batch.set(table, np.s_[:, 1], 7)
+    batch.get(table, np.s_[:, :2])
+    with pytest.raises(mcomp.errors.UnknownOutcomeError, match="2 of 9"), batch:
+        pass
+    assert [type(batch.results[at]) for at in (1, 4)] == [mcomp.errors.NotFoundError] * 2
+    assert [np.unique(batch.results[at]).tolist() for at in (2, 5)] == [[1], [2]]
+    assert (batch.results[-1] == [3, 7]).all()
+    servers.remove("table")

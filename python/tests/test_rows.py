@@ -16,7 +16,7 @@ from support import run
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 7)
+    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 7)
     monkeypatch.setattr(mcomp._display, "PART", 3 * 4096)
 
 
@@ -95,9 +95,6 @@ def test_aligned_rows_work_with_all_kinds_of_access(name):
         batch.set(array, 1, 40)
         batch.set(array, slice(3, 5), [[50], [60]])
         local[1], local[3:] = 40, [[50], [60]]
-        for index in ((slice(3), slice(2)), slice(0, 5, 2), [0, 1]):
-            with pytest.raises(ValueError, match="not contiguous"):
-                batch.set(array, index, 0)
     assert mcomp.raw.read(name) == np.pad(local, [(0, 0), (0, 1)]).tobytes()
 
 
@@ -133,7 +130,7 @@ def test_the_stride_of_a_label_is_checked(name):
     ("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)]
 )
 def test_rows_do_not_tear(name, rows, length, monkeypatch):
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 150)
+    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 150)
     monkeypatch.setattr(mcomp._display, "PART", 25 * 4096)
     array = mcomp.create(name, (rows, length), "u1", align_rows=length.bit_count() > 1)
     indices = [

@@ -47,6 +47,14 @@ def add(process):
             threading.Timer(random.uniform(0, 0.01), break_connections).start()
         shared.add_at(bins, values)
         np.add.at(own, bins, values)
+        every = slice(None, None, int(random.choice([-7, 2, 600])))
+        shared.add_at(every, 1)
+        with mcomp.batch() as batch:
+            batch.add_at(shared, bins, values)
+            batch.get(shared, every)
+            batch.add_at(shared, every, 2)
+        np.add.at(own, bins, values)
+        own[every] += 3
         calls += 1
     return own
 

@@ -340,7 +340,8 @@ impl ServedConnection {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
             return Err(self.reject_and_close(frame.header, Status::UnknownKind, &message));
         };
-        let data_flags = flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED;
+        let data_flags =
+            flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED | flags::FOLLOWS;
         if frame.header.flags & data_flags != 0 && !kind.is_data() {
             let message =
                 "only a data request may have a fencing token, a generation or a retry id";

@@ -7,10 +7,12 @@
 
 use std::sync::Arc;
 
-use mcomp_shm::{BlockError, Progress, Segment, SegmentWriter, Span, Staging, Torn};
+use mcomp_shm::{
+    BlockError, Progress, Resumption, Segment, SegmentWriter, Selection, Span, Staging, Torn,
+};
 use mcomp_wire::{
-    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind,
-    OutOfRange, Ranges, Request, Space, Status, emit_reply_item, limits,
+    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, DecodedRanges,
+    Generation, Kind, OutOfRange, Ranges, Request, Space, Status, emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -35,7 +37,7 @@ pub(crate) struct ConnectionMemory<'a> {
 // An accumulation is applied in parts of at most one block, and its progress record must be able to
 // count them all. Each range contributes its whole blocks and at most two partial ones.
 const _: () = assert!(
-    2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_PAYLOAD / mcomp_shm::BLOCK_BYTES
+    2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_SPAN as usize / mcomp_shm::BLOCK_BYTES
         <= Progress::MAX_PARTS
 );
 
@@ -139,8 +141,10 @@ impl Memory {
                     .map_err(|error| maybe_partial(error, request))?;
             }
             Request::Accumulate(accumulation, ranges, operands) => {
-                let accumulated = self.accumulate(accumulation, ranges, operands, own.progress);
-                accumulated.map_err(|error| maybe_partial(error, request))?;
+                if self.must_accumulate(own.progress)? {
+                    let accumulated = self.accumulate(accumulation, ranges, operands, own.progress);
+                    accumulated.map_err(|error| maybe_partial(error, request))?;
+                }
             }
             _ => self
                 .execute_item(request, out)
@@ -198,11 +202,13 @@ impl Memory {
             } => self.cas16(addr, expected, new, out),
             Request::ReadV(ranges) => self.read_vectored(ranges, out),
             Request::WriteV(ranges, data) => self.write_vectored(ranges, data),
+            Request::Accumulate(accumulation, ranges, operands) => {
+                self.accumulate(accumulation, ranges, operands, None)
+            }
             Request::Read { .. }
             | Request::Write { .. }
             | Request::Batch(_)
-            | Request::WriteStaged { .. }
-            | Request::Accumulate(..) => {
+            | Request::WriteStaged { .. } => {
                 unreachable!("executed by the callers; a batch contains only the first two")
             }
             Request::ReadReplica { .. } => Err(RequestError::new(
@@ -323,27 +329,26 @@ impl Memory {
         Ok(())
     }
 
+    #[inline(never)]
     fn read_vectored(&self, ranges: Ranges<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
-        for (addr, len) in ranges.iter() {
-            self.read(addr, len, out)?;
+        for range in ranges.decode().iter() {
+            let selection = Selection::new(self.span(range.addr, range.span())?, range);
+            self.segment
+                .read_selection(selection, out)
+                .map_err(|error| self.block_error(error))?;
         }
         Ok(())
     }
 
+    #[inline(never)]
     fn write_vectored(&self, ranges: Ranges<'_>, data: &[u8]) -> Result<(), RequestError> {
-        for (addr, len) in ranges.iter() {
-            self.segment
-                .reject_torn_edges(self.span(addr, len)?)
-                .map_err(|error| self.block_error(error))?;
-        }
-        let mut writer = None;
-        let mut rest = data;
-        for (addr, len) in ranges.iter() {
-            let (head, tail) = rest.split_at(len as usize);
-            self.write(&mut writer, addr, head)?;
-            rest = tail;
-        }
-        Ok(())
+        let ranges = ranges.decode();
+        let selections = self.selections(&ranges)?;
+        self.reject_torn(&selections, true)?;
+        let writer = self.segment.writer();
+        writer
+            .write_selections(&selections, ranges.source(data))
+            .map_err(|error| self.block_error(error))
     }
 
     /// Combines the elements in `ranges` with `operands`, for example by adding them. If `progress`
@@ -357,28 +362,48 @@ impl Memory {
         operands: &[u8],
         progress: Option<Progress>,
     ) -> Result<(), RequestError> {
-        if let Some(progress) = progress {
-            self.check_progress(progress)?;
-        }
-        let spans = ranges
-            .iter()
-            .map(|(addr, len)| self.span(addr, len))
-            .collect::<Result<Vec<_>, _>>()?;
-        check_elements(accumulation, ranges)?;
-        for span in &spans {
-            self.segment
-                .reject_torn(*span)
-                .map_err(|error| self.block_error(error))?;
-        }
+        let ranges = ranges.decode();
+        let selections = self.selections(&ranges)?;
+        check_elements(accumulation, &ranges)?;
+        self.reject_torn(&selections, false)?;
         let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
         self.segment
-            .accumulate(&spans, operands, progress, combine)
+            .accumulate(&selections, ranges.source(operands), progress, combine)
             .map_err(|error| self.block_error(error))
     }
 
-    /// Checks that the session's progress record can track this accumulation. It can't if the
-    /// request ID is too large, or if a later accumulation has already reused the record.
-    fn check_progress(&self, progress: Progress) -> Result<(), RequestError> {
+    /// Converts all ranges of a request. Fails unless they lie entirely on this server.
+    fn selections<'r>(
+        &self,
+        ranges: &'r DecodedRanges<'_>,
+    ) -> Result<Vec<Selection<'r>>, RequestError> {
+        let mut selections = Vec::with_capacity(ranges.iter().len());
+        for range in ranges.iter() {
+            selections.push(Selection::new(self.span(range.addr, range.span())?, range));
+        }
+        Ok(selections)
+    }
+
+    /// Applies [`Segment::reject_torn_selection`] to all selections of a request.
+    fn reject_torn(
+        &self,
+        selections: &[Selection<'_>],
+        is_overwritten: bool,
+    ) -> Result<(), RequestError> {
+        for selection in selections {
+            self.segment
+                .reject_torn_selection(*selection, is_overwritten)
+                .map_err(|error| self.block_error(error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether an accumulation still has to be executed, which is false if an earlier
+    /// attempt has completed it. Fails if the session's progress record doesn't allow it to start.
+    fn must_accumulate(&self, progress: Option<Progress>) -> Result<bool, RequestError> {
+        let Some(progress) = progress else {
+            return Ok(true);
+        };
         if progress.request > Progress::MAX_REQUEST {
             let message = format!(
                 "request id {} is above {}: open a new session",
@@ -387,11 +412,18 @@ impl Memory {
             );
             return Err(RequestError::new(Status::Malformed, message));
         }
-        if self.segment.finished_parts(progress).is_none() {
-            let message = "a later accumulation of this session was executed";
-            return Err(RequestError::new(Status::ResultLost, message));
+        match self.segment.resumption(progress) {
+            Resumption::After(_) => Ok(true),
+            Resumption::Complete => Ok(false),
+            Resumption::Blocked => Err(RequestError::new(
+                Status::Busy,
+                "the accumulation that this one follows is incomplete: send them again in order",
+            )),
+            Resumption::Forgotten => Err(RequestError::new(
+                Status::ResultLost,
+                "a later accumulation of this session was executed",
+            )),
         }
-        Ok(())
     }
 
     /// Executes the items of a batch in order. We update the counters as we go, to avoid a second
@@ -589,19 +621,18 @@ pub(crate) fn unaligned(addr: u64, size: u64) -> RequestError {
 /// Checks that every range of an accumulation consists of whole, aligned elements.
 pub(crate) fn check_elements(
     accumulation: Accumulation,
-    ranges: Ranges<'_>,
+    ranges: &DecodedRanges<'_>,
 ) -> Result<(), RequestError> {
-    let Some((addr, len)) = ranges
-        .iter()
-        .find(|(addr, len)| !accumulation.is_aligned(*addr, *len))
-    else {
+    let Some(range) = ranges.iter().find(|range| !accumulation.is_aligned(*range)) else {
         return Ok(());
     };
     let element = accumulation.element;
-    let size = accumulation.element.size();
     let message = format!(
-        "address {addr} and length {len} must be multiples of {size} for elements of type \
-         {element}"
+        "address {}, length {} and any strides must be multiples of {} for elements of type \
+         {element}",
+        range.addr,
+        range.len,
+        element.size()
     );
     Err(RequestError::new(Status::Unaligned, message))
 }

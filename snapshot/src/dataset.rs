@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cancellation, Error, Outcome};
 use mcomp_wire::meta::Allocation;
+use mcomp_wire::{BLOCK_SIZE, Pattern, StridedRange};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
@@ -116,23 +117,25 @@ impl Dataset {
         self.with_cache(|cache| self.read_range(allocation, offset, into, cache))
     }
 
-    /// Reads `len` bytes from each of `offsets` in the named allocation, and stores them back to
-    /// back in `into`. We read in offset order, so a piece of a chunk that serves several offsets
-    /// is decoded only once.
+    /// Reads the bytes that `pattern` selects at each of `offsets` in the named allocation, and
+    /// stores them back to back in `into`. We read in offset order, so a piece of a chunk that
+    /// serves several offsets is decoded only once.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] if `into` isn't exactly `offsets.len() * len` bytes long,
+    /// [`Error::Usage`] if the pattern's runs overlap or `into` has the wrong length,
     /// [`Error::Cancelled`] on cancellation, and any error from [`Dataset::read_at`].
-    pub fn gather(
+    pub fn read_strided(
         &self,
         name: &str,
         offsets: &[u64],
-        len: usize,
+        pattern: &Pattern,
         into: &mut [u8],
         cancellation: &Cancellation,
     ) -> Result<(), SnapshotError> {
         let allocation = self.find(name)?;
+        pattern.check_ascending().map_err(Error::from)?;
+        let len = pattern.selected_len() as usize;
         if offsets.len().checked_mul(len) != Some(into.len()) {
             let message = format!(
                 "{} ranges of {len} bytes do not fill a buffer of {}",
@@ -144,18 +147,26 @@ impl Dataset {
         let mut order: Vec<usize> = (0..offsets.len()).collect();
         order.sort_unstable_by_key(|index| offsets[*index]);
         let mut checked = Instant::now();
+        let mut block = [0; BLOCK_SIZE as usize];
         self.with_cache(|cache| {
             for index in order {
-                if checked.elapsed() >= CHECK_INTERVAL {
-                    check_cancellation(cancellation)?;
-                    checked = Instant::now();
+                let range = StridedRange {
+                    addr: offsets[index],
+                    len: len as u64,
+                    skip: 0,
+                    pattern,
+                };
+                let into = &mut into[index * len..][..len];
+                for piece in range.per_block(BLOCK_SIZE) {
+                    if checked.elapsed() >= CHECK_INTERVAL {
+                        check_cancellation(cancellation)?;
+                        checked = Instant::now();
+                    }
+                    let with_gaps = &mut block[..piece.span() as usize];
+                    self.read_range(allocation, piece.addr, with_gaps, cache)?;
+                    let packed = &mut into[piece.skip as usize..][..piece.len as usize];
+                    StridedRange { addr: 0, ..piece }.gather(with_gaps, packed);
                 }
-                self.read_range(
-                    allocation,
-                    offsets[index],
-                    &mut into[index * len..][..len],
-                    cache,
-                )?;
             }
             Ok(())
         })

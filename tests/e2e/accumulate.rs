@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options};
+use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options, Pattern};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Accumulation, Kind, Role, Status};
 use uuid::Uuid;
@@ -181,12 +181,12 @@ fn open_session(cluster: &Cluster, wanted: u32) -> (Peer, bool) {
 
 /// Adds 1 to each byte of the ranges, as elements of two bytes.
 fn send(peer: &mut Peer, id: u64, ranges: &[(u64, u64)]) -> Status {
-    let mut body = Vec::new();
-    Accumulation {
+    let accumulation = Accumulation {
         op: AccumulateOp::Add,
         element: ElementType::U16,
-    }
-    .emit(ranges, &mut body);
+    };
+    let mut body = accumulation.emit().to_vec();
+    mcomp_wire::Ranges::emit(ranges, &mut body);
     body.extend(ranges.iter().flat_map(|(_, len)| vec![1; *len as usize]));
     peer.call(Kind::Accumulate as u8, id, &body).status()
 }
@@ -262,6 +262,44 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
     cluster.wait_until_serving();
     let sums = floats(&connect(patient(&cluster)));
     (result, vec![sums[0], sums[BLOCK as usize / 8], sums[1]])
+}
+
+/// A program without userfaultfd can store to the gaps of a strided request at any time, even while
+/// its server is dead. We do that through the segment's file.
+#[test]
+fn an_interrupted_strided_request_and_its_recovery_leave_the_gaps_alone() {
+    let mut cluster = Setup::new(1, "64KiB").prepare();
+    cluster.start_server_with_prefix(&["env", "MCOMP_STRETCH_COPY_US=1000000"], 0);
+    cluster.wait_until_serving();
+    let client = connect(patient(&cluster));
+    let segment = File::options()
+        .read(true)
+        .write(true)
+        .open(cluster.segment_path(0));
+    let segment = segment.expect("it is there");
+    // The data follows the header and one page of block table: docs/internals/segment.md.
+    let data = 2 * BLOCK;
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| {
+            let pattern = Pattern::new(8, &[(8, BLOCK), (2, 16)])?;
+            let ones = [1f64.to_le_bytes(); 16];
+            let (add, element) = (AccumulateOp::Add, ElementType::F64);
+            client.accumulate_strided(add, element, &[0], &pattern, ones.as_flattened().into())
+        });
+        let mut first = [0; 8];
+        wait_until("the first element changes", || {
+            segment.read_exact_at(&mut first, data).is_ok() && first != [0; 8]
+        });
+        cluster.kill_server(0);
+        segment
+            .write_all_at(&7f64.to_le_bytes(), data + 8)
+            .expect("a store");
+        cluster.start_server(0);
+        call.join().expect("no panic").expect("the call continues");
+    });
+    let sums = floats(&connect(patient(&cluster)));
+    assert_eq!(sums[..4], [1.0, 7.0, 1.0, 0.0]);
+    assert_eq!(sums.iter().sum::<f64>(), 16.0 + 7.0);
 }
 
 #[test]

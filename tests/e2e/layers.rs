@@ -23,7 +23,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/coherence", &["mutant", "wire"]),
     ("crates/moves", &[]),
     ("crates/process", &[]),
-    ("crates/shm", &["mutant", "moves"]),
+    ("crates/shm", &["wire", "mutant", "moves"]),
     (
         "crates/pager",
         &["wire", "coherence", "process", "shm", "net"],
@@ -205,8 +205,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/shm",
         "background copy error mutant sync | layout semaphore | file map span | change export \
-         reader register segment shadow slot | accumulate applied_index block cut cut_read \
-         mapping progress recovery replica send staging | client_read gate resident written | \
+         reader register segment shadow slot | applied_index block cut cut_read mapping progress \
+         recovery replica send staging | strided | accumulate client_read gate resident written | \
          lifecycle | moves",
     ),
     (
@@ -263,7 +263,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident subclass | buffer | cluster | dataset",
+        "error resident subclass | buffer | strided | cluster | dataset",
     ),
     (
         "capi",
@@ -328,7 +328,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "client",
         "ops",
-        "atomics barrier copy plan range_io read stream wait | accumulate batch signal vectored",
+        "atomics barrier copy plan range_io read stream wait | batch signal vectored | accumulate",
     ),
     (
         "client",

@@ -18,7 +18,7 @@ use crate::harness::{Cluster, MCOMP, Setup, StopOnDrop, skip, wait_until, with_p
 const K: u64 = 1 << 20;
 /// Size of its segment without the shadow area: header, block table, data, redo slots and progress
 /// records.
-const SEGMENT: u64 = 4096 + K / 64 + K + 532_480 + 262_144;
+const SEGMENT: u64 = 4096 + K / 64 + K + 548_864 + 262_144;
 
 /// A /dev/shm that exists as long as the process `holder`. That ends when its stdin is closed, so
 /// also when the test is killed.

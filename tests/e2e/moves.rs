@@ -196,12 +196,12 @@ fn stored_replies_come_first_and_progress_records_move() {
         ..hello(&cluster, 1, Role::Client)
     };
     let mut source = Peer::open(&tcp(&cluster, 1), &greeting);
-    let mut accumulation = Vec::new();
-    Accumulation {
+    let sum = Accumulation {
         op: AccumulateOp::Add,
         element: ElementType::U64,
-    }
-    .emit(&[(K, 8)], &mut accumulation);
+    };
+    let mut accumulation = sum.emit().to_vec();
+    mcomp_wire::Ranges::emit(&[(K, 8)], &mut accumulation);
     accumulation.extend(5u64.to_le_bytes());
     assert_eq!(
         source

@@ -10,7 +10,9 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{AccumulateOp, AtomicOp, Cluster, ElementType, Error, Options, Session};
+use mcomp_client::{
+    AccumulateOp, AtomicOp, Cluster, ElementType, Error, Options, Pattern, Session, Source,
+};
 use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
 use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
@@ -104,6 +106,7 @@ const OPERATIONS: &[Operation] = &[
     ("soft_reference", soft_reference),
     ("batch", batch),
     ("vectored", vectored),
+    ("strided", strided),
     ("accumulate", |c| {
         c.cluster.accumulate_runs(
             AccumulateOp::Add,
@@ -269,6 +272,30 @@ fn vectored(caller: &Caller) -> Result<(), Error> {
     caller
         .cluster
         .write_vectored(&[(first, &one), (second, &other)])
+}
+
+fn strided(caller: &Caller) -> Result<(), Error> {
+    let (cluster, starts) = (&caller.cluster, [caller.addr()]);
+    let (pattern, repeated) = (
+        Pattern::new(4, &[(3, 4000), (10, 12)])?,
+        Pattern::new(4, &[(30, 0)])?,
+    );
+    let scalar = Source::broadcast(&[1; 4], &repeated).expect("a scalar");
+    let (add, element) = (AccumulateOp::Add, ElementType::U32);
+    let mut bytes = [0; 120];
+    cluster.read_strided(&starts, &pattern, &mut bytes)?;
+    cluster.write_strided(&starts, &pattern, bytes[..].into())?;
+    cluster.accumulate_strided(add, element, &starts, &pattern, scalar)?;
+    let mut batch = cluster.batch();
+    batch
+        .accumulate_strided(add, element, &starts, &pattern, scalar)
+        .read_strided(&starts, &pattern, &mut bytes)
+        .accumulate_strided(add, element, &[caller.addr()], &pattern, scalar)
+        .write_strided(&starts, &pattern, scalar);
+    batch
+        .run()
+        .into_iter()
+        .try_for_each(|result| result.map(drop))
 }
 
 fn queries(caller: &Caller) -> Result<(), Error> {

@@ -211,15 +211,16 @@ fn a_failed_write_gives_no_signal() {
                 Err((kind, Outcome::Fail))
             );
         };
+        let run = |len| mcomp_client::Pattern::new(len, &[]).expect("a pattern");
         fails(
-            data.scatter_and_signal(&[0, 63], 2, b"aabb", signal),
+            data.write_strided_and_signal(&[0, 63], &run(2), b"aabb"[..].into(), signal),
             "out_of_range",
         );
         fails(
             data.write_and_signal(0, b"aa", Signal { addr: 8, ..signal }),
             "out_of_range",
         );
-        data.scatter_and_signal(&[4, 2], 1, b"ab", signal)
+        data.write_strided_and_signal(&[4, 2], &run(1), b"ab"[..].into(), signal)
             .expect("a write");
         data.write_and_signal(0, b"", signal)
             .expect("only a signal");

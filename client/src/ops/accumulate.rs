@@ -4,18 +4,15 @@
 //! *progress record*. The record lives in shared memory and survives a crash, which lets
 //! [`crate::transport::pipeline`] resend an interrupted request without applying any part twice.
 //!
-//! A session's progress record only covers its latest request. A large call therefore proceeds in
-//! rounds, with one request per server in each round. If a server is down when a round starts, we
-//! wait for it to come back.
+//! If a server is down when a call starts, we wait for it to come back.
 
 use std::time::Instant;
 
-use mcomp_pager::mapped_address;
-use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Kind};
+use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
-use crate::ops::plan::{Frame, Share, TransferPlan};
+use crate::ops::plan::{Action, TransferPlan};
+use crate::ops::vectored::unmapped;
 use crate::transport::pipeline::pause;
-use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
 impl Cluster {
@@ -27,8 +24,8 @@ impl Cluster {
     /// element is updated atomically, but the call as a whole is not atomic. The operands must not
     /// lie in a [`Mapping`](crate::Mapping) of the memory that is being updated.
     ///
-    /// One round trip can carry up to 16,384 ranges and 1 MiB per server. With replication, it is
-    /// also limited to 1,024 blocks per server.
+    /// The call takes one round trip. With replication, a round trip with many ranges is limited to
+    /// 16,384 of them, 1 MiB and 1,024 blocks per server.
     ///
     /// No operand is ever applied twice. If a server restarts, even after being killed, the call
     /// waits up to [`Options::timeout`](crate::Options::timeout) and then continues where it left
@@ -57,16 +54,14 @@ impl Cluster {
         element: ElementType,
         ranges: &[(u64, &[u8])],
     ) -> Result<(), Error> {
-        let lens = || {
-            ranges
-                .iter()
-                .map(|(addr, operands)| (*addr, operands.len()))
-        };
-        self.check_mutable()?;
-        check_elements(element, lens())?;
-        let pinned = self.pin_epoch()?;
-        let plan = pinned.retry_while_down(|| pinned.plan_buffers(lens()))?;
-        pinned.accumulate_planned(Accumulation { op, element }, plan, ranges)
+        let sources: Vec<Source<'_>> = ranges.iter().map(|(_, data)| (*data).into()).collect();
+        let action = Action::Accumulate(Accumulation { op, element }, &sources);
+        self.accumulate_planned(action, &Pattern::CONTIGUOUS, |plan, cluster| {
+            plan.add_buffers(
+                cluster,
+                ranges.iter().map(|(addr, data)| (*addr, data.len())),
+            )
+        })
     }
 
     /// Like [`Cluster::accumulate`], but for ranges that all have the same length: `len` bytes at
@@ -82,44 +77,72 @@ impl Cluster {
         len: usize,
         operands: &[u8],
     ) -> Result<(), Error> {
-        self.check_mutable()?;
-        check_elements(element, offsets.iter().map(|offset| (*offset, len)))?;
-        let pinned = self.pin_epoch()?;
-        let plan =
-            pinned.retry_while_down(|| pinned.plan_equal_ranges(offsets, len, operands.len()))?;
-        let copy = mapped_address(operands.as_ptr()).map(|_| operands.to_vec());
-        pinned.accumulate_planned(
-            Accumulation { op, element },
-            plan,
-            &[(0, copy.as_deref().unwrap_or(operands))],
+        let accumulation = Accumulation { op, element };
+        let pattern = &Pattern::CONTIGUOUS;
+        self.accumulate_equal_ranges(accumulation, offsets, pattern, len as u64, operands.into())
+    }
+
+    /// Like [`Cluster::accumulate_runs`], but for the elements that `pattern` selects at each of
+    /// the `starts`, as in [`Cluster::write_strided`]. The pattern's run and strides must be
+    /// multiples of the element size.
+    pub fn accumulate_strided(
+        &self,
+        op: AccumulateOp,
+        element: ElementType,
+        starts: &[u64],
+        pattern: &Pattern,
+        operands: Source<'_>,
+    ) -> Result<(), Error> {
+        let accumulation = Accumulation { op, element };
+        self.accumulate_equal_ranges(
+            accumulation,
+            starts,
+            pattern,
+            pattern.selected_len(),
+            operands,
         )
     }
 
-    fn accumulate_planned(
+    fn accumulate_equal_ranges(
         &self,
         accumulation: Accumulation,
-        plan: TransferPlan,
-        buffers: &[(u64, &[u8])],
+        starts: &[u64],
+        pattern: &Pattern,
+        len: u64,
+        operands: Source<'_>,
     ) -> Result<(), Error> {
-        let request = |frame: &Frame<'_>| {
-            let mut body = Vec::new();
-            accumulation.emit(&frame.ranges(), &mut body);
-            frame.append_data(buffers, &mut body);
-            OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
-        };
-        self.in_rounds(Kind::Accumulate, plan, |round: &[Share<'_>]| {
-            let shares = || {
-                round
-                    .iter()
-                    .map(|(server, frames)| (*server, frames.iter().map(request)))
-            };
-            self.retry_while_down(|| self.call_many(shares(), &mut |_, _, _: &[u8]| Ok(())))
+        let mut copy = Vec::new();
+        let action = Action::Accumulate(accumulation, &[unmapped(operands, &mut copy)]);
+        self.accumulate_planned(action, pattern, |plan, cluster| {
+            plan.add_equal_ranges(cluster, starts, len, operands.len())
+        })
+    }
+
+    /// Executes an accumulation whose ranges `add_ranges` adds to an empty plan.
+    fn accumulate_planned(
+        &self,
+        action: Action<'_>,
+        pattern: &Pattern,
+        add_ranges: impl Fn(&mut TransferPlan<'_>, &Cluster) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.check_mutable()?;
+        let pinned = self.pin_epoch()?;
+        let plan = pinned.retry_while_down(|| {
+            let mut plan = pinned.new_plan(action, pattern);
+            add_ranges(&mut plan, &pinned)?;
+            Ok(plan)
+        })?;
+        pinned.send_planned(plan, |shares| {
+            pinned.retry_while_down(|| pinned.send_changes(shares))
         })
     }
 
     /// Retries `step` until the timeout, as long as it fails without any effect and for a temporary
     /// reason, such as a server that is down or still starting.
-    fn retry_while_down<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn retry_while_down<T>(
+        &self,
+        step: impl Fn() -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
             match step() {
@@ -128,24 +151,4 @@ impl Cluster {
             }
         }
     }
-}
-
-/// Checks that each range, given as an address and a length, consists of whole, aligned elements.
-fn check_elements(
-    element: ElementType,
-    ranges: impl Iterator<Item = (u64, usize)>,
-) -> Result<(), Error> {
-    let size = element.size();
-    let mask = size - 1;
-    for (addr, len) in ranges {
-        if addr & mask != 0 {
-            return Err(Error::Unaligned { addr, align: size });
-        }
-        if len as u64 & mask != 0 {
-            return Err(Error::Usage(format!(
-                "{len} bytes are not a whole number of {element} elements: use a multiple of {size}"
-            )));
-        }
-    }
-    Ok(())
 }

@@ -16,6 +16,7 @@ use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 use crate::cluster::{MAX_PART, bytes_of, zeros};
 use crate::ops::atomics::aligned_word;
 use crate::transport::pipeline::Pipeline;
+use crate::transport::request::ReplySink;
 use crate::transport::scattered::is_scattered;
 use crate::transport::transfer::{OnFailure, run_pipelines};
 use crate::{Cluster, Error, Exchanged, Exchanged16};
@@ -27,6 +28,7 @@ use progress::BatchProgress;
 mod frame;
 mod handles;
 mod progress;
+mod strided;
 
 /// The number of items for which a batch initially reserves memory.
 const INITIAL_CAPACITY: usize = 64;
@@ -40,8 +42,8 @@ const MAX_COPIED_WRITE: usize = 256;
 ///
 /// A batch is not a transaction: if one item fails, the others are still executed. Items for the
 /// same server are executed in the order in which they were added, but there is no order between
-/// servers. With replication, only items that access the same bytes keep their order, and a read
-/// that is retried on another replica can see later writes of the same batch.
+/// servers. With replication, only items that access the same bytes keep their order. A read that
+/// is retried after a failure can see later modifications of the same batch.
 ///
 /// If a server runs on this machine, reads that precede all modifications on that server access its
 /// memory directly, as [`Cluster::read_at`] does.
@@ -400,7 +402,9 @@ fn send(
     frames: &[BatchFrame<'_>],
     progress: &mut BatchProgress<'_>,
 ) {
-    if let [frame] = frames {
+    if let [frame] = frames
+        && !frame.is_standalone()
+    {
         // Most batches fit into a single frame, which doesn't need a pipeline.
         let result = cluster.call_into(
             frame.server(),
@@ -417,7 +421,12 @@ fn send(
     let mut pipelines = Vec::new();
     let mut shares = Vec::new();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
-        let connection = cluster.checkout(share[0].server(), reconnect_epoch);
+        let checkout = || cluster.checkout(share[0].server(), reconnect_epoch);
+        let connection = if share.iter().any(BatchFrame::is_standalone) {
+            cluster.retry_while_down(checkout)
+        } else {
+            checkout()
+        };
         match cluster.note_result(reconnect_epoch, connection) {
             Ok(connection) => {
                 let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
@@ -431,21 +440,43 @@ fn send(
             }
         }
     }
-    run_pipelines(
-        &mut pipelines,
-        OnFailure::Continue,
-        &mut |pipeline: usize, tag: u64, body: &[u8]| {
-            let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
-            frame.record_reply(body, progress, cluster.pool(frame.server()).label(), None)
-        },
-    );
+    let mut recorder = ReplyRecorder {
+        cluster,
+        reconnect_epoch,
+        shares: &shares,
+        progress,
+    };
+    run_pipelines(&mut pipelines, OnFailure::Continue, &mut recorder);
     cluster.note_failures(reconnect_epoch, &pipelines);
     for (pipeline, share) in pipelines.iter().zip(shares) {
         for (frame, index) in share.iter().zip(0..) {
-            if !frame.has_reply() {
+            if !frame.is_finished() {
                 frame.fail(progress, &pipeline.failure_of(index, frame.modifies()));
             }
         }
+    }
+}
+
+/// Records the replies to a batch's frames. Each pipeline sends one share, and tags each request
+/// with the index of its frame.
+struct ReplyRecorder<'r, 'f, 'b> {
+    cluster: &'r Cluster,
+    reconnect_epoch: u32,
+    shares: &'r [&'r [BatchFrame<'f>]],
+    progress: &'r mut BatchProgress<'b>,
+}
+
+impl ReplySink for ReplyRecorder<'_, '_, '_> {
+    fn deliver(&mut self, pipeline: usize, tag: u64, body: &[u8]) -> Result<(), Error> {
+        let frame = &self.shares[pipeline][tag as usize];
+        let label = self.cluster.pool(frame.server()).label();
+        frame.record_reply(body, self.progress, label, None)
+    }
+
+    fn reject(&mut self, pipeline: usize, tag: u64, error: Error) -> Result<(), Error> {
+        self.cluster.note_failure(self.reconnect_epoch, &error);
+        self.shares[pipeline][tag as usize].fail(self.progress, &error);
+        Ok(())
     }
 }
 
@@ -456,7 +487,7 @@ fn run_replicated(
     progress: &mut BatchProgress<'_>,
 ) {
     for frame in frames {
-        if is_scattered(frame.part_count()) {
+        if is_scattered(frame.blocks()) {
             send_in_slices(handles, frame, progress);
         } else if let Err(error) = send_to_replicas(handles, frame, progress) {
             frame.fail(progress, &error);
@@ -465,8 +496,7 @@ fn run_replicated(
 }
 
 /// Sends a frame with many requests to replicated memory in several slices, to limit the number of
-/// blocks that the replicas work on at once (see [`crate::transport::scattered`]). We assume that
-/// each request touches one block.
+/// blocks that the replicas work on at once (see [`crate::transport::scattered`]).
 ///
 /// If a slice fails, we also fail the rest of the frame. Otherwise, the call could wait for one
 /// timeout per slice.
@@ -479,7 +509,7 @@ fn send_in_slices(
     let mut start = 0;
     let count = frame.part_count();
     while start < count {
-        let end = count.min(start + call.max_blocks());
+        let end = frame.end_of_slice(start, call.max_blocks());
         if let Err(error) = send_to_replicas(handles, &frame.slice(start..end), progress) {
             return frame.slice(start..count).fail(progress, &error);
         }
@@ -500,7 +530,7 @@ fn send_to_replicas(
     let cluster = handles.batch_cluster();
     let home = frame.server();
     let label = cluster.pool(frame.server()).label();
-    let mut whole = frame.request(0).with_ranges(frame.part_count());
+    let mut whole = frame.request(0).with_ranges(frame.blocks());
     let mut retries = Vec::new();
     let may_be_done =
         cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {

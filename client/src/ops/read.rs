@@ -4,7 +4,7 @@
 //! Otherwise, or if the direct read fails, we send a request.
 
 use mcomp_pager::mapped_address;
-use mcomp_wire::{Request, ServerRange};
+use mcomp_wire::{Request, ServerRange, StridedRange};
 
 use crate::cluster::{MAX_PART, zeros};
 use crate::handle::Handle;
@@ -95,14 +95,14 @@ impl Cluster {
         let mut missing = Vec::new();
         for (at, part) in range.placed_pieces(MAX_PART) {
             let target = &mut buffer[at as usize..][..part.len as usize];
-            if !self.read_segment(part.server, part.addr, target)? {
+            if !self.read_segment(part.server, range_of(part), target)? {
                 missing.push((at, part));
             }
         }
         Ok(missing)
     }
 
-    /// Tries to fill `buffer` directly from `server`'s shared memory segment. Returns `false` if
+    /// Tries to read `range` directly from `server`'s shared memory segment. Returns `false` if
     /// the caller must send a read request instead, for example because the server is on another
     /// machine.
     ///
@@ -112,16 +112,16 @@ impl Cluster {
     pub(crate) fn read_segment(
         &self,
         server: u32,
-        addr: u64,
+        range: StridedRange<'_>,
         buffer: &mut [u8],
     ) -> Result<bool, Error> {
-        let Some(ended) = self.copy_from_segment(server, addr, buffer) else {
+        let Some(ended) = self.copy_from_segment(server, range, buffer) else {
             return Ok(false);
         };
         if let Some(handle) = self.handle()
             && !handle.is_confirmed(server, ended)
         {
-            self.confirm_read(handle, server, addr, ended)?;
+            self.confirm_read(handle, server, range.addr, ended)?;
         }
         Ok(true)
     }
@@ -135,13 +135,13 @@ impl Cluster {
     pub(crate) fn copy_from_segment(
         &self,
         server: u32,
-        addr: u64,
+        range: StridedRange<'_>,
         buffer: &mut [u8],
     ) -> Option<u64> {
         if self.has_fence() {
             None
         } else {
-            self.pool(server).read_local(addr, buffer)
+            self.pool(server).read_local(range, buffer)
         }
     }
 
@@ -178,7 +178,7 @@ impl Cluster {
         buffer: &mut [u8],
         reconnect_epoch: u32,
     ) -> Result<(), Error> {
-        if self.read_segment(part.server, part.addr, buffer)? {
+        if self.read_segment(part.server, range_of(part), buffer)? {
             return self.check_epoch(reconnect_epoch);
         }
         if self.replicas() > 1 && self.read_in_one_round(part, buffer)? {
@@ -190,6 +190,11 @@ impl Cluster {
             &mut ReadTarget(buffer),
         )
     }
+}
+
+#[inline]
+fn range_of(part: ServerRange) -> StridedRange<'static> {
+    StridedRange::contiguous(part.addr, part.len)
 }
 
 fn read_of(part: ServerRange) -> Request<'static> {

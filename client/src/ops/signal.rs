@@ -7,12 +7,12 @@
 //! executed either. In all other cases, we wait for the write's reply before we send the increment.
 
 use mcomp_wire::{
-    AtomicOp, BatchItems, Generation, Kind, Request, Status, emit_item, emit_item_generation,
-    emit_reply_item, limits, set_batch_stops,
+    AtomicOp, BatchItems, Generation, Kind, Pattern, Request, Source, Status, emit_item,
+    emit_item_generation, emit_reply_item, limits, set_batch_stops,
 };
 
 use crate::error::ServerLabel;
-use crate::ops::plan::Frame;
+use crate::ops::plan::{Action, Frame};
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
@@ -24,12 +24,6 @@ pub struct Signal<'a> {
     /// The address of the counter, a `u64`. It must be a multiple of 8.
     pub addr: u64,
 }
-
-/// An upper bound, in bytes, on what a write-and-signal batch needs besides its data and its range
-/// list: the frame's prefix, two item headers, and the increment request.
-const MAX_FRAMING: usize = 256;
-const _: () =
-    assert!(limits::MAX_PAYLOAD + limits::MAX_RANGES * 16 + MAX_FRAMING <= limits::MAX_BODY);
 
 impl Cluster {
     /// Writes `data` to `addr`, and then adds 1 to a counter. A program that sees the new count
@@ -61,33 +55,45 @@ impl Cluster {
         data: &[u8],
         signal: Signal<'_>,
     ) -> Result<(), Error> {
-        self.signal_after(&[addr], data.len(), data, signal, |cluster| {
-            cluster.write_at(addr, data)
-        })
+        let len = data.len() as u64;
+        self.signal_after(
+            &[addr],
+            &Pattern::CONTIGUOUS,
+            len,
+            data.into(),
+            signal,
+            |cluster| cluster.write_at(addr, data),
+        )
     }
 
-    /// Like [`Cluster::write_and_signal`], but writes many ranges, as [`Cluster::scatter`] does. A
-    /// single round trip can carry up to 4,096 ranges.
-    pub fn scatter_and_signal(
+    /// Like [`Cluster::write_and_signal`], but writes as [`Cluster::write_strided`] does. A single
+    /// round trip can carry up to 4,096 starts and touch up to 16,384 blocks.
+    pub fn write_strided_and_signal(
         &self,
-        offsets: &[u64],
-        len: usize,
-        data: &[u8],
+        starts: &[u64],
+        pattern: &Pattern,
+        data: Source<'_>,
         signal: Signal<'_>,
     ) -> Result<(), Error> {
-        self.signal_after(offsets, len, data, signal, |cluster| {
-            cluster.scatter(offsets, len, data)
-        })
+        self.signal_after(
+            starts,
+            pattern,
+            pattern.selected_len(),
+            data,
+            signal,
+            |cluster| cluster.write_strided(starts, pattern, data),
+        )
     }
 
-    /// Writes `len` bytes of `data` to each offset, and then increments the signal's counter. We
-    /// send both in one batch if possible. Otherwise, we call `write` to write the data, and send
-    /// the increment afterwards.
+    /// Writes `len` selected bytes of `data` at each start, and then increments the signal's
+    /// counter. We send both in one batch if possible. Otherwise, we call `write` to write the
+    /// data, and send the increment afterwards.
     fn signal_after(
         &self,
-        offsets: &[u64],
-        len: usize,
-        data: &[u8],
+        starts: &[u64],
+        pattern: &Pattern,
+        len: u64,
+        data: Source<'_>,
         signal: Signal<'_>,
         write: impl FnOnce(&Cluster) -> Result<(), Error>,
     ) -> Result<(), Error> {
@@ -97,14 +103,15 @@ impl Cluster {
         counters.check_mutable()?;
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
+        let sources = [data];
+        let mut plan = cluster.new_plan(Action::Write(&sources), pattern);
+        plan.add_equal_ranges(&cluster, starts, len, data.len())?;
         if cluster.shares_frames_with(&counters)
-            && let [(server, frames)] = &cluster
-                .plan_equal_ranges(offsets, len, data.len())?
-                .shares()[..]
+            && let [(server, frames)] = &plan.shares()[..]
             && let [frame] = &frames[..]
             && *server == counter.server
         {
-            let batch = encode_batch(frame, data, cluster.generation(), counter.addr);
+            let batch = encode_batch(frame, cluster.generation(), counter.addr);
             let request = OutgoingRequest::from_bytes(0, Kind::Batch, batch, 0, true);
             return counters.call(counter.server, request, |body| result_of_batch(body, label))?;
         }
@@ -126,19 +133,12 @@ impl Cluster {
     }
 }
 
-/// Encodes a batch that writes `data` to the ranges in `frame`, and then increments the `u64` at
+/// Encodes a batch that executes the write in `frame`, and then increments the `u64` at
 /// the address `counter`. The server skips the increment if the write fails.
-fn encode_batch(
-    frame: &Frame<'_>,
-    data: &[u8],
-    generation: Option<Generation>,
-    counter: u64,
-) -> Vec<u8> {
-    let ranges = frame.encode_ranges();
-    let mut batch = Vec::with_capacity(ranges.len() + data.len() + MAX_FRAMING);
+fn encode_batch(frame: &Frame<'_>, generation: Option<Generation>, counter: u64) -> Vec<u8> {
+    let mut batch = Vec::new();
     emit_reply_item(Kind::WriteV, &mut batch, |out| {
-        out.extend_from_slice(&ranges);
-        frame.append_data(&[(0, data)], out);
+        out.extend_from_slice(&frame.body());
         Status::Ok
     });
     if let Some(generation) = generation {

@@ -1,4 +1,5 @@
-//! Reads and writes of many ranges in one call, packed into as few frames per server as possible.
+//! Reads and writes of many ranges or of strided ones, packed into as few frames per server as
+//! possible.
 //!
 //! We check the bounds of all ranges first, and then send the frames to all servers concurrently.
 //!
@@ -7,19 +8,17 @@
 //! on another replica after a later frame has been executed. So we send overlapping frames in
 //! *rounds*, and wait for each round before we start the next.
 //!
-//! With replication, we also use rounds for frames with many ranges, to limit the load on the
-//! replicas (see [`crate::transport::scattered`]). The ranges are then sorted by block, so that
-//! each round touches few blocks. Accesses to the same block keep their order.
-
-use std::ops::Range;
+//! With replication, we also use rounds for long lists of ranges, to limit the load on the replicas
+//! (see [`crate::transport::scattered`]). The ranges are then sorted by block, so that each round
+//! touches few blocks. Accesses to the same block keep their order.
 
 use mcomp_pager::{is_mapped_read_only, mapped_address};
-use mcomp_wire::{Kind, ServerRange, limits};
+use mcomp_wire::{Kind, Pattern, Source};
 
-use crate::cluster::{MAX_PART, zeros};
-use crate::ops::plan::{Frame, Part, Share, TransferPlan};
-use crate::transport::request::OutgoingRequest;
-use crate::transport::scattered::{ScatteredCall, is_scattered};
+use crate::cluster::zeros;
+use crate::ops::plan::{Action, Frame, Part, Share, TransferPlan};
+use crate::transport::request::{MAX_COPIED_REPLY, ReplySink};
+use crate::transport::scattered::ScatteredCall;
 use crate::{Cluster, Error};
 
 impl Cluster {
@@ -29,9 +28,8 @@ impl Cluster {
     /// The part of a range that lies within one block is read atomically. `into` can lie in a
     /// [`Mapping`](crate::Mapping), even one of the memory that is being read.
     ///
-    /// One round trip can carry up to 4,096 ranges and 1 MiB per server. With replication, it is
-    /// also limited to 1,024 blocks per server, and concurrent calls in this process share that
-    /// limit.
+    /// The call takes one round trip. With replication, a round trip is limited to 4,096 ranges, 1
+    /// MiB and 1,024 blocks per server, and concurrent calls in this process share the blocks.
     ///
     /// ```no_run
     /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -44,17 +42,7 @@ impl Cluster {
     ///
     /// Returns [`Error::Usage`] if the length of `into` is not `offsets.len() * len`.
     pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
-        let plan = self.plan_equal_ranges(offsets, len, into.len())?;
-        if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
-            return self.read_planned(plan, &mut [(0, into)]);
-        }
-        if is_mapped_read_only(into.as_ptr()) {
-            return Err(Error::read_only_buffer());
-        }
-        let mut copy = zeros(into.len() as u64)?;
-        self.read_planned(plan, &mut [(0, &mut copy)])?;
-        into.copy_from_slice(&copy);
-        Ok(())
+        self.read_equal_ranges(offsets, &Pattern::CONTIGUOUS, len as u64, into)
     }
 
     /// Writes `len` bytes to each of the `offsets`. `data` holds the bytes of all ranges back to
@@ -63,9 +51,57 @@ impl Cluster {
     /// If ranges overlap, the last one wins. Atomicity, errors and the limits per round trip are
     /// the same as for [`Cluster::gather`].
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
-        let plan = self.plan_equal_ranges(offsets, len, data.len())?;
-        let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
-        self.write_planned(plan, &[(0, copy.as_deref().unwrap_or(data))])
+        self.write_equal_ranges(offsets, &Pattern::CONTIGUOUS, len as u64, data.into())
+    }
+
+    /// Reads the bytes that `pattern` selects at each of the `starts`, and stores them back to back
+    /// in `into`. The servers expand the pattern, so only the selected bytes cross the network.
+    ///
+    /// With one start, the call takes one round trip, even with replication. Otherwise it behaves
+    /// like [`Cluster::gather`].
+    ///
+    /// ```no_run
+    /// # fn f(matrix: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// // Column 7 of a matrix of 100 x 100 float64.
+    /// let column = mcomp_client::Pattern::new(8, &[(100, 800)])?;
+    /// let mut values = [0; 100 * 8];
+    /// matrix.read_strided(&[7 * 8], &column, &mut values)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Usage`] if the pattern's runs overlap or aren't ascending, or if `into`
+    /// doesn't have exactly the length of the selected bytes.
+    pub fn read_strided(
+        &self,
+        starts: &[u64],
+        pattern: &Pattern,
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        self.read_equal_ranges(starts, pattern, pattern.selected_len(), into)
+    }
+
+    /// Writes `data` to the bytes that `pattern` selects at each of the `starts`, and leaves the
+    /// gaps untouched. This is the reverse of [`Cluster::read_strided`].
+    ///
+    /// ```no_run
+    /// # use mcomp_client::{Pattern, Source};
+    /// # fn f(matrix: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// // Set the diagonal of a matrix of 100 x 100 float64 to 1, by sending that number once.
+    /// let diagonal = Pattern::new(8, &[(100, 808)])?;
+    /// let repeated = Pattern::new(8, &[(100, 0)])?;
+    /// let one = 1f64.to_le_bytes();
+    /// matrix.write_strided(&[0], &diagonal, Source::broadcast(&one, &repeated).unwrap())?;
+    /// # Ok(()) }
+    /// ```
+    pub fn write_strided(
+        &self,
+        starts: &[u64],
+        pattern: &Pattern,
+        data: Source<'_>,
+    ) -> Result<(), Error> {
+        self.write_equal_ranges(starts, pattern, pattern.selected_len(), data)
     }
 
     /// Reads many ranges in one call. Each entry of `ranges` is a start address and the buffer to
@@ -81,88 +117,77 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn read_vectored(&self, ranges: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
-        let plan = self.plan_buffers(ranges.iter().map(|(addr, buffer)| (*addr, buffer.len())))?;
+        let mut plan = self.new_plan(Action::Read, &Pattern::CONTIGUOUS);
+        plan.add_buffers(
+            self,
+            ranges.iter().map(|(addr, buffer)| (*addr, buffer.len())),
+        )?;
         self.read_planned(plan, ranges)
     }
 
     /// Writes many ranges in one call. Each entry of `ranges` is a start address and the bytes to
     /// write there. If ranges overlap, the last one wins.
     pub fn write_vectored(&self, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
-        let plan = self.plan_buffers(ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
-        self.write_planned(plan, ranges)
+        let sources: Vec<Source<'_>> = ranges.iter().map(|(_, data)| (*data).into()).collect();
+        let mut plan = self.new_plan(Action::Write(&sources), &Pattern::CONTIGUOUS);
+        plan.add_buffers(self, ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
+        self.write_planned(plan)
     }
 
-    /// Plans a transfer of `len` bytes at each offset, where the ranges lie back to back in a
-    /// single buffer. Fails if the buffer's length, `total`, doesn't match.
-    pub(crate) fn plan_equal_ranges(
+    /// Creates an empty plan whose requests are sized for this cluster.
+    pub(crate) fn new_plan<'a>(
         &self,
-        offsets: &[u64],
-        len: usize,
-        total: usize,
-    ) -> Result<TransferPlan, Error> {
-        let count = offsets.len();
-        if count.checked_mul(len) != Some(total) {
-            let message = format!(
-                "the buffer has {total} bytes, but must hold {count} ranges of {len} bytes"
-            );
-            return Err(Error::Usage(message));
+        action: Action<'a>,
+        pattern: &'a Pattern,
+    ) -> TransferPlan<'a> {
+        let max_blocks = (self.replicas() > 1).then(|| self.scattered_calls().pipelined_blocks());
+        TransferPlan::new(action, pattern, max_blocks)
+    }
+
+    fn read_equal_ranges(
+        &self,
+        starts: &[u64],
+        pattern: &Pattern,
+        len: u64,
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        let mut plan = self.new_plan(Action::Read, pattern);
+        plan.add_equal_ranges(self, starts, len, into.len() as u64)?;
+        if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
+            return self.read_planned(plan, &mut [(0, into)]);
         }
-        self.plan(
-            offsets
-                .iter()
-                .enumerate()
-                .map(|(run, addr)| (*addr, 0, run * len..(run + 1) * len)),
-        )
-    }
-
-    /// Plans a transfer in which each range has a buffer of its own. `ranges` yields the address
-    /// and length of each range.
-    pub(crate) fn plan_buffers(
-        &self,
-        ranges: impl Iterator<Item = (u64, usize)>,
-    ) -> Result<TransferPlan, Error> {
-        self.plan(
-            ranges
-                .enumerate()
-                .map(|(buffer, (addr, len))| (addr, buffer, 0..len)),
-        )
-    }
-
-    /// Checks the bounds of all ranges, and groups them by server. `ranges` yields each range's
-    /// address, the index of the caller's buffer for it, and its position within that buffer.
-    fn plan(
-        &self,
-        ranges: impl Iterator<Item = (u64, usize, Range<usize>)>,
-    ) -> Result<TransferPlan, Error> {
-        self.reconnect_epoch()?;
-        let mut plan = TransferPlan::default();
-        for (addr, buffer, bytes) in ranges {
-            let mut at = bytes.start;
-            let range = self.locate(addr, bytes.len() as u64)?;
-            for ServerRange { server, addr, len } in range.pieces(MAX_PART) {
-                let len = len as usize;
-                let part = Part {
-                    addr,
-                    len,
-                    buffer,
-                    at,
-                };
-                plan.push(server, part);
-                at += len;
-            }
+        if is_mapped_read_only(into.as_ptr()) {
+            return Err(Error::read_only_buffer());
         }
-        Ok(plan)
+        let mut copy = zeros(into.len() as u64)?;
+        self.read_planned(plan, &mut [(0, &mut copy)])?;
+        into.copy_from_slice(&copy);
+        Ok(())
+    }
+
+    fn write_equal_ranges(
+        &self,
+        starts: &[u64],
+        pattern: &Pattern,
+        len: u64,
+        data: Source<'_>,
+    ) -> Result<(), Error> {
+        let mut copy = Vec::new();
+        let sources = [unmapped(data, &mut copy)];
+        let mut plan = self.new_plan(Action::Write(&sources), pattern);
+        plan.add_equal_ranges(self, starts, len, data.len())?;
+        self.write_planned(plan)
     }
 
     fn read_planned(
         &self,
-        mut plan: TransferPlan,
+        mut plan: TransferPlan<'_>,
         buffers: &mut [(u64, &mut [u8])],
     ) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let read = self
             .read_from_segments(&mut plan, buffers)
-            .and_then(|()| self.read_from_servers(plan, buffers))
+            .and_then(|()| self.send_planned(plan, |shares| self.read_frames(shares, buffers)))
             .and_then(|()| self.check_epoch(reconnect_epoch));
         if read.is_err() {
             for (_, buffer) in buffers {
@@ -176,129 +201,101 @@ impl Cluster {
     /// and removes them from the plan.
     fn read_from_segments(
         &self,
-        plan: &mut TransferPlan,
+        plan: &mut TransferPlan<'_>,
         buffers: &mut [(u64, &mut [u8])],
     ) -> Result<(), Error> {
-        for (server, parts) in (0..).zip(&mut plan.parts) {
-            if parts.is_empty() || !self.pool(server).is_local() {
+        for index in 0..plan.parts.len() {
+            let server = index as u32;
+            if plan.parts[index].is_empty() || !self.pool(server).is_local() {
                 continue;
             }
-            for part in std::mem::take(parts) {
+            for part in std::mem::take(&mut plan.parts[index]) {
                 let target = &mut buffers[part.buffer].1[part.bytes()];
-                if !self.read_segment(server, part.addr, target)? {
-                    parts.push(part);
+                if !self.read_segment(server, plan.range_of(&part), target)? {
+                    plan.parts[index].push(part);
                 }
             }
         }
         Ok(())
     }
 
-    fn read_from_servers(
-        &self,
-        plan: TransferPlan,
-        buffers: &mut [(u64, &mut [u8])],
-    ) -> Result<(), Error> {
-        let frames = plan.shares();
-        if self.replicas() == 1 || !frames.iter().any(has_scattered_frame) {
-            return self.read_frames(&frames, buffers);
-        }
-        self.in_rounds(Kind::ReadV, plan, |round| self.read_frames(round, buffers))
-    }
-
     fn read_frames(
         &self,
-        frames: &[Share<'_>],
+        shares: &[Share<'_>],
         buffers: &mut [(u64, &mut [u8])],
     ) -> Result<(), Error> {
-        let shares = frames.iter().map(|(server, frames)| {
-            let requests = frames.iter().zip(0..).map(|(frame, tag)| {
-                OutgoingRequest::from_bytes(
-                    tag,
-                    Kind::ReadV,
-                    frame.encode_ranges(),
-                    frame.total,
-                    false,
-                )
-                .with_ranges(frame.parts.len())
-            });
+        let requests = shares.iter().zip(0..).map(|((server, frames), share)| {
+            let tags = (0..).map(move |index| FrameReader::tag(share, index));
+            let requests = frames
+                .iter()
+                .zip(tags)
+                .map(|(frame, tag)| frame.request(tag));
             (*server, requests)
         });
-        self.call_many(shares, &mut |share: usize, tag: u64, mut body: &[u8]| {
-            for part in frames[share].1[tag as usize].parts {
-                let (bytes, rest) = body.split_at(part.len);
-                buffers[part.buffer].1[part.bytes()].copy_from_slice(bytes);
-                body = rest;
-            }
-            Ok(())
-        })
+        self.call_many(requests, &mut FrameReader { shares, buffers })
     }
 
-    fn write_planned(&self, plan: TransferPlan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+    fn write_planned(&self, plan: TransferPlan<'_>) -> Result<(), Error> {
         self.check_mutable()?;
-        let frames = plan.shares();
-        let needs_rounds = |share: &Share<'_>| {
-            let (_, frames) = share;
-            has_scattered_frame(share) || (frames.len() > 1 && has_overlap(frames))
-        };
-        if self.replicas() == 1 || !frames.iter().any(needs_rounds) {
-            return self.write_frames(&frames, buffers);
+        if self.replicas() == 1 {
+            return self.send_changes(&plan.shares());
         }
         let pinned = self.pin_epoch()?;
-        pinned.in_rounds(Kind::WriteV, plan, |round| {
-            pinned.write_frames(round, buffers)
-        })
+        pinned.send_planned(plan, |shares| pinned.send_changes(shares))
     }
 
-    fn write_frames(&self, frames: &[Share<'_>], buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+    /// Sends the frames of a write or an accumulation.
+    pub(crate) fn send_changes(&self, shares: &[Share<'_>]) -> Result<(), Error> {
         // We build each request body lazily, just before it is sent. That way, we only hold copies
         // of the data that is in flight.
-        let request = |frame: &Frame<'_>| {
-            let mut body = frame.encode_ranges();
-            frame.append_data(buffers, &mut body);
-            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true)
-                .with_ranges(frame.parts.len())
-        };
-        let shares = frames
+        let requests = shares
             .iter()
-            .map(|(server, frames)| (*server, frames.iter().map(request)));
-        self.call_many(shares, &mut |_, _, _: &[u8]| Ok(()))
+            .map(|(server, frames)| (*server, frames.iter().map(|frame| frame.request(0))));
+        self.call_many(requests, &mut |_, _, _: &[u8]| Ok(()))
     }
 
-    /// Executes a plan in rounds. Each round calls `send` with at most one frame per server, sized
-    /// for requests of the given `kind`. The next round only starts after `send` has succeeded.
-    pub(crate) fn in_rounds(
+    /// Passes all frames of a plan to `send`, either at once or, if the replicas need that, in
+    /// rounds of one frame per server. The next round only starts after `send` has succeeded.
+    pub(crate) fn send_planned(
         &self,
-        kind: Kind,
-        mut plan: TransferPlan,
+        mut plan: TransferPlan<'_>,
         mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let max_ranges = if kind == Kind::Accumulate {
-            limits::MAX_ACCUMULATE_RANGES
-        } else {
-            limits::MAX_RANGES
-        };
-        let call = (self.replicas() > 1).then(|| self.scattered_calls().begin());
-        if call.is_some() {
-            plan.sort_by_block();
+        if self.replicas() == 1 {
+            return send(&plan.shares());
         }
+        let call = self.scattered_calls().begin();
+        if !plan.is_long_list() {
+            let shares = plan.shares();
+            let has_many_frames = shares.iter().any(|(_, frames)| frames.len() > 1);
+            let modifies = plan.action.kind() != Kind::ReadV;
+            if !(modifies && has_many_frames && plan.has_overlap()) {
+                return send(&shares);
+            }
+        }
+        plan.sort_by_block();
+        self.in_rounds(&plan, &call, send)
+    }
+
+    fn in_rounds(
+        &self,
+        plan: &TransferPlan<'_>,
+        call: &ScatteredCall<'_>,
+        mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let mut rest: Vec<&[Part]> = plan.parts.iter().map(Vec::as_slice).collect();
         let mut is_partly_done = false;
         loop {
-            let max_blocks = call.as_ref().map(ScatteredCall::max_blocks);
+            let max_blocks = Some(call.max_blocks() as u64);
             let unfinished = (0..).zip(&mut rest).filter(|(_, parts)| !parts.is_empty());
             let round: Vec<Share<'_>> = unfinished
-                .map(|(server, parts)| {
-                    (
-                        server,
-                        vec![Frame::split_off(parts, max_ranges, max_blocks)],
-                    )
-                })
+                .map(|(server, parts)| (server, vec![plan.next_frame(parts, max_blocks)]))
                 .collect();
             let Some((first, _)) = round.first() else {
                 return Ok(());
             };
             match send(&round) {
-                Ok(()) => is_partly_done = kind != Kind::ReadV,
+                Ok(()) => is_partly_done = plan.action.kind() != Kind::ReadV,
                 Err(error) if is_partly_done => {
                     return Err(self.pool(*first).label().partly_done(error));
                 }
@@ -308,15 +305,49 @@ impl Cluster {
     }
 }
 
-fn has_scattered_frame((_, frames): &Share<'_>) -> bool {
-    frames.iter().any(|frame| is_scattered(frame.parts.len()))
+/// Returns `source`, unless it lies in a [`Mapping`](crate::Mapping), where our own requests could
+/// change it before we have sent all of it. In that case, returns a copy that is stored in `copy`.
+pub(crate) fn unmapped<'a>(source: Source<'a>, copy: &'a mut Vec<u8>) -> Source<'a> {
+    if mapped_address(source.buffer().as_ptr()).is_none() {
+        return source;
+    }
+    copy.extend_from_slice(source.buffer());
+    source.with_buffer(copy)
 }
 
-/// Whether any two ranges in these frames overlap.
-fn has_overlap(frames: &[Frame<'_>]) -> bool {
-    let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
-    parts.sort_unstable_by_key(|part| part.addr);
-    parts
-        .windows(2)
-        .any(|pair| pair[0].addr + pair[0].len as u64 > pair[1].addr)
+/// Stores the replies to a read's frames in the caller's buffers.
+struct FrameReader<'r, 'p, 'b> {
+    shares: &'r [Share<'p>],
+    buffers: &'r mut [(u64, &'b mut [u8])],
+}
+
+impl<'p> FrameReader<'_, 'p, '_> {
+    /// Returns the tag for the request of the frame with this index in this share.
+    fn tag(share: u32, index: u32) -> u64 {
+        (u64::from(share) << 32) | u64::from(index)
+    }
+
+    fn frame(&self, tag: u64) -> Frame<'p> {
+        self.shares[(tag >> 32) as usize].1[tag as u32 as usize]
+    }
+}
+
+impl ReplySink for FrameReader<'_, '_, '_> {
+    fn buffer_for(&mut self, tag: u64, len: usize) -> Option<&mut [u8]> {
+        match self.frame(tag).parts {
+            [part] if len > MAX_COPIED_REPLY => {
+                Some(&mut self.buffers[part.buffer].1[part.bytes()])
+            }
+            _ => None,
+        }
+    }
+
+    fn deliver(&mut self, _: usize, tag: u64, mut body: &[u8]) -> Result<(), Error> {
+        for part in self.frame(tag).parts {
+            let (bytes, rest) = body.split_at(part.bytes().len());
+            self.buffers[part.buffer].1[part.bytes()].copy_from_slice(bytes);
+            body = rest;
+        }
+        Ok(())
+    }
 }

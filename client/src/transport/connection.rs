@@ -8,15 +8,16 @@
 //! [`Session`](crate::Session) type. [`crate::transport::pipeline`] decides when to reconnect and
 //! what to resend.
 
+use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{CallError, Connection, ReceivedFrame, SocketState, begin_frame};
+use mcomp_net::{CallError, Connection, ReceivedFrame, SocketState, WriteProgress, begin_frame};
 use mcomp_shm::Staging;
 use mcomp_wire::control::{self, Welcome, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Generation, Kind, Request, Status, flags, limits};
+use mcomp_wire::{Generation, Header, Kind, Request, Status, flags, limits};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -46,6 +47,9 @@ pub(crate) struct SessionConnection {
     block_clock: u64,
     last_id: u64,
     send_buffer: Vec<u8>,
+    /// Whether the socket has accepted only part of the last request. The rest is in `send_buffer`,
+    /// or queued in the TLS layer.
+    is_blocked: bool,
     /// The number of requests sent on the current socket whose replies we haven't received yet.
     in_flight: usize,
     /// Whether the current socket has failed and must not be used any more.
@@ -65,14 +69,25 @@ pub(crate) struct SessionConnection {
     staging: StagingState,
 }
 
-/// The optional fencing token and allocation generation that precede the body of a memory request,
-/// already encoded for the wire.
-#[derive(Clone, Copy, Debug, Default)]
+/// The optional fields that precede the body of a memory request, already encoded for the wire. A
+/// connection keeps the two that all requests of a call share: the fencing token and the
+/// allocation's generation.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestPrefix {
-    /// The frame header flags that tell the server which of the two prefix fields are present.
+    /// The frame header flags that tell the server which fields are present.
     flags: u16,
     len: u8,
-    bytes: [u8; Fence::LEN + Generation::LEN],
+    bytes: [u8; Fence::LEN + Generation::LEN + RetryId::LEN + size_of::<u64>()],
+}
+
+impl Default for RequestPrefix {
+    fn default() -> RequestPrefix {
+        RequestPrefix {
+            flags: 0,
+            len: 0,
+            bytes: [0; _],
+        }
+    }
 }
 
 impl RequestPrefix {
@@ -85,6 +100,15 @@ impl RequestPrefix {
             prefix.push(flags::OWNED, &generation.emit());
         }
         prefix
+    }
+
+    /// Returns this prefix for a request to another allocation.
+    fn with_generation(mut self, generation: Generation) -> RequestPrefix {
+        if self.flags & flags::OWNED != 0 {
+            self.len -= Generation::LEN as u8;
+        }
+        self.push(flags::OWNED, &generation.emit());
+        self
     }
 
     fn push(&mut self, flag: u16, field: &[u8]) {
@@ -136,6 +160,7 @@ impl SessionConnection {
             // The handshake has already used request ID 1.
             last_id: 1,
             send_buffer: Vec::new(),
+            is_blocked: false,
             in_flight: 0,
             broken: false,
             is_resumed: false,
@@ -163,6 +188,7 @@ impl SessionConnection {
         self.socket = socket;
         self.address = address;
         self.send_buffer.clear();
+        self.is_blocked = false;
         self.in_flight = 0;
         self.broken = false;
         self.closed_by_server = false;
@@ -314,49 +340,13 @@ impl SessionConnection {
     }
 
     fn send_frame(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
-        self.in_flight += 1;
-        let mut header = self.socket.header(request.kind, id);
-        let prefix = if request.kind.is_data() {
-            self.prefix
-        } else {
-            RequestPrefix::default()
-        };
-        header.flags |= prefix.flags;
-        let retry_id = match request.retry_id {
-            Some(retry_id) if request.kind.is_data() => Some(RetryId::emit(retry_id)),
-            _ => None,
-        };
-        if retry_id.is_some() {
-            header.flags |= if request.is_repeated {
-                flags::RETRY_ID | flags::REPEATED
-            } else {
-                flags::RETRY_ID
-            };
-        }
-        let retry_id = retry_id.as_ref().map_or(&[][..], |retry_id| retry_id);
-        let checksum = self.socket.handshake().checksum;
         if let Some((address, bytes)) = request.large_body() {
-            self.flush()?;
-            let parts = [prefix.bytes(), retry_id, address.bytes(), bytes];
-            let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
-            return self.track(sent);
+            return self.send_borrowed(id, request, &[address.bytes(), bytes]);
         }
         if let Some(body) = request.body_parts() {
-            self.flush()?;
-            let parts: Vec<&[u8]> = [prefix.bytes(), retry_id]
-                .into_iter()
-                .chain(body.slices())
-                .collect();
-            let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
-            return self.track(sent);
+            return self.send_borrowed(id, request, &body.slices().collect::<Vec<_>>());
         }
-        let at = begin_frame(&mut self.send_buffer);
-        prefix.emit(&mut self.send_buffer);
-        if !retry_id.is_empty() {
-            self.send_buffer.extend_from_slice(retry_id);
-        }
-        request.emit(&mut self.send_buffer);
-        self.socket.finish_frame(&mut self.send_buffer, at, header);
+        self.encode(id, request);
         if self.send_buffer.len() >= SEND_BUFFER {
             self.flush()
         } else {
@@ -364,15 +354,109 @@ impl SessionConnection {
         }
     }
 
-    /// Sends all buffered frames. This needs only one system call if they fit into the kernel's
-    /// socket buffer.
+    /// Counts a request as in flight, and returns its header and the fields that precede its body.
+    #[inline(always)]
+    fn begin_request(&mut self, id: u64, request: &OutgoingRequest<'_>) -> (Header, RequestPrefix) {
+        self.in_flight += 1;
+        let mut header = self.socket.header(request.kind, id);
+        if !request.kind.is_data() {
+            return (header, RequestPrefix::default());
+        }
+        let mut prefix = self.prefix;
+        if let Some(generation) = request.generation {
+            prefix = prefix.with_generation(generation);
+        }
+        if let Some(retry_id) = request.retry_id {
+            prefix.push(flags::RETRY_ID, &retry_id.emit());
+            if request.is_repeated {
+                prefix.flags |= flags::REPEATED;
+            }
+        }
+        if let Some(earlier_id) = request.follows {
+            prefix.push(flags::FOLLOWS, &earlier_id.to_le_bytes());
+        }
+        header.flags |= prefix.flags;
+        (header, prefix)
+    }
+
+    /// Sends a request whose body consists of these slices, without copying them.
+    fn send_borrowed(
+        &mut self,
+        id: u64,
+        request: &OutgoingRequest<'_>,
+        body: &[&[u8]],
+    ) -> Result<(), CallError> {
+        let (header, prefix) = self.begin_request(id, request);
+        self.flush()?;
+        let parts = [&[prefix.bytes()], body].concat();
+        let header = header.for_parts(&parts, self.socket.handshake().checksum);
+        let sent = self.socket.send(header, &parts);
+        self.track(sent)
+    }
+
+    /// Appends a request's frame to the send buffer.
+    #[inline(always)]
+    fn encode(&mut self, id: u64, request: &OutgoingRequest<'_>) {
+        let (header, prefix) = self.begin_request(id, request);
+        let at = begin_frame(&mut self.send_buffer);
+        prefix.emit(&mut self.send_buffer);
+        request.emit(&mut self.send_buffer);
+        self.socket.finish_frame(&mut self.send_buffer, at, header);
+    }
+
+    /// Sends the buffered requests, and then as much of `request` as the socket accepts without
+    /// blocking. While [`SessionConnection::is_blocked`] is true, the caller must flush the rest
+    /// before it sends anything else or waits for this request's reply.
+    pub(crate) fn send_without_blocking(
+        &mut self,
+        id: u64,
+        request: &OutgoingRequest<'_>,
+    ) -> Result<(), CallError> {
+        self.flush()?;
+        self.encode(id, request);
+        self.flush_without_blocking()
+    }
+
+    /// Whether the socket has accepted only part of the last request.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Whether at least the start of a reply has arrived, or the connection has ended.
+    pub(crate) fn has_input(&mut self) -> bool {
+        self.socket.has_buffered() || self.socket.stream_mut().socket_state() != SocketState::Empty
+    }
+
+    /// Sends as much of the send buffer as the socket accepts without blocking.
+    pub(crate) fn flush_without_blocking(&mut self) -> Result<(), CallError> {
+        let progress = self.socket.send_now(&mut [IoSlice::new(&self.send_buffer)]);
+        if let Ok(WriteProgress::Blocked { taken }) = progress {
+            self.send_buffer.drain(..taken);
+            self.is_blocked = true;
+            return Ok(());
+        }
+        self.clear_send_buffer();
+        self.track(progress).map(drop)
+    }
+
+    /// Sends all buffered requests.
     pub(crate) fn flush(&mut self) -> Result<(), CallError> {
-        if self.send_buffer.is_empty() {
+        if self.send_buffer.is_empty() && !self.is_blocked {
             return Ok(());
         }
         let sent = self.socket.send_frames(&self.send_buffer);
-        self.send_buffer.clear();
+        self.clear_send_buffer();
         self.track(sent)
+    }
+
+    fn clear_send_buffer(&mut self) {
+        self.send_buffer.clear();
+        // Only a non-blocking send grows the buffer this far. An idle connection shouldn't keep
+        // that.
+        if self.send_buffer.capacity() > 4 * SEND_BUFFER {
+            self.send_buffer = Vec::new();
+        }
+        self.is_blocked = false;
     }
 
     /// Waits until `deadline` for the reply to request `id`. Replies arrive in order, so this must
@@ -515,6 +599,7 @@ impl SessionConnection {
     /// Marks the connection as broken, so that it won't be reused.
     pub(crate) fn mark_broken(&mut self) {
         self.broken = true;
+        self.clear_send_buffer();
     }
 
     /// Prepares an idle connection for an API call, and returns whether it is still usable.

@@ -16,6 +16,10 @@
 //! Without that guarantee, a request that might have been executed is only resent to the original
 //! address, unless a progress record covers it, because that record moves with the memory.
 //!
+//! A progress record only counts the parts of one accumulation. To have several in flight, we link
+//! each to its predecessor, so that the server completes them strictly in order. If it rejects one
+//! for a temporary reason, it therefore rejects the later ones too, and we resend them all.
+//!
 //! With replication, the pipeline never reconnects. It hands its unfinished requests back to the
 //! caller, which fails over to other replicas.
 
@@ -27,6 +31,7 @@ use mcomp_wire::{Kind, Status, limits};
 
 use crate::transport::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT, Reopen};
 use crate::transport::request::{OutgoingRequest, ReplySink};
+use crate::transport::scattered::PIPELINE_DEPTH;
 use crate::{Error, Outcome};
 
 /// A write request of at least this many bytes is probably the first part of a much longer write.
@@ -58,6 +63,9 @@ pub(crate) const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 ///   are sent before any new request.
 /// - `moved` holds the requests that were rejected because the server is moving, oldest first. Once
 ///   there are any, we send no new requests on the current connection.
+/// - `postponed` holds the accumulations that were rejected for a temporary reason and the reads
+///   that followed them, oldest first. We resend them once nothing is in flight, and nothing before
+///   that.
 #[derive(Debug)]
 pub(crate) struct Pipeline<'p, 'a, W> {
     connection: PooledConnection<'p>,
@@ -66,6 +74,11 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     in_flight: VecDeque<InFlight<'a>>,
     to_resend: VecDeque<InFlight<'a>>,
     moved: Vec<InFlight<'a>>,
+    postponed: Vec<InFlight<'a>>,
+    /// Why the first request in `postponed` was rejected.
+    postponed_for: Option<Error>,
+    /// Whether we have sent any accumulation to unreplicated memory.
+    has_accumulated: bool,
     window: SendWindow,
     /// Set when the send window fills up. We then pause until at most this many requests are in
     /// flight, so that small requests go out in large groups instead of one per reply.
@@ -118,6 +131,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             in_flight: VecDeque::new(),
             to_resend: VecDeque::new(),
             moved: Vec::new(),
+            postponed: Vec::new(),
+            postponed_for: None,
+            has_accumulated: false,
             window: SendWindow::default(),
             paused_above: None,
             send_error: None,
@@ -208,7 +224,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     }
 
     fn next_to_send(&self) -> Option<&OutgoingRequest<'a>> {
-        if self.is_abandoned {
+        if self.is_abandoned || !self.postponed.is_empty() {
             return None;
         }
         if let Some(entry) = self.to_resend.front() {
@@ -241,32 +257,78 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     /// Sends requests until the send window is full, or until we have sent [`MAX_TURN`] bytes and
     /// it is another server's turn.
     pub(crate) fn send_turn(&mut self) {
-        let is_paused = self
+        if self.send_error.is_none()
+            && let Err(error) = self.send_while_possible()
+        {
+            self.stop_sending(error);
+        }
+    }
+
+    fn send_while_possible(&mut self) -> Result<(), CallError> {
+        if self.connection.is_blocked() {
+            // Once all earlier requests are answered, the server is sure to read this one.
+            if self.in_flight.len() == 1 {
+                self.connection.flush()?;
+            } else {
+                self.connection.flush_without_blocking()?;
+            }
+        }
+        if self
             .paused_above
-            .is_some_and(|max| self.in_flight.len() > max);
-        if self.send_error.is_some() || is_paused {
-            return;
+            .is_some_and(|max| self.in_flight.len() > max)
+        {
+            return Ok(());
         }
         self.paused_above = None;
         let mut sent = 0;
-        while let Some(request) = self.next_to_send() {
-            let (request_len, reply_len) = request.frame_lens();
-            let has_space = self.connection.has_space_for(request);
-            if !self.window.admits(request_len, reply_len) || !has_space {
+        while !self.connection.is_blocked() {
+            let Some(request) = self.next_to_send() else {
+                return self.connection.flush();
+            };
+            if !self.can_send(request) {
                 self.paused_above = Some(self.in_flight.len() / 2);
-                break;
+                return self.connection.flush();
             }
             if sent >= MAX_TURN {
-                break;
+                return self.connection.flush();
             }
+            let (request_len, reply_len) = request.frame_lens();
             sent += request_len;
-            if let Err(error) = self.send_one(request_len, reply_len) {
-                return self.stop_sending(error);
-            }
+            self.send_one(request_len, reply_len)?;
         }
-        if let Err(error) = self.connection.flush() {
-            self.stop_sending(error);
+        Ok(())
+    }
+
+    /// Whether `request` can join the requests in flight, or has to wait for some of their replies.
+    fn can_send(&self, request: &OutgoingRequest<'_>) -> bool {
+        let (request_len, reply_len) = request.frame_lens();
+        let is_too_deep = request.is_scattered
+            && self.in_flight.len() >= PIPELINE_DEPTH
+            && self.pool().is_replicated();
+        // The server might reject the accumulation for now, and a write would then overtake it.
+        let could_overtake =
+            request.modifies && !request.is_resumable() && self.last_accumulation().is_some();
+        let max_bytes = if self.pool().is_replicated() {
+            SMALL_WINDOW
+        } else {
+            LARGE_WINDOW
+        };
+        self.window.admits(request_len, reply_len, max_bytes)
+            && self.connection.has_space_for(request)
+            && !is_too_deep
+            && !could_overtake
+    }
+
+    /// Returns the ID of the newest accumulation in flight, unless the memory is replicated.
+    fn last_accumulation(&self) -> Option<u64> {
+        if !self.has_accumulated {
+            return None;
         }
+        let last = self
+            .in_flight
+            .iter()
+            .rfind(|entry| entry.request.is_resumable());
+        last.map(|entry| entry.id)
     }
 
     /// Handles a failure to send.
@@ -282,33 +344,53 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     }
 
     fn send_one(&mut self, request_len: usize, reply_len: usize) -> Result<(), CallError> {
-        let entry = self
+        let mut entry = self
             .take_next_to_send()
             .expect("the caller checked that there is one");
+        if entry.request.is_resumable() && !self.pool().is_replicated() {
+            entry.request.follows = self.last_accumulation();
+            self.has_accumulated = true;
+        }
+        let could_deadlock = self.window.could_deadlock(request_len, reply_len);
         self.window.add(request_len, reply_len);
         self.in_flight.push_back(entry);
         let entry = self.in_flight.back_mut().expect("pushed above");
         // Set this before sending. Frames are buffered, so this one might reach the server even if
         // the send fails.
         entry.is_sent = true;
-        self.connection.send(entry.id, &entry.request)?;
+        if could_deadlock {
+            self.connection
+                .send_without_blocking(entry.id, &entry.request)?;
+        } else {
+            self.connection.send(entry.id, &entry.request)?;
+        }
         self.last_progress = Instant::now();
         Ok(())
     }
 
     /// Whether the pipeline can't send anything more until it has received a reply or reconnected.
-    pub(crate) fn must_wait(&self) -> bool {
-        let has_sent_all = self.paused_above.is_some() || self.next_to_send().is_none();
-        self.send_error.is_some() || (self.awaits_reply_or_move() && has_sent_all)
+    fn must_wait(&self) -> bool {
+        let has_sent_all = self.paused_above.is_some()
+            || self.connection.is_blocked()
+            || self.next_to_send().is_none();
+        self.send_error.is_some() || (self.awaits_reply_or_retry() && has_sent_all)
+    }
+
+    /// Whether the caller should call [`Pipeline::receive_one`] now. Besides when we must wait,
+    /// that is if a reply has arrived while we keep many bytes for resending, which it lets us
+    /// free.
+    pub(crate) fn should_receive(&mut self) -> bool {
+        self.must_wait()
+            || (self.window.request_bytes > SMALL_WINDOW && self.connection.has_input())
     }
 
     /// Whether the pipeline still has requests to send or replies to receive.
     pub(crate) fn is_open(&self) -> bool {
-        self.send_error.is_some() || self.awaits_reply_or_move() || self.next_to_send().is_some()
+        self.send_error.is_some() || self.awaits_reply_or_retry() || self.next_to_send().is_some()
     }
 
-    fn awaits_reply_or_move(&self) -> bool {
-        !self.in_flight.is_empty() || !self.moved.is_empty()
+    fn awaits_reply_or_retry(&self) -> bool {
+        !self.in_flight.is_empty() || !self.moved.is_empty() || !self.postponed.is_empty()
     }
 
     /// Waits for the next reply and delivers it to `sink`, or handles the failure. `index` tells
@@ -321,6 +403,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.reconnect_and_resend(moved_error());
             } else if let Some(error) = send_error {
                 self.reconnect_and_resend(error);
+            } else if let Some(error) = self.postponed_for.take() {
+                self.resend_postponed(error);
             }
             return;
         };
@@ -328,6 +412,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .connection
             .receive_into(first.id, &first.request, deadline, sink)
         {
+            // This read has overtaken an accumulation, so we discard its result and repeat it.
+            Ok(_) if !first.request.modifies && !self.postponed.is_empty() => {
+                self.postpone_oldest()
+            }
             Ok(received) => {
                 self.pool().health().record_reply();
                 let request = self.complete_oldest();
@@ -372,7 +460,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             {
                 let error = self.pool().label().rejected(status, message);
                 if first.request.is_resumable() {
-                    return self.resend_or_fail(error);
+                    return self.handle_rejected_accumulation(error, index, sink);
                 }
                 self.complete_oldest();
                 self.fail(error);
@@ -388,45 +476,70 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     #[cold]
     fn keep_order(&mut self, executed: &OutgoingRequest<'_>) {
         if executed.modifies || self.moved.iter().any(|entry| entry.request.modifies) {
-            self.moved.clear();
-            self.fail(
-                self.pool()
-                    .label()
-                    .unavailable("it has rejected a part of the call during a cancelled move"),
-            );
+            let moved = std::mem::take(&mut self.moved);
+            let reason = "it has rejected a part of the call during a cancelled move";
+            self.drop_and_fail(moved, self.pool().label().unavailable(reason));
         }
     }
 
-    /// Handles a rejected accumulation (such as an in-place sum), which is always the only request
-    /// in flight. If the error is temporary, for example because the server has only just
-    /// restarted, we pause and resend it until the timeout.
-    fn resend_or_fail(&mut self, mut error: Error) {
-        let pool = self.pool();
-        let entry = self
-            .in_flight
-            .pop_front()
-            .expect("a reply belongs to a request in flight");
-        self.window = SendWindow::default();
-        let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
+    /// Handles the rejection of the oldest request in flight, which is an accumulation. If the
+    /// error is temporary, for example because the server has only just restarted, we will resend
+    /// it.
+    fn handle_rejected_accumulation(
+        &mut self,
+        error: Error,
+        index: usize,
+        sink: &mut impl ReplySink,
+    ) {
         if error.is_transient() {
-            match pause(deadline, pool.cancellation()) {
-                Ok(true) => {
-                    self.to_resend.push_front(InFlight {
-                        is_sent: false,
-                        ..entry
-                    });
-                    return;
-                }
-                Ok(false) => {}
-                Err(cancelled) => error = cancelled.into(),
-            }
+            self.postponed_for.get_or_insert(error);
+            return self.postpone_oldest();
         }
+        let entry = self.pop_oldest();
         // The server might have applied part of the accumulation before it restarted.
-        self.fail(if entry.may_be_done {
-            error.into_unknown(pool.label())
+        let error = if entry.may_be_done {
+            error.into_unknown(self.pool().label())
         } else {
             error
+        };
+        if let Err(error) = sink.reject(index, entry.request.tag, error) {
+            self.fail(error);
+        }
+    }
+
+    fn postpone_oldest(&mut self) {
+        let entry = self.pop_oldest();
+        self.postponed.push(InFlight {
+            is_sent: false,
+            ..entry
         });
+    }
+
+    /// Pauses, and then queues the postponed requests for resending. Fails with `error` instead if
+    /// the timeout has passed.
+    fn resend_postponed(&mut self, error: Error) {
+        let pool = self.pool();
+        let mut entries = std::mem::take(&mut self.postponed);
+        entries.extend(self.to_resend.drain(..));
+        if self.failure.is_some() {
+            return self.drop_and_fail(entries, error);
+        }
+        let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
+        match pause(deadline, pool.cancellation()) {
+            Ok(true) => self.to_resend.extend(entries),
+            Ok(false) => self.drop_and_fail(entries, error),
+            Err(cancelled) => self.drop_and_fail(entries, cancelled.into()),
+        }
+    }
+
+    /// Fails the pipeline without resending `entries`. The outcome is unknown if an earlier attempt
+    /// of one of them might have modified memory.
+    fn drop_and_fail(&mut self, entries: Vec<InFlight<'a>>, error: Error) {
+        if entries.iter().any(InFlight::may_have_modified) {
+            self.fail(error.into_unknown(self.pool().label()));
+        } else {
+            self.fail(error);
+        }
     }
 
     /// Returns the deadline for the reply to the oldest request in flight.
@@ -472,14 +585,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         if !modifies {
             return self.fail(error);
         }
-        self.failure = None;
         self.fail(self.pool().label().unknown(error.to_string()));
     }
 
     /// Fails the pipeline, so that it starts no new requests. If it has already failed, we keep the
-    /// first error.
+    /// first error, unless the new one has an unknown outcome.
     fn fail(&mut self, error: Error) {
-        self.failure.get_or_insert(error);
+        if self.failure.is_none() || error.outcome() == Outcome::Unknown {
+            self.failure = Some(error);
+        }
         self.stop();
     }
 
@@ -506,15 +620,14 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             entry.is_sent = false;
             self.to_resend.push_front(entry);
         }
-        while let Some(entry) = self.moved.pop() {
-            self.to_resend.push_front(entry);
-        }
+        self.to_resend.extend(self.moved.drain(..));
+        self.to_resend.extend(self.postponed.drain(..));
+        self.postponed_for = None;
+        self.to_resend
+            .make_contiguous()
+            .sort_by_key(|entry| entry.id);
         if let Err(error) = self.reconnect(error) {
             self.to_resend.clear();
-            // An unknown outcome takes precedence over any earlier failure.
-            if error.outcome() == Outcome::Unknown {
-                self.failure = None;
-            }
             self.fail(error);
         }
     }
@@ -551,17 +664,14 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn reconnect(&mut self, error: CallError) -> Result<(), Error> {
         let pool = self.pool();
         let timeout = self.pool().timeout();
-        let may_be_done = self
-            .to_resend
-            .iter()
-            .any(|entry| entry.may_be_done && entry.request.modifies);
+        let may_be_done = self.to_resend.iter().any(InFlight::may_have_modified);
         if !matches!(error, CallError::Lost(_)) && !is_leaving(&error) {
             return Err(pool.label().no_reply(error, may_be_done, timeout));
         }
         let is_resumable = self
             .to_resend
             .iter()
-            .all(|entry| entry.request.is_resumable());
+            .all(|entry| entry.request.is_resumable() || !entry.may_have_modified());
         let needs_record = is_resumable && self.connection.has_progress_record();
         let is_moved = is_moved(&error);
         let how = if may_be_done && !needs_record {
@@ -636,6 +746,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 }
 
 impl InFlight<'_> {
+    /// Whether the request might have modified memory on an earlier connection.
+    fn may_have_modified(&self) -> bool {
+        self.may_be_done && self.request.modifies
+    }
+
     /// Whether this is an accumulation that might have been partly applied before the server
     /// restarted. A later MOVED reply doesn't undo those parts.
     fn has_parts_done(&self) -> bool {
@@ -754,22 +869,17 @@ pub(crate) fn is_for_other_replica(status: Status) -> bool {
 
 /// The number of bytes that we can rely on the socket buffers between two machines to hold.
 const SOCKET_BUFFER: usize = 16 << 10;
-/// The maximum number of bytes in flight in each direction. This is enough to saturate a fast
-/// connection, yet small enough to afford on many connections.
-const MAX_IN_FLIGHT: usize = 4 << 20;
+/// The number of bytes in flight in each direction that saturates a fast connection to a nearby
+/// server. With replication, we send no more, because a failover has to retry them one by one.
+pub(crate) const SMALL_WINDOW: usize = 4 << 20;
+/// The maximum number of bytes in flight in each direction without replication. A call of up to
+/// this size per server never waits for a reply before it has sent everything.
+const LARGE_WINDOW: usize = 64 << 20;
 
 /// Limits the number and total size of the requests in flight on one connection.
 ///
-/// The limits prevent a deadlock. A server replies in order, and doesn't read requests while it is
-/// blocked sending a reply. If we were blocked sending a request at the same time, both sides would
-/// wait forever. So either all outstanding replies must fit into the socket buffers, and the server
-/// never blocks, or all unanswered requests must fit, and we never block.
-///
-/// Invariants:
-/// - `count <= limits::MAX_IN_FLIGHT`, because the server only caches that many replies for
-///   detecting resent requests.
-/// - With more than one request in flight, `request_bytes <= SOCKET_BUFFER` or
-///   `reply_bytes <= SOCKET_BUFFER`.
+/// Invariant: `count <= limits::MAX_IN_FLIGHT`, because the server only caches that many replies
+/// for detecting resent requests.
 #[derive(Debug, Default)]
 pub(crate) struct SendWindow {
     count: usize,
@@ -778,24 +888,28 @@ pub(crate) struct SendWindow {
 }
 
 impl SendWindow {
-    /// Whether we can send a request with these request and reply sizes now. If nothing is in
-    /// flight, any request is allowed, because the server reads a request completely before it
-    /// replies.
-    pub(crate) fn admits(&self, request_len: usize, reply_len: usize) -> bool {
+    /// Whether a request with these request and reply sizes fits into a window of `max_bytes` in
+    /// each direction. If nothing is in flight, any request does.
+    pub(crate) fn admits(&self, request_len: usize, reply_len: usize, max_bytes: usize) -> bool {
         let requests = self.request_bytes + request_len;
         let replies = self.reply_bytes + reply_len;
         self.count == 0
-            || (self.count < limits::MAX_IN_FLIGHT
-                && requests.max(replies) <= MAX_IN_FLIGHT
-                && requests.min(replies) <= SOCKET_BUFFER)
+            || (self.count < limits::MAX_IN_FLIGHT && requests.max(replies) <= max_bytes)
+    }
+
+    /// Whether we could deadlock if we blocked while sending a request with these sizes.
+    ///
+    /// A server doesn't read requests while it is blocked sending a reply. If we were blocked
+    /// sending a request at the same time, both sides would wait forever. That can't happen if all
+    /// outstanding replies fit into the socket buffers, or if all unanswered requests do.
+    pub(crate) fn could_deadlock(&self, request_len: usize, reply_len: usize) -> bool {
+        let requests = self.request_bytes + request_len;
+        let replies = self.reply_bytes + reply_len;
+        self.count > 0 && requests.min(replies) > SOCKET_BUFFER
     }
 
     /// Accounts for a request that is being sent.
     pub(crate) fn add(&mut self, request_len: usize, reply_len: usize) {
-        debug_assert!(
-            self.admits(request_len, reply_len),
-            "{request_len} and {reply_len} bytes into {self:?}"
-        );
         self.count += 1;
         self.request_bytes += request_len;
         self.reply_bytes += reply_len;
@@ -816,22 +930,23 @@ mod tests {
 
     fn fill(request_len: usize, reply_len: usize) -> usize {
         let mut window = SendWindow::default();
-        while window.admits(request_len, reply_len) {
+        while window.admits(request_len, reply_len, SMALL_WINDOW) {
             window.add(request_len, reply_len);
         }
         window.count
     }
 
     #[test]
-    fn large_requests_and_large_replies_never_mix() {
+    fn only_large_requests_together_with_large_replies_could_deadlock() {
         let mut window = SendWindow::default();
+        assert!(!window.could_deadlock(1 << 20, 1 << 20));
         window.add(64, 1 << 20);
-        assert!(window.admits(64, 1 << 20));
-        assert!(!window.admits(17 << 10, 48));
+        assert!(!window.could_deadlock(64, 1 << 20));
+        assert!(window.could_deadlock(17 << 10, 48));
         window.remove(64, 1 << 20);
         window.add(1 << 20, 48);
-        assert!(window.admits(1 << 20, 48));
-        assert!(!window.admits(64, 17 << 10));
+        assert!(!window.could_deadlock(1 << 20, 48));
+        assert!(window.could_deadlock(64, 17 << 10));
     }
 
     #[test]
@@ -840,9 +955,9 @@ mod tests {
         assert_eq!(fill(64, 256 << 10), 16);
         assert_eq!(fill(256 << 10, 48), 16);
         assert_eq!(
-            fill(1 << 20, 1 << 20),
+            fill(5 << 20, 48),
             1,
-            "one request may be as large as the protocol allows"
+            "one request may be larger than the window"
         );
     }
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::Welcome;
-use mcomp_wire::{Request, Status};
+use mcomp_wire::{Request, Status, StridedRange};
 use uuid::Uuid;
 
 use crate::error::ServerLabel;
@@ -301,16 +301,16 @@ impl Pool {
     /// On success, returns the segment's `ended` word for the caller's ownership check; see
     /// [`LocalRead::Done`].
     #[inline(always)]
-    pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
+    pub(crate) fn read_local(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> Option<u64> {
         let segment = self.segment.load();
         let Some(segment) = &*segment else {
             return if self.has_offer.load(Ordering::Relaxed) {
-                self.attach_and_read(addr, buffer)
+                self.attach_and_read(range, buffer)
             } else {
                 None
             };
         };
-        match segment.read(addr, buffer) {
+        match segment.read(range, buffer) {
             LocalRead::Done(ended) => Some(ended),
             LocalRead::AskServer => None,
             LocalRead::Detach => {
@@ -323,11 +323,11 @@ impl Pool {
     }
 
     #[inline(never)]
-    fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
+    fn attach_and_read(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> Option<u64> {
         if !self.attach_segment() {
             return None;
         }
-        self.read_local(addr, buffer)
+        self.read_local(range, buffer)
     }
 
     /// Whether reads can access the server's shared memory segment directly. This maps the segment

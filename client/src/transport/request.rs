@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use mcomp_pager::mapped_address;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{HEADER_LEN, Kind, Request, limits};
+use mcomp_wire::{Generation, HEADER_LEN, Kind, Request, limits};
 
 use crate::Error;
 use crate::transport::scattered::is_scattered;
@@ -17,7 +17,7 @@ pub(crate) const MAX_COPIED: usize = 4 << 10;
 /// Replies up to this many bytes are copied from the connection's receive buffer to their
 /// destination. For a larger reply, we read the header first, and then receive the body directly
 /// into the destination.
-const MAX_COPIED_REPLY: usize = 8 << 10;
+pub(crate) const MAX_COPIED_REPLY: usize = 8 << 10;
 
 /// Whether we copy these bytes before sending them, instead of passing them directly to the kernel.
 ///
@@ -45,6 +45,10 @@ pub(crate) struct OutgoingRequest<'a> {
     /// Whether the request has so many ranges that a replica might queue it, in which case we allow
     /// more time. See [`crate::transport::scattered`].
     pub(crate) is_scattered: bool,
+    /// The allocation that the request accesses, if that differs from the rest of the call.
+    pub(crate) generation: Option<Generation>,
+    /// For an accumulation, the ID of an earlier one that was still unanswered when we sent it.
+    pub(crate) follows: Option<u64>,
     reply_len: usize,
     body: RequestBody<'a>,
 }
@@ -141,6 +145,8 @@ impl<'a> OutgoingRequest<'a> {
             retry_id: None,
             is_repeated: false,
             is_scattered: false,
+            generation: None,
+            follows: None,
             reply_len,
             body,
         }
@@ -256,6 +262,12 @@ pub(crate) trait ReplySink {
 
     /// Handles the body of one reply. Returning an error fails the pipeline.
     fn deliver(&mut self, pipeline: usize, tag: u64, body: &[u8]) -> Result<(), Error>;
+
+    /// Handles an accumulation that the server has rejected for good. Returning an error, as we do
+    /// by default, fails the pipeline.
+    fn reject(&mut self, _pipeline: usize, _tag: u64, error: Error) -> Result<(), Error> {
+        Err(error)
+    }
 }
 
 impl<F: FnMut(usize, u64, &[u8]) -> Result<(), Error>> ReplySink for F {

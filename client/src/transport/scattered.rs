@@ -1,5 +1,5 @@
 //! Backpressure for *scattered* requests to replicated memory: vectored reads and writes,
-//! accumulations and batches that contain many ranges.
+//! accumulations and batches that contain many ranges, or strided ones that touch many blocks.
 //!
 //! The replicas process a whole block for each range, so even a small request can cause a lot of
 //! work, and a server might queue it behind others. We therefore give such requests a longer
@@ -17,6 +17,10 @@ const SHARED_BLOCKS: usize = 1024;
 /// The minimum number of blocks that a call can have in flight, no matter how many calls share the
 /// budget.
 const MIN_BLOCKS: usize = 16;
+/// The number of scattered requests that a call can have in flight on one connection. A server
+/// executes them one after another, so this doesn't add to its load, and only hides the round
+/// trips.
+pub(crate) const PIPELINE_DEPTH: usize = 4;
 
 /// Whether a request with this many ranges or batch items is *scattered*, which means that a
 /// replica might queue it behind other such requests.
@@ -37,6 +41,13 @@ impl ScatteredCalls {
     pub(crate) fn begin(&self) -> ScatteredCall<'_> {
         self.0.fetch_add(1, Relaxed);
         ScatteredCall(&self.0)
+    }
+
+    /// Returns the maximum number of blocks per request for a call that is about to begin, and that
+    /// pipelines its requests.
+    pub(crate) fn pipelined_blocks(&self) -> usize {
+        let share = SHARED_BLOCKS / (self.0.load(Relaxed) + 1);
+        share.clamp(MIN_BLOCKS, SHARED_BLOCKS / PIPELINE_DEPTH)
     }
 }
 

@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
-use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader};
+use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader, Selection};
+use mcomp_wire::StridedRange;
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -111,21 +112,26 @@ impl LocalSegment {
         })
     }
 
-    /// Copies the bytes starting at `addr` into `buffer`. Even if the result isn't
+    /// Copies the bytes of `range` into `buffer`. Even if the result isn't
     /// [`LocalRead::Done`], `buffer` might have been overwritten.
     #[inline]
-    pub(crate) fn read(&self, addr: u64, buffer: &mut [u8]) -> LocalRead {
+    pub(crate) fn read(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> LocalRead {
         if self.is_server_gone() {
             return LocalRead::Detach;
         }
         let reader = self.pages.reader();
-        let span = addr
+        let span = range
+            .addr
             .checked_sub(self.base)
-            .and_then(|offset| reader.span(offset, buffer.len() as u64));
+            .and_then(|offset| reader.span(offset, range.span()));
         let Some(span) = span else {
             return LocalRead::AskServer;
         };
-        let result = reader.read_as_client(span, buffer, self.restore_epoch);
+        let result = if range.pattern.is_contiguous() {
+            reader.read_as_client(span, buffer, self.restore_epoch)
+        } else {
+            reader.read_selection_as_client(Selection::new(span, range), buffer, self.restore_epoch)
+        };
         self.pages.record_read(span);
         match result {
             Ok(_) if reader.incarnation() != self.incarnation => LocalRead::Detach,

@@ -37,7 +37,7 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
             pipeline.send_turn();
         }
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
-            if pipeline.must_wait() {
+            if pipeline.should_receive() {
                 pipeline.receive_one(index, sink);
             }
         }

@@ -350,8 +350,8 @@ impl Segment {
 /// Performs a series of writes while locking the thread's redo slot only once. See
 /// [`Segment::writer`].
 pub struct SegmentWriter<'a> {
-    segment: &'a Segment,
-    slot: RedoSlot<'a>,
+    pub(crate) segment: &'a Segment,
+    pub(crate) slot: RedoSlot<'a>,
     /// Makes the writer `!Send`, because the redo slot's lock belongs to the thread that took it.
     not_send: PhantomData<*const ()>,
 }
@@ -407,21 +407,28 @@ pub(crate) enum ReadAttempt {
 /// `bytes` must be writable for the length of the part, and no other thread may access it.
 #[inline]
 pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> ReadAttempt {
-    let entry = map.entry(part.block);
-    let seq = entry.seq.load(Relaxed);
-    fence(Acquire);
-    if seq % 2 == 1 {
-        return ReadAttempt::Changing;
-    }
     // SAFETY: the part lies inside its block, which is mapped. The caller guarantees that `bytes`
     // is writable.
-    unsafe {
+    attempt_copy(map, part.block, || unsafe {
         copy::from_shared(
             map.block(part.block).add(part.within),
             bytes,
             part.len_bytes,
         )
-    };
+    })
+}
+
+/// Calls `copy` to read from `block` without its lock, and checks with the seqlock whether the
+/// result is valid.
+#[inline(always)]
+pub(crate) fn attempt_copy(map: &Map, block: u64, copy: impl FnOnce()) -> ReadAttempt {
+    let entry = map.entry(block);
+    let seq = entry.seq.load(Relaxed);
+    fence(Acquire);
+    if seq % 2 == 1 {
+        return ReadAttempt::Changing;
+    }
+    copy();
     let flags = entry.flags.load(Relaxed);
     fence(Acquire);
     if entry.seq.load(Relaxed) != seq {

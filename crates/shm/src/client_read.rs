@@ -9,7 +9,8 @@ use crate::export;
 use crate::layout::{GATE_OPEN, SegmentState};
 use crate::mutant;
 use crate::reader::SegmentReader;
-use crate::span::{BlockSpan, Span};
+use crate::span::{BlockSpan, SelectedPart, Selection, Span};
+use crate::strided;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed};
 use crate::sync::atomic::fence;
 use crate::sync::{READ_TRIES, spin_loop};
@@ -29,8 +30,13 @@ impl SegmentReader {
         for part in span.block_spans() {
             self.read_part(part, &mut bytes[part.skip_bytes..][..part.len_bytes])?;
         }
-        // Checking after the copy is enough: a segment that is still valid now wasn't purged or
-        // replaced during the copy.
+        self.check_state()
+    }
+
+    /// Checking after a copy is enough: a segment that is still valid now wasn't purged or replaced
+    /// during the copy.
+    #[inline]
+    fn check_state(&self) -> Result<(), ReadError> {
         if matches!(self.state(), SegmentState::Serving | SegmentState::Clean) {
             Ok(())
         } else {
@@ -69,6 +75,46 @@ impl SegmentReader {
         restore_epoch: u64,
     ) -> Result<u64, ReadError> {
         self.read_into(span, bytes)?;
+        self.check_served(restore_epoch)
+    }
+
+    /// Like [`SegmentReader::read_as_client`], but for a selection. Its bytes are stored back to
+    /// back.
+    pub fn read_selection_as_client(
+        &self,
+        selection: Selection<'_>,
+        bytes: &mut [u8],
+        restore_epoch: u64,
+    ) -> Result<u64, ReadError> {
+        assert_eq!(selection.len_bytes(), bytes.len(), "buffer of a read");
+        for part in selection.parts() {
+            self.read_selected_part(part, &mut bytes[part.packed()])?;
+        }
+        self.check_state()?;
+        self.check_served(restore_epoch)
+    }
+
+    fn read_selected_part(
+        &self,
+        part: SelectedPart<'_>,
+        bytes: &mut [u8],
+    ) -> Result<(), ReadError> {
+        let block = part.block();
+        if !self.is_exclusive(block) {
+            for _ in 0..READ_TRIES {
+                match strided::attempt(&self.map, part, bytes) {
+                    ReadAttempt::Done => return Ok(()),
+                    ReadAttempt::Torn => return Err(ReadError::Torn(Torn { block })),
+                    ReadAttempt::Changing => spin_loop(),
+                }
+            }
+        }
+        Err(ReadError::Contended { block })
+    }
+
+    /// Makes the three checks that [`SegmentReader::read_as_client`] describes.
+    #[inline]
+    fn check_served(&self, restore_epoch: u64) -> Result<u64, ReadError> {
         if self.is_closed() || self.restore_epoch() != restore_epoch {
             return Err(ReadError::Restored);
         }

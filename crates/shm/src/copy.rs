@@ -10,7 +10,9 @@
 //! that code might as well perform relaxed atomic byte copies. The callers provide the fences that
 //! order a copy.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed};
+
+use mcomp_wire::{StridedRange, Strip};
 
 /// Bytes per iteration of the AVX copy loop. Shorter copies use atomic words.
 const WIDE_BYTES: usize = 128;
@@ -46,6 +48,89 @@ pub unsafe fn to_shared(private: *const u8, shared: *mut u8, len_bytes: usize) {
     } else {
         // SAFETY: `any_to_shared` has the same requirements as this function.
         unsafe { any_to_shared(private, shared, len_bytes) }
+    }
+}
+
+/// Copies the bytes that `range` selects out of shared memory, and stores them back to back. The
+/// range's address is an offset from `base`.
+///
+/// # Safety
+/// The requirements of [`from_shared`] must hold for each run, and for `range.len` private bytes.
+#[inline]
+pub(crate) unsafe fn gather(base: *const u8, range: StridedRange<'_>, private: *mut u8) {
+    // SAFETY: we pass on the caller's guarantees.
+    unsafe { copy_strided::<false>(base.cast_mut(), range, private) }
+}
+
+/// The reverse of [`gather`]. It doesn't touch the gaps between the selected bytes.
+///
+/// # Safety
+/// The requirements of [`to_shared`] must hold for each run, and for `range.len` private bytes.
+#[inline]
+pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, range: StridedRange<'_>) {
+    // SAFETY: we pass on the caller's guarantees, and the private bytes are only read.
+    unsafe { copy_strided::<true>(base, range, private.cast_mut()) }
+}
+
+/// Implements [`scatter`] if `TO_SHARED` is set, and [`gather`] otherwise.
+///
+/// # Safety
+/// The same as for that function.
+#[inline]
+unsafe fn copy_strided<const TO_SHARED: bool>(
+    base: *mut u8,
+    range: StridedRange<'_>,
+    mut private: *mut u8,
+) {
+    for strip in range.strips() {
+        // SAFETY: the strips cover exactly the selected bytes, which the caller vouches for.
+        unsafe {
+            copy_strip::<TO_SHARED>(base.add(range.addr as usize + strip.offset), strip, private);
+            private = private.add(strip.selected_len());
+        }
+    }
+}
+
+/// Copies the runs of one strip, the first of which is at `shared`. A run that is one aligned array
+/// element takes a single atomic access.
+///
+/// # Safety
+/// The same as for [`copy_strided`].
+#[inline]
+unsafe fn copy_strip<const TO_SHARED: bool>(shared: *mut u8, strip: Strip, private: *mut u8) {
+    macro_rules! copy_elements {
+        ($atomic:ty, $integer:ty) => {
+            for index in 0..strip.count {
+                let element = <$atomic>::from_ptr(shared.add(index * strip.stride).cast());
+                let packed = private.cast::<$integer>().add(index);
+                if TO_SHARED {
+                    element.store(packed.read_unaligned(), Relaxed);
+                } else {
+                    packed.write_unaligned(element.load(Relaxed));
+                }
+            }
+        };
+    }
+    let is_aligned = (shared.addr() | strip.stride) & (strip.run - 1) == 0;
+    // SAFETY: the caller guarantees that all runs and the private bytes are valid. We only use
+    // atomics of a run's size if all runs are aligned to that size.
+    unsafe {
+        match strip.run {
+            1 => copy_elements!(AtomicU8, u8),
+            2 if is_aligned => copy_elements!(AtomicU16, u16),
+            4 if is_aligned => copy_elements!(AtomicU32, u32),
+            8 if is_aligned => copy_elements!(AtomicU64, u64),
+            run => {
+                for index in 0..strip.count {
+                    let in_shared = shared.add(index * strip.stride);
+                    if TO_SHARED {
+                        to_shared(private.add(index * run), in_shared, run);
+                    } else {
+                        from_shared(in_shared, private.add(index * run), run);
+                    }
+                }
+            }
+        }
     }
 }
 

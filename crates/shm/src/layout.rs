@@ -8,11 +8,13 @@
 use std::mem::{offset_of, size_of};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
+use mcomp_wire::limits::MAX_AXES;
+
 use crate::error::ShmError;
 
 /// The segment format that this build reads and writes. Segments with any other version are
 /// rejected.
-pub const LAYOUT_VERSION: u32 = 5;
+pub const LAYOUT_VERSION: u32 = 6;
 
 /// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;
@@ -51,7 +53,7 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 
 /// The size of a redo slot's record, which describes a write. The data of the write goes into a
 /// separate array of pages, so that it stays page-aligned.
-pub(crate) const SLOT_RECORD_BYTES: usize = 64;
+pub(crate) const SLOT_RECORD_BYTES: usize = 192;
 
 /// The number of progress records in an unreplicated segment. Each client session needs one, so
 /// that it can resume a read-modify-write request after a server crash. This matches the default
@@ -270,12 +272,18 @@ pub(crate) struct RedoRecord {
     /// the value to store there.
     pub(crate) progress_record: AtomicU32,
     pub(crate) progress_word: AtomicU64,
-    reserved: [AtomicU64; 3],
+    /// If `kind` has the flag `SLOT_STRIDED`: the position of the write's first byte in the pattern
+    /// that the next three fields describe.
+    pub(crate) skip: AtomicU64,
+    pub(crate) run: AtomicU64,
+    pub(crate) axis_count: AtomicU64,
+    /// The count and stride of each axis, outermost first.
+    pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
 }
 
 /// Tracks how much of a client session's last accumulation request has been applied, so that a
-/// retry can resume it. The module `accumulate` uses `word`, and the module `progress` manages the
-/// other fields.
+/// retry can resume it. The module `accumulate` uses `word` and `chain_start`, and the module
+/// `progress` manages the other fields.
 #[repr(C, align(64))]
 pub(crate) struct ProgressRecord {
     /// The ID of the session that owns the record, or 0 if the record is free.
@@ -283,7 +291,9 @@ pub(crate) struct ProgressRecord {
     pub(crate) origin: [AtomicU64; 2],
     pub(crate) left_at: AtomicU64,
     pub(crate) word: AtomicU64,
-    reserved: [AtomicU64; 2],
+    /// The ID of the first request in the current chain of pipelined accumulations.
+    pub(crate) chain_start: AtomicU64,
+    reserved: AtomicU64,
 }
 
 /// A [`RedoRecord`] for an ordinary write, whose new bytes are in the slot's page.
@@ -294,6 +304,9 @@ pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
 /// A [`RedoRecord`] for an ordinary write that also updates a [`ProgressRecord`].
 pub(crate) const SLOT_PROGRESS: u32 = 4;
+/// A flag for `SLOT_BYTES_OF_PAGE` and `SLOT_PROGRESS`: the write has gaps. Its new bytes lie back
+/// to back in the slot's page, and `len_bytes` counts only those.
+pub(crate) const SLOT_STRIDED: u32 = 8;
 
 const _: () = assert!(size_of::<ProgressRecord>() == PROGRESS_BYTES);
 const _: () = assert!(size_of::<RedoRecord>() == SLOT_RECORD_BYTES);
@@ -595,7 +608,8 @@ mod tests {
             (offset_of!(RedoRecord, byte), 24),
             (offset_of!(RedoRecord, progress_record), 28),
             (offset_of!(RedoRecord, progress_word), 32),
-            (offset_of!(RedoRecord, reserved), 40),
+            (offset_of!(RedoRecord, skip), 40),
+            (offset_of!(RedoRecord, axes), 64),
             (offset_of!(ProgressRecord, session), 0),
             (offset_of!(ProgressRecord, origin), 16),
             (offset_of!(ProgressRecord, left_at), 32),
@@ -613,10 +627,10 @@ mod tests {
         assert_eq!(regions.table_bytes, 1 << 20);
         assert_eq!(regions.data_offset, 0x101000);
         assert_eq!(regions.slots_offset, 0x4101000);
-        assert_eq!(regions.slot_pages_offset, 0x4103000);
-        assert_eq!(regions.progress_offset, 0x4183000);
-        assert_eq!(regions.shadow_offset, 0x41c3000);
-        assert_eq!(regions.file_bytes, 0x81c3000);
+        assert_eq!(regions.slot_pages_offset, 0x4107000);
+        assert_eq!(regions.progress_offset, 0x4187000);
+        assert_eq!(regions.shadow_offset, 0x41c7000);
+        assert_eq!(regions.file_bytes, 0x81c7000);
     }
 
     #[test]
@@ -624,7 +638,7 @@ mod tests {
         let one = Regions::new(1 << 20, 1, 4096).unwrap();
         let more = Regions::new(1 << 20, 65, 4096).unwrap();
         assert_eq!(more.data_offset, one.data_offset);
-        assert_eq!(more.shadow_offset, one.shadow_offset + 4096 + 64 * 4096);
+        assert_eq!(more.shadow_offset, one.shadow_offset + 3 * 4096 + 64 * 4096);
     }
 
     #[test]

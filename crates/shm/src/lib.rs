@@ -40,9 +40,9 @@
 //! - Writers never wait for a process that maps the segment read-only.
 //! - Memory is allocated before its first use, so a full machine causes an error
 //!   ([`ShmError::Full`]) instead of a SIGBUS.
-//! - Reads and writes don't allocate heap memory, except in [`Segment::send`] and
-//!   [`Segment::read_append`], and on the slow paths for snapshots and mapped blocks.
-//! - Operations take a bounds-checked [`Span`], never a raw offset and length.
+//! - Reads and writes don't allocate heap memory, except in [`Segment::send`], in reads that append
+//!   to a vector, and on the slow paths for snapshots and mapped blocks.
+//! - Operations take a bounds-checked [`Span`] or [`Selection`], never a raw offset and length.
 //! - Memory that another process can write is never exposed as a Rust reference, except to atomics.
 //!
 //! # Design decisions
@@ -105,13 +105,14 @@ mod shadow;
 mod slot;
 mod span;
 mod staging;
+mod strided;
 mod sync;
 mod written;
 
 #[cfg(test)]
 mod tests;
 
-pub use accumulate::Progress;
+pub use accumulate::{Progress, Resumption};
 pub use background::{STEP_BYTES, in_background, lower_priority};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
@@ -143,6 +144,6 @@ pub use replica::replica_layout::ReplicaLayout;
 pub use replica::replica_read::Accepted;
 pub use resident::{BoundedReader, set_resident_limit};
 pub use segment::{Opened, Segment};
-pub use span::{Span, Word8, Word16};
+pub use span::{Selection, Span, Word8, Word16};
 pub use staging::Staging;
 pub use written::BlockUse;

@@ -46,6 +46,7 @@ impl Segment {
         self.free_progress(record);
         let record = self.map.progress(record);
         record.word.store(0, SeqCst);
+        record.chain_start.store(0, SeqCst);
         record.left_at.store(0, SeqCst);
         store(&record.origin, origin);
         store(&record.session, session);

@@ -15,17 +15,20 @@
 //! - **Lock order.** A thread locks one slot, before it locks any block. It unlocks the slot after
 //!   finishing the last block of its write, or of a series of writes.
 
+use mcomp_wire::limits::MAX_AXES;
+use mcomp_wire::{Pattern, StridedRange};
+
 use crate::copy;
 use crate::export;
 use crate::layout::{
-    BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL,
-    SLOT_PROGRESS, SLOT_REGISTER,
+    BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, RedoRecord, SLOT_BYTES_OF_PAGE, SLOT_FILL,
+    SLOT_PROGRESS, SLOT_REGISTER, SLOT_STRIDED,
 };
 use crate::map::Map;
 use crate::mutant;
 use crate::register;
 use crate::semaphore::{self, SemaphoreGuard};
-use crate::span::BlockSpan;
+use crate::span::{BlockSpan, SelectedPart};
 use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{compiler_fence, fence};
 use crate::sync::thread_number;
@@ -78,21 +81,42 @@ impl<'a> RedoSlot<'a> {
         self.record_placed(part);
     }
 
-    /// Logs that `bytes` are about to be written to `part`, and that the progress record with index
-    /// `number` must be set to `word` in the same atomic step.
+    /// Logs that `packed` is about to be written to the selected bytes of a block. `progress` can
+    /// give the index of a progress record, and a word to store there in the same atomic step.
     #[inline]
-    pub(crate) fn record_with_progress(
+    pub(crate) fn record_selected(
         &self,
-        part: &BlockSpan,
-        bytes: &[u8],
-        number: u32,
-        word: u64,
+        part: SelectedPart<'_>,
+        packed: &[u8],
+        progress: Option<(u32, u64)>,
     ) {
-        self.place(part, bytes);
+        let range = part.range();
+        let in_page = BlockSpan {
+            block: part.block(),
+            within: range.addr as usize,
+            len_bytes: range.len as usize,
+            skip_bytes: 0,
+        };
+        self.place(&in_page, packed);
         let record = self.map.slot(self.index);
-        record.progress_record.store(number, Relaxed);
-        record.progress_word.store(word, Relaxed);
-        self.describe(part, SLOT_PROGRESS, 0);
+        let mut kind = SLOT_BYTES_OF_PAGE;
+        if let Some((number, word)) = progress {
+            record.progress_record.store(number, Relaxed);
+            record.progress_word.store(word, Relaxed);
+            kind = SLOT_PROGRESS;
+        }
+        if !range.pattern.is_contiguous() {
+            let axes = range.pattern.axes();
+            record.skip.store(range.skip, Relaxed);
+            record.run.store(range.pattern.run(), Relaxed);
+            record.axis_count.store(axes.len() as u64, Relaxed);
+            for (fields, (count, stride)) in record.axes.iter().zip(axes) {
+                fields[0].store(count, Relaxed);
+                fields[1].store(stride, Relaxed);
+            }
+            kind |= SLOT_STRIDED;
+        }
+        self.describe(&in_page, kind, 0);
     }
 
     #[inline]
@@ -217,7 +241,12 @@ pub(crate) fn redo_all(map: &Map) {
 /// A redo record whose fields have been bounds-checked. We can't trust the raw record, because the
 /// segment may be damaged.
 struct CheckedRecord {
+    /// Where the new bytes are in the slot's page. Without gaps, that is also their place in the
+    /// block.
     part: BlockSpan,
+    pattern: Pattern,
+    /// The position of the write's first byte in `pattern`.
+    skip: u64,
     from: RedoSource,
 }
 
@@ -250,7 +279,17 @@ impl CheckedRecord {
         if block >= map.regions().blocks() || !fits {
             return None;
         }
-        let kind = record.kind.load(Relaxed);
+        let mut kind = record.kind.load(Relaxed);
+        let mut pattern = Pattern::CONTIGUOUS;
+        let mut skip = 0;
+        if let SLOT_BYTES_OF_PAGE | SLOT_PROGRESS = kind ^ SLOT_STRIDED {
+            kind ^= SLOT_STRIDED;
+            pattern = pattern_of(record)?;
+            skip = record.skip.load(Relaxed);
+        }
+        if skip.checked_add(len_bytes as u64)? > pattern.selected_len() {
+            return None;
+        }
         let fill_byte = u8::try_from(record.byte.load(Relaxed));
         let from = match (kind, fill_byte) {
             (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
@@ -268,15 +307,28 @@ impl CheckedRecord {
             }
             _ => return None,
         };
-        Some(CheckedRecord {
+        let checked = CheckedRecord {
             part: BlockSpan {
                 block,
                 within,
                 len_bytes,
                 skip_bytes: 0,
             },
+            pattern,
+            skip,
             from,
-        })
+        };
+        (checked.target().span() <= (BLOCK_BYTES - within) as u64).then_some(checked)
+    }
+
+    /// Returns the bytes that the write changes, with an address that is an offset in the block.
+    fn target(&self) -> StridedRange<'_> {
+        StridedRange {
+            addr: self.part.within as u64,
+            len: self.part.len_bytes as u64,
+            skip: self.skip,
+            pattern: &self.pattern,
+        }
     }
 
     /// Replays the logged write. This is idempotent, because the record holds the resulting bytes.
@@ -315,12 +367,24 @@ impl CheckedRecord {
                 register::store(map, block, &register);
             }
         }
-        // SAFETY: the range lies inside its block, which is mapped writably, and `bytes` is exactly
-        // that long.
-        unsafe { copy::to_shared(bytes.as_ptr(), map.block(block).add(within), len_bytes) };
+        // SAFETY: `in_slot` has checked that the target lies inside its block, which is mapped
+        // writably. `bytes` is exactly as long as the target.
+        unsafe { copy::scatter(bytes.as_ptr(), map.block(block), self.target()) };
         if let RedoSource::PageWithProgress { number, word, .. } = self.from {
             mutant!(NoProgress, return);
             map.progress(number).word.store(word, Relaxed);
         }
     }
+}
+
+/// Reads the pattern of a strided write from its redo record. Returns `None` if it is damaged.
+fn pattern_of(record: &RedoRecord) -> Option<Pattern> {
+    let axes: [(u64, u64); MAX_AXES] = std::array::from_fn(|index| {
+        let [count, stride] = &record.axes[index];
+        (count.load(Relaxed), stride.load(Relaxed))
+    });
+    let axes = axes.get(..record.axis_count.load(Relaxed) as usize)?;
+    let pattern = Pattern::new(record.run.load(Relaxed), axes).ok()?;
+    pattern.check_ascending().ok()?;
+    Some(pattern)
 }

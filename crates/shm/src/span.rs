@@ -1,9 +1,14 @@
-//! Bounds-checked addresses in a segment: byte ranges (spans) and aligned words.
+//! Bounds-checked addresses in a segment: byte ranges (spans), strided selections and aligned
+//! words.
 //!
 //! Offsets and lengths from outside can't be trusted. Only methods of [`crate::Segment`] and
 //! [`crate::SegmentReader`] can turn them into these types, so having such a value proves that the
 //! range lies inside a segment. Operations still assert their bounds, in case the value was created
 //! for a different, larger segment.
+
+use std::ops::Range;
+
+use mcomp_wire::StridedRange;
 
 use crate::layout::BLOCK_BYTES;
 
@@ -148,6 +153,102 @@ impl DoubleEndedIterator for BlockSpans {
             len_bytes,
             skip_bytes: self.done_bytes + self.left_bytes,
         })
+    }
+}
+
+/// A [`StridedRange`] that has been checked to lie inside a segment's data. Its address is an
+/// offset in that data.
+#[derive(Clone, Copy, Debug)]
+pub struct Selection<'p>(StridedRange<'p>);
+
+impl From<Span> for Selection<'static> {
+    #[inline]
+    fn from(span: Span) -> Selection<'static> {
+        Selection(StridedRange::contiguous(span.offset, span.len_bytes as u64))
+    }
+}
+
+impl<'p> Selection<'p> {
+    /// Places `range` in `span`, which must be as long as the range's own span. The range's address
+    /// is ignored.
+    #[inline]
+    pub fn new(span: Span, range: StridedRange<'p>) -> Selection<'p> {
+        assert_eq!(span.len_bytes as u64, range.span(), "span of {range:?}");
+        Selection(StridedRange {
+            addr: span.offset,
+            ..range
+        })
+    }
+
+    /// Returns the number of selected bytes.
+    #[inline]
+    pub fn len_bytes(self) -> usize {
+        self.0.len as usize
+    }
+
+    /// Returns the selection as a span if its pattern has no gaps.
+    #[inline]
+    pub(crate) fn as_span(self) -> Option<Span> {
+        self.0.pattern.is_contiguous().then_some(Span {
+            offset: self.0.addr,
+            len_bytes: self.len_bytes(),
+        })
+    }
+
+    /// Splits the selection at block boundaries, in ascending order.
+    #[inline]
+    pub(crate) fn parts(self) -> impl Iterator<Item = SelectedPart<'p>> {
+        let pieces = self.0.per_block(BLOCK_BYTES as u64);
+        pieces.map(move |range| SelectedPart {
+            range,
+            skip_bytes: (range.skip - self.0.skip) as usize,
+        })
+    }
+}
+
+/// The part of a [`Selection`] that lies within a single block.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SelectedPart<'p> {
+    range: StridedRange<'p>,
+    /// The number of bytes that the whole selection has before this part.
+    skip_bytes: usize,
+}
+
+impl<'p> SelectedPart<'p> {
+    #[inline]
+    pub(crate) fn block(self) -> u64 {
+        self.range.addr / BLOCK_BYTES as u64
+    }
+
+    /// Returns the selected bytes, with an address that is an offset in the block.
+    #[inline]
+    pub(crate) fn range(self) -> StridedRange<'p> {
+        StridedRange {
+            addr: self.range.addr % BLOCK_BYTES as u64,
+            ..self.range
+        }
+    }
+
+    /// Returns where this part's bytes are among those of the whole selection, once they are packed
+    /// back to back.
+    #[inline]
+    pub(crate) fn packed(self) -> Range<usize> {
+        self.skip_bytes..self.skip_bytes + self.range.len as usize
+    }
+
+    /// Returns the part as a span if it has no gaps.
+    #[inline]
+    pub(crate) fn as_span(self) -> Option<Span> {
+        (self.range.span() == self.range.len).then_some(Span {
+            offset: self.range.addr,
+            len_bytes: self.range.len as usize,
+        })
+    }
+
+    /// Returns the first `len_bytes` selected bytes of this part.
+    pub(crate) fn prefix(mut self, len_bytes: usize) -> SelectedPart<'p> {
+        self.range = self.range.split_off(len_bytes as u64);
+        self
     }
 }
 

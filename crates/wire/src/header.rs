@@ -20,8 +20,8 @@ pub const HEADER_LEN: usize = 48;
 
 /// The bits of [`Header::flags`].
 ///
-/// The flags `FENCED`, `OWNED` and `RETRY_ID` each add a prefix to the body of a data request. The
-/// prefixes appear in that order.
+/// The flags `FENCED`, `OWNED`, `RETRY_ID` and `FOLLOWS` each add a prefix to the body of a data
+/// request. The prefixes appear in that order.
 pub mod flags {
     /// The frame is the reply to the request with the same request ID.
     pub const REPLY: u16 = 1 << 0;
@@ -44,8 +44,12 @@ pub mod flags {
     /// This data request is a retry, and some replica may already have executed it under the same
     /// retry ID. The server then searches its whole history of results for the first attempt.
     pub const REPEATED: u16 = 1 << 7;
+    /// This ACCUMULATE was sent before the reply to an earlier one arrived, and must only be
+    /// executed if that one is complete. The body is prefixed with the earlier request's ID, after
+    /// all other prefixes.
+    pub const FOLLOWS: u16 = 1 << 8;
     /// All defined flags. A frame with any other flag is rejected.
-    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | FENCED | RETRY_ID | OWNED | REPEATED;
+    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | FENCED | RETRY_ID | OWNED | REPEATED | FOLLOWS;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]

@@ -22,8 +22,9 @@
 //! | `mcomp member recover` | servers | replace a lost metadata log | [`recover`] |
 //!
 //! The crate also contains the few calculations on which all processes must agree: how addresses
-//! map to servers ([`Space`]), where replicas are stored ([`ReplicaPlacement`], [`zones`]), and
-//! which problems a server can report ([`Problem`], [`Remedy`]).
+//! map to servers ([`Space`]), which bytes a strided request selects ([`Pattern`]), where replicas
+//! are stored ([`ReplicaPlacement`], [`zones`]), and which problems a server can report
+//! ([`Problem`], [`Remedy`]).
 //!
 //! # Rules
 //!
@@ -91,8 +92,9 @@ pub use placement::{ClusterSize, ReplicaPlacement};
 pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
 pub use remedy::{ClusterProcess, Remedy, Supervision, shell_word};
 pub use request::{
-    Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply, Generation,
-    ITEM_HEADER, Malformed, Ranges, ReadReplicaReply, Request, emit_item, emit_item_generation,
+    Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply,
+    DecodedRanges, Generation, ITEM_HEADER, InvalidPattern, Malformed, Pattern, Ranges,
+    ReadReplicaReply, Request, Source, StridedRange, Strip, emit_item, emit_item_generation,
     emit_reply_item, emit_write_head, set_batch_stops,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};

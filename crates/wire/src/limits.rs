@@ -34,15 +34,22 @@ pub const MAX_CONTROL: usize = 64 << 10;
 pub const MAX_RANGES: usize = 4096;
 
 /// The maximum number of ranges in an ACCUMULATE request. This is higher than [`MAX_RANGES`],
-/// because a client waits for the reply to each ACCUMULATE before it sends the next, so every split
-/// costs a round trip. The whole body must still fit in [`MAX_BODY`].
+/// because with replicas, a client waits for the reply to one long list before it sends the next.
+/// The whole body must still fit in [`MAX_BODY`].
 pub const MAX_ACCUMULATE_RANGES: usize = 16_384;
+
+/// The maximum number of axes in the [`Pattern`](crate::Pattern) of a strided request.
+pub const MAX_AXES: usize = 8;
+
+/// The maximum number of [blocks](crate::StridedRange::blocks) that a strided request can touch.
+pub const MAX_STRIDED_BLOCKS: u64 = MAX_SPAN / crate::BLOCK_SIZE;
 
 /// The maximum number of requests in a batch.
 pub const MAX_BATCH: usize = 4096;
 
-/// The maximum number of bytes that one FILL, COPY or CHECKSUM request can cover. In a batch, the
-/// limit applies to their sum. This bounds the time that a server spends on one frame.
+/// The maximum number of bytes that one FILL, COPY or CHECKSUM request can cover, or a request that
+/// is strided or broadcasts its data. In a batch, the limit applies to their sum. This bounds the
+/// time that a server spends on one frame.
 pub const MAX_SPAN: u64 = 64 << 20;
 
 /// The budget in bytes for all error messages in the reply to a batch. Once it is used up, further
@@ -185,7 +192,6 @@ pub fn decode_message(body: &[u8]) -> String {
     text.replace(crate::printable::is_unsafe, "\u{fffd}")
 }
 
-const _: () = assert!(MAX_RANGES * 16 + 8 <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BATCH * 32 <= MAX_OVERHEAD);
 // The reply to a batch must fit in a frame. Its 8-byte item headers and its error messages don't
 // count as payload (see `BatchItems::parse`), so they have to fit in the overhead.

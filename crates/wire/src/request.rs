@@ -10,6 +10,7 @@ mod accumulation;
 mod batch;
 mod generation;
 mod ranges;
+mod strided;
 
 use crate::{AccumulateOp, AtomicOp, BLOCK_SIZE, ElementType, Kind, limits};
 
@@ -20,7 +21,8 @@ pub use batch::{
     emit_write_head, set_batch_stops,
 };
 pub use generation::Generation;
-pub use ranges::Ranges;
+pub use ranges::{DecodedRanges, Ranges};
+pub use strided::{InvalidPattern, Pattern, Source, StridedRange, Strip};
 
 /// Why the body of a frame could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +49,9 @@ pub enum Malformed {
     /// An ACCUMULATE request has an unknown operation or element type.
     #[error("operation {0} or element type {1} does not exist")]
     Accumulation(u8, u8),
+    /// A strided request has an unusable pattern.
+    #[error(transparent)]
+    Pattern(#[from] InvalidPattern),
     /// A list in the body has more entries than the protocol allows.
     #[error("{count} entries; at most {max} are allowed")]
     TooMany {
@@ -153,12 +158,11 @@ pub enum Request<'a> {
     },
     /// Reads several ranges. The reply contains their bytes, concatenated in order.
     ReadV(Ranges<'a>),
-    /// Writes several ranges. The slice contains their new bytes, concatenated in order. The reply
-    /// is empty.
+    /// Writes several ranges. [`DecodedRanges::source`] turns the slice into their new bytes. The
+    /// reply is empty.
     WriteV(Ranges<'a>, &'a [u8]),
-    /// Updates the numbers in several ranges elementwise, for example by adding to them. The slice
-    /// contains one operand per element, in the order of the ranges. The reply is empty. This
-    /// request can't be part of a batch.
+    /// Updates the numbers in several ranges elementwise, for example by adding to them.
+    /// [`DecodedRanges::source`] turns the slice into one operand per element. The reply is empty.
     Accumulate(Accumulation, Ranges<'a>, &'a [u8]),
     /// Executes several requests in order. The reply contains one item for each of them.
     Batch(BatchItems<'a>),
@@ -193,7 +197,6 @@ const COPY: u8 = Kind::Copy as u8;
 const BATCH: u8 = Kind::Batch as u8;
 const READ_REPLICA: u8 = Kind::ReadReplica as u8;
 const WRITE_STAGED: u8 = Kind::WriteStaged as u8;
-const ACCUMULATE: u8 = Kind::Accumulate as u8;
 
 impl<'a> Request<'a> {
     /// Parses and validates the body of a data request. `kind` is the code from the frame's header.
@@ -204,7 +207,6 @@ impl<'a> Request<'a> {
             COPY => FieldReader(body).copy(),
             READ_REPLICA => FieldReader(body).read_replica(),
             WRITE_STAGED => FieldReader(body).write_staged(),
-            ACCUMULATE => FieldReader(body).accumulate(),
             _ => Request::parse_single(kind, body),
         }
     }
@@ -272,11 +274,16 @@ impl<'a> Request<'a> {
                 expected: fields.u128()?,
                 new: fields.u128()?,
             },
-            Some(Kind::ReadV) => Request::ReadV(fields.ranges(limits::MAX_RANGES)?),
+            Some(Kind::ReadV) => {
+                let ranges = fields.ranges(limits::MAX_RANGES)?;
+                ranges.check_read()?;
+                Request::ReadV(ranges)
+            }
             Some(Kind::WriteV) => {
                 let ranges = fields.ranges(limits::MAX_RANGES)?;
                 Request::WriteV(ranges, fields.payload_of(ranges)?)
             }
+            Some(Kind::Accumulate) => fields.accumulate()?,
             _ => return Err(Malformed::Kind(kind)),
         };
         fields.end()?;
@@ -334,13 +341,14 @@ impl<'a> Request<'a> {
                 out.extend_from_slice(&expected.to_le_bytes());
                 out.extend_from_slice(&new.to_le_bytes());
             }
-            Request::ReadV(ranges) => Ranges::emit(&ranges.iter().collect::<Vec<_>>(), out),
+            Request::ReadV(ranges) => out.extend_from_slice(ranges.bytes()),
             Request::WriteV(ranges, data) => {
-                Ranges::emit(&ranges.iter().collect::<Vec<_>>(), out);
+                out.extend_from_slice(ranges.bytes());
                 out.extend_from_slice(data);
             }
             Request::Accumulate(accumulation, ranges, operands) => {
-                accumulation.emit(&ranges.iter().collect::<Vec<_>>(), out);
+                out.extend_from_slice(&accumulation.emit());
+                out.extend_from_slice(ranges.bytes());
                 out.extend_from_slice(operands);
             }
             Request::Batch(batch) => {
@@ -411,6 +419,9 @@ impl<'a> Request<'a> {
             | Request::Copy { len, .. }
             | Request::Checksum { len, .. }
             | Request::WriteStaged { len, .. } => *len,
+            Request::ReadV(ranges)
+            | Request::WriteV(ranges, _)
+            | Request::Accumulate(_, ranges, _) => ranges.touched_len(),
             Request::Batch(batch) => batch.requests().map(|request| request.touched_len()).sum(),
             _ => 0,
         }
@@ -431,9 +442,9 @@ impl<'a> Request<'a> {
             | Request::WriteStaged { .. } => 24,
             Request::Atomic { .. } => 32,
             Request::Cas16 { .. } => 40,
-            Request::ReadV(ranges) => ranges.body_len(),
-            Request::WriteV(ranges, data) => ranges.body_len() + data.len(),
-            Request::Accumulate(_, ranges, operands) => 8 + ranges.body_len() + operands.len(),
+            Request::ReadV(ranges) => ranges.bytes().len(),
+            Request::WriteV(ranges, data) => ranges.bytes().len() + data.len(),
+            Request::Accumulate(_, ranges, operands) => 8 + ranges.bytes().len() + operands.len(),
             Request::Batch(batch) => batch.bytes().len(),
         }
     }
@@ -637,16 +648,10 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Takes the rest of the body as the data for `ranges`, and checks that it matches their total
-    /// length.
+    /// Takes the rest of the body as the data for `ranges`, and checks its length.
     fn payload_of(&mut self, ranges: Ranges<'_>) -> Result<&'a [u8], Malformed> {
         let data = self.payload()?;
-        if data.len() != ranges.total() {
-            return Err(Malformed::LengthMismatch {
-                ranges: ranges.total(),
-                data: data.len(),
-            });
-        }
+        ranges.check_data(data)?;
         Ok(data)
     }
 
@@ -656,7 +661,7 @@ impl<'a> FieldReader<'a> {
         Ok(ranges)
     }
 
-    fn accumulate(mut self) -> Result<Request<'a>, Malformed> {
+    fn accumulate(&mut self) -> Result<Request<'a>, Malformed> {
         let [op, element, 0, 0, 0, 0, 0, 0] = self.bytes()? else {
             return Err(Malformed::Reserved);
         };

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import numbers
 import operator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mcomp import _pickles
@@ -37,8 +38,9 @@ class Batch:
     Attributes
     ----------
     results : list
-        After the `with` block, one entry per operation: bytes for a read, the previous value for an
-        addition, None for a write, or the `mcomp.Error` with which the operation failed.
+        After the `with` block, one entry per operation: the elements for `get`, bytes for `read`,
+        the previous value for `add`, None for the other operations, or the `mcomp.Error` with which
+        the operation failed.
 
     Raises
     ------
@@ -48,34 +50,42 @@ class Batch:
 
     Examples
     --------
-    >>> counters = mcomp.create("counters", 2, "u8")
+    >>> users = mcomp.put("users", np.arange(6).reshape(3, 2))
+    >>> items = mcomp.create("items", (100, 2), "i8")
     >>> with mcomp.batch() as batch:
-    ...     batch.set(counters, 0, 7)
-    ...     batch.add(("counters", 8), 5)
-    >>> batch.results
-    [None, 0]
-    >>> counters[:].tolist()
-    [7, 5]
+    ...     batch.add_at(items, [7, 7], 1)
+    ...     batch.get(users, [2, 0])
+    ...     batch.get(items, 7)
+    >>> _, user_rows, item_row = batch.results
+    >>> user_rows.tolist(), item_row.tolist()
+    ([[4, 5], [0, 1]], [2, 2])
     """
 
     def __init__(self, cluster: _Cluster) -> None:
-        self.results: list[bytes | int | Error | None] = []
+        self.results: list[Any] = []
         self._core = cluster._core
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
         # For each array that can grow, by `id`: that array, and the rows that we last saw in it.
         self._known_rows: dict[int, tuple[Array, Array]] = {}
+        # For the position of each `get`, a function that returns its elements once they are read.
+        self._getters: dict[int, Callable[[], Any]] = {}
 
     def __enter__(self) -> Batch:
         return self
 
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
         items = self._items
+        getters = self._getters
         self._items = []
+        self._getters = {}
         self._find.cache_clear()
         if exception is not None:
             return
         self.results = self._core.batch(items)
+        for position, getter in getters.items():
+            if self.results[position] is None:
+                self.results[position] = getter()
         errors = [result for result in self.results if isinstance(result, Error)]
         if not errors:
             return
@@ -172,6 +182,50 @@ class Batch:
         handle, addr, _ = locate(self._core, place, 8, self._find)
         self._items.append(("add", handle, addr, operator.index(delta) % 2**64))
 
+    def get(self, array: Array, index: Any) -> None:
+        """Queue the read ``array[index]``. The elements appear in `results`.
+
+        Parameters
+        ----------
+        array : Array
+            An array of this batch's cluster.
+        index : array_like, slice or tuple
+            Any NumPy index.
+
+        Raises
+        ------
+        IndexError
+            If the index is invalid or out of bounds.
+        ValueError
+            If the array belongs to another cluster, or was attached through a lock's client while
+            this batch was not created through it.
+
+        Examples
+        --------
+        >>> tables = [mcomp.put(f"table{n}", np.arange(10) * n) for n in (1, 2)]
+        >>> with mcomp.batch() as batch:
+        ...     for table in tables:
+        ...         batch.get(table, [9, 1])
+        >>> batch.results
+        [array([9, 1]), array([18,  2])]
+        """
+        from mcomp._array._view import is_element
+
+        handle = self._handle_of(array)
+        view = self._rows_for(array, index)._whole.select(index)
+        found = array._zeros(view)
+        ordered_view, ordered = view.in_memory_order(found, array.order)
+        packed = ordered if ordered.flags.c_contiguous else ordered.copy("C")
+        is_scalar = is_element(index, view)
+
+        def _getter() -> Any:
+            if packed is not ordered:
+                ordered[...] = packed
+            return found[()] if is_scalar else found
+
+        self._getters[len(self._items)] = _getter
+        self._items.append(("read_strided", handle, ordered_view.selection(), packed))
+
     def set(self, array: Array, index: Any, value: Any) -> None:
         """Queue the assignment ``array[index] = value``.
 
@@ -179,17 +233,17 @@ class Batch:
         ----------
         array : Array
             An array of this batch's cluster.
-        index : int, slice or tuple
-            Must select one element, elements that are contiguous in memory, or adjacent whole rows.
+        index : array_like, slice or tuple
+            Any NumPy index, except a list of field names.
         value : array_like
             Broadcast to the selection, and copied now.
 
         Raises
         ------
+        IndexError
+            If the index is invalid or out of bounds.
         ValueError
-            If the selection is not contiguous, or if the array is read-only, belongs to another
-            cluster, or was attached through a lock's client while this batch was not created
-            through it.
+            If the array is read-only, or in the same cases as `get`.
 
         Examples
         --------
@@ -200,6 +254,62 @@ class Batch:
         >>> grid[...].tolist()
         [[1, 0], [0, 1]]
         """
+        from mcomp._array import _index, _transfer
+
+        handle = self._handle_of(array)
+        view, data = self._rows_for(array, index)._assignment(index, value)
+        if view.kind is _index.Kind.FIELDS:
+            raise make(
+                "usage", f"a batch cannot assign the fields {index!r} at once: set() each of them"
+            )
+        if view.size > 0 and view.is_contiguous() and data.flags.c_contiguous:
+            self._items.append(("write", handle, view.offset, data.tobytes()))
+        else:
+            copy = _transfer.native_data(data, copy=True)
+            self._items.append(("write_strided", handle, view.selection(), copy))
+
+    def add_at(self, array: Array, index: Any, values: Any) -> None:
+        """Queue ``array.add_at(index, values)``.
+
+        A batch of only reads and `add_at` takes one round trip. It waits for a server that was
+        killed, and still adds each value exactly once. Any other modification that follows an
+        `add_at` on the same server costs a second round trip.
+
+        Parameters
+        ----------
+        array : Array
+            An array of this batch's cluster.
+        index : array_like, slice or tuple
+            Any NumPy index. Repeated indices accumulate.
+        values : array_like
+            Broadcast to the selection, cast with ``casting="same_kind"``, and copied now.
+
+        Raises
+        ------
+        TypeError
+            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
+            be cast to it.
+        ValueError
+            If the array is read-only, or in the same cases as `get`.
+
+        Examples
+        --------
+        >>> sums, counts = mcomp.create("sums", 3), mcomp.create("counts", 3, "i8")
+        >>> with mcomp.batch() as batch:
+        ...     batch.add_at(sums, [0, 2, 2], [0.5, 1, 2])
+        ...     batch.add_at(counts, [0, 2, 2], 1)
+        >>> sums[:].tolist(), counts[:].tolist()
+        ([0.5, 0.0, 3.0], [1, 0, 2])
+        """
+        from mcomp._array import _accumulate, _transfer
+
+        handle = self._handle_of(array)
+        view, data = self._rows_for(array, index)._operands("add", index, values)
+        operands = _accumulate.type_name(view), _transfer.native_data(data, copy=True)
+        self._items.append(("add_strided", handle, view.selection(), operands))
+
+    def _handle_of(self, array: Array) -> _core.Cluster:
+        """Return a handle for the array's allocation that uses this batch's client."""
         if array._handle.name != self._core.name:
             raise make(
                 "usage",
@@ -212,8 +322,7 @@ class Batch:
                 f"{array.name!r} was attached under a lock: "
                 "create the batch on the client that lock() yielded",
             )
-        offset, data = self._rows_for(array, index)._as_write(index, value)
-        self._items.append(("write", handle_of(self._core, array._allocation), offset, data))
+        return handle_of(self._core, array._allocation)
 
     def _rows_for(self, array: Array, index: Any) -> Array:
         """Return an array in which `index` selects the same elements as in `array`.

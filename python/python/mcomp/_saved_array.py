@@ -27,8 +27,8 @@ class _FileHandle:
     def read_into(self, offset: int, into: Any) -> None:
         self._dataset.read_into(self._name, offset, into)
 
-    def gather(self, offsets: Any, length: int, into: Any) -> None:
-        self._dataset.gather(self._name, offsets, length, into)
+    def read_strided(self, selection: _core._Selection, into: Any) -> None:
+        self._dataset.read_strided(self._name, selection, into)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise _not_in_memory("usage", self._name)

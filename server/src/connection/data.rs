@@ -14,7 +14,9 @@ use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
-use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
+use mcomp_wire::{
+    Generation, HEADER_LEN, Header, Kind, Malformed, Request, Role, Status, flags, limits,
+};
 
 use super::{ConnectionEnd, ServedConnection};
 use crate::connections::ConnectionGuard;
@@ -45,6 +47,8 @@ pub(super) struct Prefix {
     pub(super) fence: Option<Fence>,
     pub(super) generation: Option<Generation>,
     pub(super) retry_id: Option<Attempt>,
+    /// The ID of the accumulation that must be complete before this one starts.
+    pub(super) follows: Option<u64>,
 }
 
 /// A request's retry ID, by which replicas deduplicate it, and whether some replica might already
@@ -82,6 +86,7 @@ impl ServedConnection {
             fence,
             generation,
             retry_id,
+            follows,
         } = prefix;
         // Replicated blocks don't need the reply cache, because they remember results by retry ID.
         let is_cached =
@@ -133,6 +138,7 @@ impl ServedConnection {
         let progress = self.progress_record.map(|record| Progress {
             record,
             request: header.request_id,
+            follows,
         });
         let out = &mut self.out.bytes;
         let at = begin_frame(out);
@@ -520,6 +526,14 @@ pub(super) fn parse<'a>(
         let (id, rest) = RetryId::parse(body)?;
         let is_repeated = header.flags & flags::REPEATED != 0;
         prefix.retry_id = Some(Attempt { id, is_repeated });
+        body = rest;
+    }
+    if header.flags & flags::FOLLOWS != 0 {
+        if header.kind != Kind::Accumulate as u8 {
+            return Err(Malformed::Reserved);
+        }
+        let (id, rest) = body.split_first_chunk().ok_or(Malformed::Short)?;
+        prefix.follows = Some(u64::from_le_bytes(*id));
         body = rest;
     }
     Ok((prefix, Request::parse(header.kind, body)?))

@@ -149,11 +149,12 @@ impl ServerContext {
     #[cold]
     fn ranges_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
-        if let Request::Accumulate(..) = request {
-            // An accumulation depends on the old bytes, so it needs a block's current contents even
-            // if it covers the whole block.
+        let reads_to_pin = self.block_ranges(reads).map(|range| (range, Need::Read));
+        if request.keeps_old_bytes() {
+            // We need a block's current contents even if one of the ranges covers all of it.
             let ranges = self.block_ranges(writes).filter(|range| !range.is_empty());
-            return Some(ranges.map(|range| (range, Need::Write)).collect());
+            let writes = ranges.map(|range| (range, Need::Write));
+            return Some(reads_to_pin.chain(writes).collect());
         }
         let mut read = self.block_ranges(reads).flatten();
         let is_simple = read
@@ -166,8 +167,7 @@ impl ServerContext {
         let writes = self
             .spans(writes)
             .flat_map(|span| written_runs(span.offset()..span.end()));
-        let reads = self.block_ranges(reads).map(|range| (range, Need::Read));
-        Some(reads.chain(writes).collect())
+        Some(reads_to_pin.chain(writes).collect())
     }
 
     fn block_ranges(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {

@@ -11,7 +11,7 @@ use mcomp_shm::REGISTER_BYTES;
 use mcomp_wire::replica::{
     BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult,
 };
-use mcomp_wire::{Accumulation, AtomicOp};
+use mcomp_wire::{Accumulation, AtomicOp, Pattern, Source, StridedRange};
 
 use super::block_buffer::{BlockBuffer, FreeList};
 
@@ -78,9 +78,7 @@ pub(super) enum Op {
         within: usize,
         bytes: Box<[u8]>,
     },
-    /// Writes several byte ranges in order.
-    Patches(Vec<(usize, Box<[u8]>)>),
-    Accumulate(Box<AccumulatedParts>),
+    Vectored(Box<VectoredOp>),
     Fill {
         within: usize,
         len: usize,
@@ -111,37 +109,68 @@ pub(super) enum Op {
     },
 }
 
-/// The pieces of an accumulation (an element-wise sum, minimum or maximum) that fall into one
-/// block, in request order. They can overlap.
+/// The pieces of a vectored write or an accumulation that fall into one block, in request order.
+/// They can overlap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct AccumulatedParts {
-    accumulation: Accumulation,
-    /// Each piece's offset in the block and its length.
-    parts: Vec<(usize, usize)>,
-    /// The operands of all pieces, concatenated.
-    operands: Vec<u8>,
+pub(super) struct VectoredOp {
+    /// How the data is combined with the old bytes, or `None` if it overwrites them.
+    accumulation: Option<Accumulation>,
+    pattern: Arc<Pattern>,
+    /// The `addr` (an offset in the block), `len` and `skip` of each piece's [`StridedRange`].
+    pieces: Vec<[u64; 3]>,
+    /// The data of all pieces, concatenated.
+    data: Vec<u8>,
 }
 
-impl AccumulatedParts {
-    pub(super) fn new(accumulation: Accumulation) -> AccumulatedParts {
-        AccumulatedParts {
+impl VectoredOp {
+    pub(super) fn new(accumulation: Option<Accumulation>, pattern: Arc<Pattern>) -> VectoredOp {
+        VectoredOp {
             accumulation,
-            parts: Vec::new(),
-            operands: Vec::new(),
+            pattern,
+            pieces: Vec::new(),
+            data: Vec::new(),
         }
     }
 
-    pub(super) fn push(&mut self, within: usize, operands: &[u8]) {
-        self.parts.push((within, operands.len()));
-        self.operands.extend_from_slice(operands);
+    /// Adds a piece, which must lie within the block and have this operation's pattern.
+    pub(super) fn push(&mut self, piece: StridedRange<'_>, data: Source<'_>) {
+        self.pieces
+            .push([piece.addr % BLOCK_LEN as u64, piece.len, piece.skip]);
+        data.append_to(&mut self.data);
+    }
+
+    /// Returns the equivalent block operation. A write of the whole block becomes [`Op::Whole`],
+    /// which doesn't need the block's old contents.
+    pub(super) fn finish(self) -> Op {
+        match (self.accumulation, &self.pieces[..], self.data.as_array()) {
+            (None, [_], Some(whole)) => Op::Whole(BlockBuffer::copied(whole)),
+            _ => Op::Vectored(Box::new(self)),
+        }
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = StridedRange<'_>> {
+        self.pieces.iter().map(|&[addr, len, skip]| StridedRange {
+            addr,
+            len,
+            skip,
+            pattern: &self.pattern,
+        })
     }
 
     fn apply(&self, block: &mut [u8]) {
-        let mut at = 0;
-        for &(within, len) in &self.parts {
-            self.accumulation
-                .apply(&mut block[within..][..len], &self.operands[at..][..len]);
-            at += len;
+        let mut data = &self.data[..];
+        let mut results = Vec::new();
+        for range in self.ranges() {
+            let mut bytes = data
+                .split_off(..range.len as usize)
+                .expect("data of a piece");
+            if let Some(accumulation) = self.accumulation {
+                results.resize(bytes.len(), 0);
+                range.gather(block, &mut results);
+                accumulation.apply(&mut results, bytes);
+                bytes = &results;
+            }
+            range.scatter(bytes, block);
         }
     }
 }
@@ -243,11 +272,8 @@ impl Object for BlockContents {
         match op {
             Op::Whole(_) | Op::Touch => Parts::ALL,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
-            Op::Patches(patches) => patches.iter().fold(Parts::NONE, |all, (within, bytes)| {
-                all | parts_of(*within, bytes.len())
-            }),
-            Op::Accumulate(own) => own.parts.iter().fold(Parts::NONE, |all, (within, len)| {
-                all | parts_of(*within, *len)
+            Op::Vectored(op) => op.ranges().fold(Parts::NONE, |all, range| {
+                all | parts_of(range.addr as usize, range.span() as usize)
             }),
             Op::Fill { within, len, .. } | Op::Zero { within, len, .. } => parts_of(*within, *len),
             Op::Atomic { within, .. } => parts_of(*within, 8),
@@ -282,12 +308,7 @@ impl Object for BlockContents {
         match op {
             Op::Whole(_) => {}
             Op::Patch { within, bytes: new } => bytes[*within..][..new.len()].copy_from_slice(new),
-            Op::Patches(patches) => {
-                for (within, new) in patches {
-                    bytes[*within..][..new.len()].copy_from_slice(new);
-                }
-            }
-            Op::Accumulate(parts) => parts.apply(bytes),
+            Op::Vectored(op) => op.apply(bytes),
             Op::Touch => {}
             Op::Fill { within, len, byte } => bytes[*within..][..*len].fill(*byte),
             Op::Zero {

@@ -3,7 +3,6 @@
 //! As without replicas, each block changes atomically but independently of the others. Operations
 //! that don't depend on each other run their Paxos rounds concurrently.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,13 +12,11 @@ use mcomp_quorum::Replica;
 use mcomp_wire::replica::BLOCK_LEN;
 use mcomp_wire::{
     AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges,
-    ReadReplicaReply, Request, Space, Status, emit_reply_item, limits,
+    ReadReplicaReply, Request, Space, Status, StridedRange, emit_reply_item, limits,
 };
 
 use super::block_buffer::BlockBuffer;
-use super::block_contents::{
-    AccumulatedParts, BlockContents, BlockOpReply, FencedOp, GENERATION, Op,
-};
+use super::block_contents::{BlockContents, BlockOpReply, GENERATION, Op, VectoredOp};
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
 use super::throttle::{Admitted, FEW};
@@ -67,7 +64,7 @@ impl WriteResult {
 /// post-processing, or might be throttled before they start.
 pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     match request {
-        Request::WriteV(ranges, _) => ranges.iter().len() <= FEW,
+        Request::WriteV(..) => scattered_ranges(request) <= FEW,
         Request::Read { .. }
         | Request::Write { .. }
         | Request::Fill { .. }
@@ -82,6 +79,18 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
         | Request::ReadReplica { .. }
         | Request::WriteStaged { .. } => false,
     }
+}
+
+/// Returns the number of ranges by which the throttle judges a vectored request. A strided or
+/// broadcasting request counts one for each block, because a single range can be a lot of work.
+fn scattered_ranges(request: &Request<'_>) -> usize {
+    let (Request::ReadV(ranges) | Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _)) =
+        request
+    else {
+        return 1;
+    };
+    let blocks = request.touched_len().div_ceil(BLOCK_SIZE) as usize;
+    ranges.decode().iter().len().max(blocks)
 }
 
 impl Replicas {
@@ -119,13 +128,7 @@ impl Replicas {
                 Ok(())
             }
             Request::ReadV(ranges) => {
-                let mut parts = Vec::new();
-                for (addr, len) in ranges.iter() {
-                    parts.extend(self.parts(addr, len)?);
-                }
-                let blocks = parts.chunk_by(is_same_block).count();
-                let _admitted = self.admit(ranges.iter().len(), blocks.min(MAX_BLOCKS))?;
-                self.append(&parts, requester, out)
+                self.read_vectored(ranges, scattered_ranges(request), requester, out)
             }
             Request::Read { addr, len } => self.append(&self.parts(addr, len)?, requester, out),
             Request::ReadReplica { addr, len, bytes } => {
@@ -149,18 +152,9 @@ impl Replicas {
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
-            Request::Accumulate(accumulation, ranges, operands) => {
-                let blocks = self
-                    .accumulated_parts(accumulation, ranges, operands)?
-                    .into_iter();
-                let _admitted = self.admit(ranges.iter().len(), blocks.len())?;
-                let ops = blocks
-                    .map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into()))));
-                write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
-            }
-            Request::WriteV(ranges, _) => {
+            Request::WriteV(..) | Request::Accumulate(..) => {
                 let ops = self.block_ops(request, requester)?;
-                let _admitted = self.admit(ranges.iter().len(), ops.len())?;
+                let _admitted = self.admit(scattered_ranges(request), ops.len())?;
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
             Request::Atomic { .. } | Request::Cas16 { .. } => {
@@ -258,8 +252,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Splits a request into block operations. It must be a vectored write or satisfy
-    /// [`is_one_round`].
+    /// Splits a request into block operations. It must be vectored or satisfy [`is_one_round`].
     fn block_ops(
         &self,
         request: &Request<'_>,
@@ -271,30 +264,15 @@ impl Replicas {
                 .iter()
                 .map(|part| (part.block, BlockOp::Read))
                 .collect()),
-            Request::WriteV(ranges, data) => {
-                // We must merge all writes to the same block into one operation. They share a retry
-                // ID, so separate operations would be discarded as duplicates.
-                let mut ops = Vec::new();
-                let mut places = HashMap::new();
-                let mut rest = data;
-                for (addr, len) in ranges.iter() {
-                    let (head, tail) = rest.split_at(len as usize);
-                    let write = Request::Write { addr, data: head };
-                    for part in self.parts(addr, len)? {
-                        match places.entry(part.block) {
-                            Entry::Vacant(place) => {
-                                place.insert(ops.len());
-                                ops.push(write_op(&write, &part, requester));
-                            }
-                            Entry::Occupied(place) => {
-                                let patch = head[part.skip..][..part.len].into();
-                                add_patch(&mut ops[*place.get()].1, part.within, patch);
-                            }
-                        }
-                    }
-                    rest = tail;
-                }
-                Ok(ops)
+            Request::ReadV(ranges) => {
+                let ranges = ranges.decode();
+                let pieces = self.pieces(ranges.iter())?;
+                let read = |pieces: &[StridedRange<'_>]| (block_of(&pieces[0]), BlockOp::Read);
+                Ok(pieces.chunk_by(is_same_block).map(read).collect())
+            }
+            Request::WriteV(ranges, data) => self.vectored_ops(None, ranges, data, requester),
+            Request::Accumulate(accumulation, ranges, operands) => {
+                self.vectored_ops(Some(accumulation), ranges, operands, requester)
             }
             _ => {
                 let AccessRanges::One(addr, len) = request.access().writes else {
@@ -314,36 +292,76 @@ impl Replicas {
         }
     }
 
-    /// Groups the pieces of an accumulation by block. Each block must get a single operation,
-    /// because the pieces share a retry ID and would otherwise be discarded as duplicates.
-    fn accumulated_parts(
+    /// Splits a vectored write, or an accumulation, into block operations. Each block must get a
+    /// single operation, because all pieces share a retry ID and would otherwise be discarded as
+    /// duplicates.
+    fn vectored_ops(
         &self,
-        accumulation: Accumulation,
+        accumulation: Option<Accumulation>,
         ranges: Ranges<'_>,
-        mut operands: &[u8],
-    ) -> Result<BTreeMap<u64, AccumulatedParts>, RequestError> {
-        let mut blocks = BTreeMap::new();
-        for (addr, len) in ranges.iter() {
-            for part in self.parts(addr, len)? {
-                let own = operands
-                    .split_off(..part.len)
-                    .expect("operands for each range");
-                blocks
-                    .entry(part.block)
-                    .or_insert_with(|| AccumulatedParts::new(accumulation))
-                    .push(part.within, own);
+        data: &[u8],
+        requester: Requester,
+    ) -> Result<Vec<(u64, BlockOp)>, RequestError> {
+        let ranges = ranges.decode();
+        let pieces = self.pieces(ranges.iter())?;
+        if let Some(accumulation) = accumulation {
+            memory::check_elements(accumulation, &ranges)?;
+        }
+        let Some(first) = pieces.first() else {
+            return Ok(Vec::new());
+        };
+        let pattern = Arc::new(*first.pattern);
+        let mut source = ranges.source(data);
+        let mut ops = BTreeMap::new();
+        for piece in pieces {
+            ops.entry(block_of(&piece))
+                .or_insert_with(|| VectoredOp::new(accumulation, Arc::clone(&pattern)))
+                .push(piece, source.split_off(piece.len));
+            if ops.len() > limits::MAX_RANGES {
+                let message = format!(
+                    "the ranges lie in more than {} replicated blocks: use several requests",
+                    limits::MAX_RANGES
+                );
+                return Err(RequestError::new(Status::TooLarge, message));
             }
         }
-        memory::check_elements(accumulation, ranges)?;
-        if blocks.len() > limits::MAX_RANGES {
-            let count = blocks.len();
-            let max = limits::MAX_RANGES;
-            let message = format!(
-                "the ranges lie in {count} replicated blocks: send at most {max} in one request"
-            );
-            return Err(RequestError::new(Status::TooLarge, message));
+        let write = |(block, op): (u64, VectoredOp)| (block, requester.write(op.finish()));
+        Ok(ops.into_iter().map(write).collect())
+    }
+
+    /// Executes a READV. `scattered_ranges` is the number of ranges for the throttle.
+    fn read_vectored(
+        &self,
+        ranges: Ranges<'_>,
+        scattered_ranges: usize,
+        requester: Requester,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        let ranges = ranges.decode();
+        let pieces = self.pieces(ranges.iter())?;
+        let blocks = pieces.chunk_by(is_same_block).count();
+        let _admitted = self.admit(scattered_ranges, blocks.min(MAX_BLOCKS))?;
+        self.for_each_piece(&pieces, block_of, requester, |piece, block| {
+            append_piece(piece, block, out);
+            true
+        })
+    }
+
+    /// Splits strided ranges at block boundaries. Fails unless this server has a replica of every
+    /// block that they touch.
+    fn pieces<'p>(
+        &self,
+        ranges: impl Iterator<Item = StridedRange<'p>>,
+    ) -> Result<Vec<StridedRange<'p>>, RequestError> {
+        let mut pieces = Vec::new();
+        for range in ranges {
+            self.space().check(range.addr, range.span())?;
+            for piece in range.per_block(BLOCK_SIZE) {
+                self.check_stored(block_of(&piece), range.addr, range.span())?;
+                pieces.push(piece);
+            }
         }
-        Ok(blocks)
+        Ok(pieces)
     }
 
     /// Reads `parts` and appends their bytes to `out`.
@@ -360,20 +378,39 @@ impl Replicas {
     }
 
     /// Reads `parts` and passes their bytes to `visit` in order, stopping early if it returns
-    /// false. Consecutive parts of the same block share one read.
+    /// false.
     fn for_each_part(
         &self,
         parts: &[BlockPart],
         requester: Requester,
         mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<(), RequestError> {
-        let blocks: Vec<&[BlockPart]> = parts.chunk_by(is_same_block).collect();
+        self.for_each_piece(
+            parts,
+            |part| part.block,
+            requester,
+            |part, block| visit(&block[part.within..part.within + part.len]),
+        )
+    }
+
+    /// Reads the block of each piece, and passes the piece and the whole block to `visit` in order,
+    /// stopping early if it returns false. Consecutive pieces of the same block share one read.
+    fn for_each_piece<P>(
+        &self,
+        pieces: &[P],
+        block_of: impl Fn(&P) -> u64,
+        requester: Requester,
+        mut visit: impl FnMut(&P, &[u8]) -> bool,
+    ) -> Result<(), RequestError> {
+        let blocks: Vec<&[P]> = pieces.chunk_by(|a, b| block_of(a) == block_of(b)).collect();
         for some in blocks.chunks(MAX_BLOCKS) {
-            let ops = some.iter().map(|parts| (parts[0].block, BlockOp::Read));
-            for (result, parts) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
+            let ops = some
+                .iter()
+                .map(|pieces| (block_of(&pieces[0]), BlockOp::Read));
+            for (result, pieces) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
                 let contents = contents_of(result, requester)?;
-                for part in *parts {
-                    if !visit(&contents.bytes[part.within..part.within + part.len]) {
+                for piece in *pieces {
+                    if !visit(piece, &contents.bytes[..]) {
                         return Ok(());
                     }
                 }
@@ -437,27 +474,14 @@ impl Replicas {
     /// Splits an address range at block boundaries. Fails unless this server has a replica of every
     /// block.
     pub(super) fn parts(&self, addr: u64, len: u64) -> Result<Vec<BlockPart>, RequestError> {
-        let space = Space::new(self.part * BLOCK_SIZE, self.servers())
-            .expect("a checked config has a space");
-        space.check(addr, len)?;
+        self.space().check(addr, len)?;
         let mut parts = Vec::with_capacity((len / BLOCK_SIZE) as usize + 2);
         let mut done = 0;
         while done < len {
             let block = (addr + done) / BLOCK_SIZE;
             let within = (addr + done) % BLOCK_SIZE;
             let part_len = (BLOCK_SIZE - within).min(len - done);
-            if self.replica_of(self.id, block).is_none() {
-                let message = format!(
-                    "this server has no replica of all blocks at address {addr} + {len} bytes"
-                );
-                return Err(RequestError::new(Status::OutOfRange, message));
-            }
-            if self.is_closed(block) {
-                return Err(RequestError::new(
-                    Status::Unavailable,
-                    format!("the server of address {addr} is being removed"),
-                ));
-            }
+            self.check_stored(block, addr, len)?;
             parts.push(BlockPart {
                 block,
                 within: within as usize,
@@ -467,6 +491,27 @@ impl Replicas {
             done += part_len;
         }
         Ok(parts)
+    }
+
+    fn space(&self) -> Space {
+        Space::new(self.part * BLOCK_SIZE, self.servers()).expect("a checked config has a space")
+    }
+
+    /// Checks that this server has a usable replica of `block`. The error names the request's
+    /// range, `len` bytes at `addr`.
+    fn check_stored(&self, block: u64, addr: u64, len: u64) -> Result<(), RequestError> {
+        if self.replica_of(self.id, block).is_none() {
+            let message =
+                format!("this server has no replica of all blocks at address {addr} + {len} bytes");
+            return Err(RequestError::new(Status::OutOfRange, message));
+        }
+        if self.is_closed(block) {
+            return Err(RequestError::new(
+                Status::Unavailable,
+                format!("the server of address {addr} is being removed"),
+            ));
+        }
+        Ok(())
     }
 
     /// Executes the items of a batch in order. We run consecutive items concurrently, unless one of
@@ -486,7 +531,12 @@ impl Replicas {
                 group.push(request, Err(error));
                 continue;
             }
-            if !is_one_round(&request) {
+            let is_vectored = matches!(
+                request,
+                Request::ReadV(_) | Request::WriteV(..) | Request::Accumulate(..)
+            );
+            let is_small_vector = is_vectored && scattered_ranges(&request) <= MAX_BLOCKS;
+            if !is_one_round(&request) && !is_small_vector {
                 self.run_group(&mut group, requester, &mut message_bytes, out);
                 emit_item(&request, &mut message_bytes, out, |out| {
                     if group.is_rejected {
@@ -527,7 +577,8 @@ impl Replicas {
         let admitted = if is_rejected {
             None
         } else {
-            self.admit(items.len(), blocks.len()).ok()
+            let ranges = items.iter().map(|(item, _)| scattered_ranges(item)).sum();
+            self.admit(ranges, blocks.len()).ok()
         };
         let results = match admitted {
             Some(_admitted) => self.run(ops, OP_TIMEOUT),
@@ -634,8 +685,24 @@ impl<'a> ItemGroup<'a> {
     }
 }
 
-fn is_same_block(a: &BlockPart, b: &BlockPart) -> bool {
-    a.block == b.block
+fn block_of(piece: &StridedRange<'_>) -> u64 {
+    piece.addr / BLOCK_SIZE
+}
+
+fn is_same_block(a: &StridedRange<'_>, b: &StridedRange<'_>) -> bool {
+    block_of(a) == block_of(b)
+}
+
+/// Appends the bytes that `piece` selects to `out`. `block` holds the contents of the piece's
+/// block.
+fn append_piece(piece: &StridedRange<'_>, block: &[u8], out: &mut Vec<u8>) {
+    let in_block = StridedRange {
+        addr: piece.addr % BLOCK_SIZE,
+        ..*piece
+    };
+    let start = out.len();
+    out.resize(start + piece.len as usize, 0);
+    in_block.gather(block, &mut out[start..]);
 }
 
 /// Builds the operation that applies a write request to one of its blocks.
@@ -678,27 +745,6 @@ fn write_op(request: &Request<'_>, part: &BlockPart, requester: Requester) -> (u
     (block, requester.write(op))
 }
 
-/// Adds another byte range to a block's write operation. It is applied after the existing ones.
-fn add_patch(op: &mut BlockOp, within: usize, patch: Box<[u8]>) {
-    let BlockOp::Write(_, FencedOp { op, .. }) = op else {
-        unreachable!("a vectored write only writes")
-    };
-    match op {
-        Op::Patches(patches) => patches.push((within, patch)),
-        Op::Whole(contents) => contents[within..][..patch.len()].copy_from_slice(&patch),
-        _ => {
-            let Op::Patch {
-                within: first,
-                bytes,
-            } = std::mem::replace(op, Op::Touch)
-            else {
-                unreachable!("a vectored write only has patches")
-            };
-            *op = Op::Patches(vec![(first, bytes), (within, patch)]);
-        }
-    }
-}
-
 /// Appends the reply for one batch item, whose body is produced by `execute`.
 fn emit_item(
     request: &Request<'_>,
@@ -713,13 +759,27 @@ fn emit_item(
     });
 }
 
-/// Appends the reply body for a request that satisfies [`is_one_round`].
+/// Appends the reply body for a request, given the results of its [`Replicas::block_ops`].
 fn emit_result(
     request: &Request<'_>,
     requester: Requester,
     results: &[BlockOpResult],
     out: &mut Vec<u8>,
 ) -> Result<(), RequestError> {
+    if let Request::ReadV(ranges) = request {
+        let ranges = ranges.decode();
+        let pieces: Vec<_> = ranges
+            .iter()
+            .flat_map(|range| range.per_block(BLOCK_SIZE))
+            .collect();
+        for (pieces, result) in pieces.chunk_by(is_same_block).zip(results) {
+            let contents = contents_of(result, requester)?;
+            for piece in pieces {
+                append_piece(piece, &contents.bytes[..], out);
+            }
+        }
+        return Ok(());
+    }
     let Request::Read { addr, len } = *request else {
         return emit_write_result(request.kind(), results, out);
     };

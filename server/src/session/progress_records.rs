@@ -289,7 +289,7 @@ fn decode(bits: u128) -> PeerOrigin {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_shm::Progress;
+    use mcomp_shm::{Progress, Resumption};
 
     use super::*;
     use crate::test_support::Scratch;
@@ -322,12 +322,21 @@ mod tests {
             );
             let record = first.take(SESSION, origin, true).unwrap().unwrap();
             assert_eq!(first.take(SESSION, origin, false), Err(InUse));
-            let progress = Progress { record, request: 2 };
-            assert_eq!(scratch.segment.finished_parts(progress), Some(0));
+            let progress = Progress {
+                record,
+                request: 2,
+                follows: None,
+            };
+            assert_eq!(scratch.segment.resumption(progress), Resumption::After(0));
             let span = scratch.segment.span(4095, 2).unwrap();
             scratch
                 .segment
-                .accumulate(&[span], &[0; 2], Some(progress), |_, _| {})
+                .accumulate(
+                    &[span.into()],
+                    [0; 2].as_slice().into(),
+                    Some(progress),
+                    |_, _| {},
+                )
                 .unwrap();
 
             let next = ProgressRecords::load(Arc::clone(&scratch.segment));
@@ -337,7 +346,7 @@ mod tests {
                 "a copy is another client"
             );
             assert_eq!(next.take(SESSION, origin, false), Ok(Some(record)));
-            assert_eq!(scratch.segment.finished_parts(progress), Some(2));
+            assert_eq!(scratch.segment.resumption(progress), Resumption::Complete);
             next.release(SESSION, true);
         }
     }

@@ -112,15 +112,21 @@ fn place_split(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
     allocations.iter().map(parts_of).collect()
 }
 
-/// Returns the number of rows if the allocation is an array that can have been split by rows. The
-/// label's format is defined in `python/python/mcomp/_array/_label.py`.
+/// Returns the number of rows if the allocation is an array that can have been split by rows. In
+/// order "F", we mean the steps along its last axis. The label's format is defined in
+/// `python/python/mcomp/_array/_label.py`.
 fn rows_of(allocation: &Allocation) -> Option<u64> {
     let (_, text) = allocation.labels.iter().find(|(key, _)| key == "array")?;
     let label: Value = serde_json::from_str(text).ok()?;
-    let rows = label["shape"][0].as_u64()?;
-    let is_split_by_rows = label["order"] == "C"
-        && rows >= allocation.extents.len() as u64
-        && allocation.size.is_multiple_of(rows);
+    let shape = label["shape"].as_array()?;
+    let slowest_axis = if label["order"] == "F" {
+        shape.last()
+    } else {
+        shape.first()
+    };
+    let rows = slowest_axis?.as_u64()?;
+    let is_split_by_rows =
+        rows >= allocation.extents.len() as u64 && allocation.size.is_multiple_of(rows);
     is_split_by_rows.then_some(rows)
 }
 

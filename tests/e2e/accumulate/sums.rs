@@ -7,7 +7,7 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use mcomp_client::{Cluster as Client, Error, Options};
+use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options, Pattern, Source};
 
 use super::{BLOCK, add, connect, floats, patient};
 use crate::crash::connections::{StopProxy, run_proxy};
@@ -46,20 +46,53 @@ impl Sums {
 
     /// Makes one call, and notes its operands.
     fn call(&mut self, client: &Client, load: Load, random: &mut fastrand::Rng) {
+        if random.bool() {
+            return self.call_strided(client, load, random);
+        }
         let offsets: Vec<u64> = (0..load.operands)
             .map(|_| 8 * random.usize(..load.floats) as u64)
             .collect();
         let values: Vec<f64> = offsets.iter().map(|_| random.u8(1..).into()).collect();
-        let sums = match add(client, &offsets, 8, &values) {
+        let sums = self.of_outcome(add(client, &offsets, 8, &values));
+        for (offset, value) in offsets.iter().zip(values) {
+            sums[*offset as usize / 8] += value;
+        }
+    }
+
+    /// Adds 3 to several strided ranges. They are in one batch, so the requests are pipelined, and
+    /// a read follows each of them.
+    fn call_strided(&mut self, client: &Client, load: Load, random: &mut fastrand::Rng) {
+        const RANGES: usize = 5;
+        let count = load.operands / RANGES;
+        let step = random.usize(2..=load.floats / count);
+        let firsts = [(); RANGES].map(|()| random.usize(..load.floats - (count - 1) * step));
+        let [pattern, repeated] = [8 * step as u64, 0]
+            .map(|stride| Pattern::new(8, &[(count as u64, stride)]).expect("a pattern"));
+        let three = 3f64.to_le_bytes();
+        let operands = Source::broadcast(&three, &repeated).expect("a scalar");
+        let mut batch = client.batch();
+        for start in firsts.map(|first| 8 * first as u64) {
+            let (add, element) = (AccumulateOp::Add, ElementType::F64);
+            batch.accumulate_strided(add, element, &[start], &pattern, operands);
+            batch.read(start, 8);
+        }
+        for (first, result) in firsts.into_iter().zip(batch.run().into_iter().step_by(2)) {
+            let sums = self.of_outcome(result.map(drop));
+            for sum in sums[first..].iter_mut().step_by(step).take(count) {
+                *sum += 3.0;
+            }
+        }
+    }
+
+    /// The sums that a call with this result belongs to.
+    fn of_outcome(&mut self, result: Result<(), Error>) -> &mut [f64] {
+        match result {
             Ok(()) => &mut self.certain,
             Err(error @ Error::Unknown(_)) => {
                 eprintln!("{error}");
                 &mut self.unknown
             }
             Err(error) => panic!("{error}"),
-        };
-        for (offset, value) in offsets.iter().zip(values) {
-            sums[*offset as usize / 8] += value;
         }
     }
 

@@ -45,7 +45,12 @@ fn malformed_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
             (
                 "a reserved byte",
                 kind,
-                [&1u32.to_le_bytes()[..], &[1, 0, 0, 0], &[0; 16]].concat(),
+                [&1u32.to_le_bytes()[..], &[0, 0, 0, 1], &[0; 16]].concat(),
+            ),
+            (
+                "overlapping runs",
+                kind,
+                [&[1, 0, 0, 0, 0, 1, 0, 0], &words(&[2, 2, 1, 0, 0])[..]].concat(),
             ),
             ("more than there are", kind, ranges(2, &[(0, 8)])),
         ]);

@@ -147,7 +147,11 @@ fn changes_guard(request: &Request<'_>) -> bool {
         }
         Request::Atomic { addr, .. } => reaches_guard(*addr, 8),
         Request::Cas16 { addr, .. } => reaches_guard(*addr, 16),
-        Request::WriteV(ranges, _) => ranges.iter().any(|(addr, len)| reaches_guard(addr, len)),
+        Request::WriteV(..) | Request::Accumulate(..) => request
+            .access()
+            .writes
+            .iter()
+            .any(|(addr, len)| reaches_guard(addr, len)),
         Request::Batch(batch) => batch.requests().any(|request| changes_guard(&request)),
         _ => false,
     }

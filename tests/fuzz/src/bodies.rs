@@ -2,9 +2,9 @@
 
 use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
 use mcomp_wire::{
-    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections,
-    ElementType, Kind, Malformed, Ranges, ReadReplicaReply, Request, Status, emit_item,
-    emit_reply_item, limits,
+    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Chunk,
+    Corrections, ElementType, Kind, Malformed, Pattern, Ranges, ReadReplicaReply, Request, Source,
+    Status, StridedRange, emit_item, emit_reply_item, limits,
 };
 use uuid::Uuid;
 
@@ -63,25 +63,56 @@ fn check_sizes(request: &Request<'_>) {
         Request::ReadV(ranges) => check_ranges(ranges, limits::MAX_RANGES),
         Request::WriteV(ranges, data) => {
             check_ranges(ranges, limits::MAX_RANGES);
-            assert_eq!(ranges.total(), data.len());
+            check_data(ranges, data, None);
         }
         Request::Accumulate(accumulation, ranges, operands) => {
             check_ranges(ranges, limits::MAX_ACCUMULATE_RANGES);
-            assert_eq!(ranges.total(), operands.len());
-            if accumulation.is_aligned(0, operands.len() as u64) {
-                accumulation.apply(&mut operands.to_vec(), operands);
-            }
+            check_data(ranges, operands, Some(*accumulation));
         }
         _ => {}
     }
 }
 
+/// Checks the limits of a list, and cuts its ranges into blocks as a server does.
 fn check_ranges(ranges: &Ranges<'_>, max_count: usize) {
-    assert!(ranges.iter().len() <= max_count && ranges.total() <= limits::MAX_PAYLOAD);
-    assert_eq!(
-        ranges.iter().map(|(_, len)| len).sum::<u64>(),
-        ranges.total() as u64
-    );
+    let decoded = ranges.decode();
+    assert!(decoded.iter().len() <= max_count && ranges.total() as u64 <= limits::MAX_SPAN);
+    let mut total = 0;
+    let mut pieces = 0;
+    for piece in decoded.iter().flat_map(|range| range.per_block(BLOCK_SIZE)) {
+        assert!(piece.len > 0 && piece.addr % BLOCK_SIZE + piece.span() <= BLOCK_SIZE);
+        total += piece.len;
+        pieces += 1;
+    }
+    assert_eq!(total, ranges.total() as u64);
+    assert!(pieces < u16::MAX, "a progress record can count the pieces");
+}
+
+/// Executes the first pieces of a write or an accumulation on one block.
+fn check_data(ranges: &Ranges<'_>, data: &[u8], accumulation: Option<Accumulation>) {
+    let decoded = ranges.decode();
+    let mut source = decoded.source(data);
+    assert_eq!(source.len(), ranges.total() as u64);
+    let (mut block, mut scratch) = ([0; BLOCK_SIZE as usize], [0; BLOCK_SIZE as usize]);
+    for range in decoded.iter().take(16) {
+        let mut own = source.split_off(range.len);
+        for piece in range.per_block(BLOCK_SIZE).take(4) {
+            let bytes = own.split_off(piece.len).expand(&mut scratch);
+            let in_block = StridedRange {
+                addr: piece.addr % BLOCK_SIZE,
+                ..piece
+            };
+            in_block.scatter(bytes, &mut block);
+            let mut found = vec![0; bytes.len()];
+            in_block.gather(&block, &mut found);
+            assert_eq!(found, bytes);
+            if let Some(accumulation) = accumulation
+                && accumulation.is_aligned(range)
+            {
+                accumulation.apply(&mut found, bytes);
+            }
+        }
+    }
 }
 
 /// The seeds of [`request`].
@@ -89,6 +120,24 @@ pub fn request_seeds() -> Vec<Seed> {
     let mut list = Vec::new();
     Ranges::emit(&[(0, 3), (4095, 2), (1 << 40, 0)], &mut list);
     let ranges = Ranges::parse(&list).expect("a list of ranges").0;
+    let tile = Pattern::new(2, &[(3, 9000), (4, 6)]).expect("a pattern");
+    let repeated = Pattern::new(2, &[(2, 2), (6, 0)]).expect("a pattern");
+    let range = StridedRange {
+        addr: 4090,
+        len: 20,
+        skip: 2,
+        pattern: &tile,
+    };
+    let source = Source::broadcast(b"abcd", &repeated).expect("a source");
+    let (mut strided, mut broadcast) = (Vec::new(), Vec::new());
+    Ranges::emit_strided([range].into_iter(), None, &mut strided);
+    Ranges::emit_strided(
+        [range].into_iter(),
+        Some(source.slice(2, 20)),
+        &mut broadcast,
+    );
+    let strided = Ranges::parse(&strided).expect("a strided range").0;
+    let (broadcast, operands) = Ranges::parse(&broadcast).expect("a strided range");
     let mut items = Vec::new();
     let atomic = Request::Atomic {
         addr: 8,
@@ -181,6 +230,12 @@ pub fn request_seeds() -> Vec<Seed> {
             },
         ),
         ("readv", Request::ReadV(ranges)),
+        ("readv_strided", Request::ReadV(strided)),
+        ("writev_strided", Request::WriteV(strided, &[7; 20])),
+        (
+            "accumulate_broadcast",
+            Request::Accumulate(sum, broadcast, operands),
+        ),
         ("writev", Request::WriteV(ranges, b"abcde")),
         ("accumulate", Request::Accumulate(sum, ranges, b"abcde")),
         (

@@ -335,8 +335,8 @@ impl FakeState {
                 memory[self.at(addr)..][..data.len()].copy_from_slice(data);
                 Vec::new()
             }
-            Request::WriteV(ranges, mut data) => {
-                for (addr, len) in ranges.iter() {
+            Request::WriteV(_, mut data) => {
+                for (addr, len) in request.access().writes.iter() {
                     let bytes = data.split_off(..len as usize).unwrap();
                     memory[self.at(addr)..][..bytes.len()].copy_from_slice(bytes);
                 }

@@ -2,6 +2,9 @@
 //!
 //! A frame is a single BATCH message to one server. Each request in it is called a *part*, because
 //! a long operation (*item*) of the batch is split into several requests.
+//!
+//! An accumulation on unreplicated memory is the exception. It gets a *standalone* frame, which we
+//! send as an ACCUMULATE message, because the server only tracks the progress of those.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{
-    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, emit_item,
+    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, StridedRange, emit_item,
     emit_item_generation, emit_write_head, limits,
 };
 
@@ -52,6 +55,14 @@ impl<'a> Frames<'a> {
         &mut self.frames[at]
     }
 
+    /// Starts a standalone frame for one accumulation. The server's next request gets a new frame.
+    pub(super) fn standalone(&mut self, server: u32) -> &mut BatchFrame<'a> {
+        let at = self.begin(server);
+        self.newest[server as usize] = usize::MAX;
+        self.frames[at].is_standalone = true;
+        &mut self.frames[at]
+    }
+
     #[cold]
     fn begin(&mut self, server: u32) -> usize {
         let at = self.frames.len();
@@ -86,8 +97,12 @@ pub(super) struct RetryPart {
 pub(super) struct ItemPart {
     /// The index of the batch operation that this request belongs to.
     pub(super) item: usize,
-    /// Where this request's bytes start within the whole operation's range.
+    /// Where this request's bytes start within the whole operation's range. For a vectored read,
+    /// this is instead the result of [`BatchProgress::add_targets`].
     pub(super) offset: usize,
+    pub(super) is_vectored: bool,
+    /// The number of blocks that a vectored request touches. We assume 1 for other requests.
+    blocks: u32,
     /// The length of a successful reply, in bytes.
     pub(super) reply_len: usize,
     /// Whether the request can modify memory.
@@ -176,14 +191,15 @@ pub(super) struct BatchFrame<'a> {
     reply_len: usize,
     touched_len: u64,
     modifies: bool,
+    is_standalone: bool,
     /// Set if we discarded a direct read from a local server's shared memory, because the server
     /// must first confirm that the allocation still exists. The value is the segment's `ended`
     /// word, which changes whenever memory is reassigned. It was loaded before sending this frame,
     /// so a successful reply confirms the allocation for that value.
     ended: Option<u64>,
-    /// Whether the reply has been processed. Only one thread runs a batch, so Relaxed is enough;
+    /// Whether all requests have their results. Only one thread runs a batch, so Relaxed is enough;
     /// the field is atomic only to keep the batch `Sync`.
-    has_reply: AtomicBool,
+    is_finished: AtomicBool,
 }
 
 impl<'a> BatchFrame<'a> {
@@ -197,8 +213,9 @@ impl<'a> BatchFrame<'a> {
             reply_len: 0,
             touched_len: 0,
             modifies: false,
+            is_standalone: false,
             ended: None,
-            has_reply: AtomicBool::new(false),
+            is_finished: AtomicBool::new(false),
         }
     }
 
@@ -208,6 +225,29 @@ impl<'a> BatchFrame<'a> {
 
     /// Returns the number of requests in the frame.
     pub(super) fn part_count(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Whether the frame consists of one accumulation, and is sent without a BATCH around it.
+    pub(super) fn is_standalone(&self) -> bool {
+        self.is_standalone
+    }
+
+    /// Estimates the number of blocks that the frame's requests touch.
+    pub(super) fn blocks(&self) -> usize {
+        self.parts.iter().map(|part| part.blocks as usize).sum()
+    }
+
+    /// Returns the end of the longest range of requests that begins at index `start` and touches at
+    /// most `max_blocks` blocks. The range always includes its first request.
+    pub(super) fn end_of_slice(&self, start: usize, max_blocks: usize) -> usize {
+        let mut blocks = self.parts[start].blocks as usize;
+        for end in start + 1..self.parts.len() {
+            blocks += self.parts[end].blocks as usize;
+            if blocks > max_blocks {
+                return end;
+            }
+        }
         self.parts.len()
     }
 
@@ -241,9 +281,9 @@ impl<'a> BatchFrame<'a> {
         self.modifies
     }
 
-    /// Whether the server's reply to this frame has been received and processed.
-    pub(super) fn has_reply(&self) -> bool {
-        self.has_reply.load(Relaxed)
+    /// Whether the frame's reply has been processed, or the frame has failed.
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_finished.load(Relaxed)
     }
 
     /// Whether `request` can be added without exceeding any of the frame's limits.
@@ -268,6 +308,20 @@ impl<'a> BatchFrame<'a> {
     pub(super) fn push(&mut self, item: usize, offset: usize, request: &Request<'_>) {
         self.count(item, offset, request);
         emit_item(request, &mut self.body);
+    }
+
+    /// Like [`BatchFrame::push`], for a vectored request that touches this many blocks.
+    pub(super) fn push_vectored(
+        &mut self,
+        item: usize,
+        targets: usize,
+        blocks: u32,
+        request: &Request<'_>,
+    ) {
+        self.push(item, targets, request);
+        let part = self.parts.last_mut().expect("pushed above");
+        part.is_vectored = true;
+        part.blocks = blocks;
     }
 
     /// Appends a large write. Only its header is encoded now; the data stays where it is until the
@@ -322,6 +376,8 @@ impl<'a> BatchFrame<'a> {
         self.parts.push(ItemPart {
             item,
             offset,
+            is_vectored: false,
+            blocks: 1,
             reply_len,
             modifies,
             handle: 0,
@@ -347,7 +403,8 @@ impl<'a> BatchFrame<'a> {
             let Some(addr) = part.read_from else { break };
             let cluster = handles.get(part.handle);
             let is_read = progress.read_part(part, |buffer| {
-                let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else {
+                let range = StridedRange::contiguous(addr, buffer.len() as u64);
+                let Some(ended) = cluster.copy_from_segment(self.server, range, buffer) else {
                     return false;
                 };
                 let is_confirmed = cluster
@@ -399,6 +456,14 @@ impl<'a> BatchFrame<'a> {
     /// Builds the BATCH request for this frame. The data of each large write is either copied into
     /// the body or borrowed, as [`is_copied`] decides.
     pub(super) fn request(&self, tag: u64) -> OutgoingRequest<'_> {
+        if self.is_standalone {
+            let items = BatchItems::parse(&self.body).expect("the request that was encoded");
+            let item = items.items().next().expect("one request");
+            let mut request =
+                OutgoingRequest::from_bytes(tag, Kind::Accumulate, item.body, 0, true);
+            request.generation = item.generation;
+            return request;
+        }
         if self.large.is_empty() {
             return OutgoingRequest::from_bytes(
                 tag,
@@ -444,6 +509,11 @@ impl<'a> BatchFrame<'a> {
         label: &ServerLabel,
         mut retries: Option<&mut Vec<RetryPart>>,
     ) -> Result<(), Error> {
+        if self.is_standalone {
+            self.finish_part(0, Ok(Vec::new()), progress, label);
+            self.is_finished.store(true, Relaxed);
+            return Ok(());
+        }
         let malformed = |error: Malformed| label.protocol(error.to_string());
         let replies = BatchItems::parse_reply(body).map_err(malformed)?;
         if replies.len() != self.parts.len() {
@@ -477,7 +547,7 @@ impl<'a> BatchFrame<'a> {
             }
             progress.finish_part(part);
         }
-        self.has_reply.store(true, Relaxed);
+        self.is_finished.store(true, Relaxed);
         Ok(())
     }
 
@@ -558,6 +628,7 @@ impl<'a> BatchFrame<'a> {
         for part in &self.parts {
             progress.fail(part, error.clone());
         }
+        self.is_finished.store(true, Relaxed);
     }
 }
 

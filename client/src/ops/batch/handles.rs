@@ -64,6 +64,14 @@ impl<'a> BatchHandles<'a> {
             .map(|handle| (self.others.len() as HandleIndex, handle.generation()))
     }
 
+    /// Returns the handle that new operations refer to, or the reason why they can't use it.
+    pub(super) fn usable(&self) -> Result<&Cluster, Error> {
+        match &self.unusable {
+            Some(error) => Err(error.clone()),
+            None => Ok(self.others.last().unwrap_or(self.batch_cluster)),
+        }
+    }
+
     /// Fails if new operations currently refer to an immutable allocation.
     #[inline]
     pub(super) fn check_mutable(&self) -> Result<(), Error> {
@@ -79,20 +87,12 @@ impl<'a> BatchHandles<'a> {
     pub(super) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         match self.others.last() {
             None => self.batch_cluster.locate(addr, len),
-            Some(handle) => self.locate_in(handle, addr, len),
+            Some(_) => self.locate_in_selected(addr, len),
         }
     }
 
     #[inline(never)]
-    fn locate_in<'h>(
-        &self,
-        handle: &'h Cluster,
-        addr: u64,
-        len: u64,
-    ) -> Result<Located<'h>, Error> {
-        match &self.unusable {
-            Some(error) => Err(error.clone()),
-            None => handle.locate(addr, len),
-        }
+    fn locate_in_selected(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
+        self.usable()?.locate(addr, len)
     }
 }

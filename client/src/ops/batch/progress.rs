@@ -1,6 +1,8 @@
 //! Collects the result of each operation (*item*) in a batch, as the replies to its requests
 //! (*parts*) arrive.
 
+use std::ops::Range;
+
 use mcomp_wire::{AtomicReply, Cas16Reply, Malformed};
 
 use super::frame::ItemPart;
@@ -18,6 +20,8 @@ use crate::{Cluster, Error, Exchanged, Exchanged16, Outcome};
 pub(super) struct BatchProgress<'a> {
     outcomes: Vec<Result<BatchOutcome, Error>>,
     items: Vec<ItemState<'a>>,
+    /// For each vectored read request, the places in its operation's buffer that the reply fills.
+    targets: Vec<Vec<Range<usize>>>,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +67,12 @@ impl<'a> BatchProgress<'a> {
             buffer,
         });
         self.items.len() - 1
+    }
+
+    /// Remembers where the bytes of a vectored read request belong, and returns their index.
+    pub(super) fn add_targets(&mut self, targets: impl Iterator<Item = Range<usize>>) -> usize {
+        self.targets.push(targets.collect());
+        self.targets.len() - 1
     }
 
     /// Records that the most recently added operation needs one more reply.
@@ -138,6 +148,14 @@ impl<'a> BatchProgress<'a> {
             // part of the operation has already failed.
             _ if body.is_empty() => {}
             Err(_) => {}
+            Ok(BatchOutcome::Done) if part.is_vectored => {
+                let mut rest = body;
+                for target in &self.targets[part.offset] {
+                    let (bytes, after) = rest.split_at(target.len());
+                    item.buffer[target.clone()].copy_from_slice(bytes);
+                    rest = after;
+                }
+            }
             Ok(BatchOutcome::Done) => {
                 item.buffer[part.offset..][..body.len()].copy_from_slice(body)
             }

@@ -187,11 +187,11 @@ impl Segment {
             .chain(pager_states.into_iter().flatten());
         let records = (0..self.progress_records()).map(|record| self.map.progress(record));
         let records = records.flat_map(|record| {
-            record
-                .session
-                .iter()
-                .chain(&record.origin)
-                .chain([&record.left_at, &record.word])
+            record.session.iter().chain(&record.origin).chain([
+                &record.left_at,
+                &record.word,
+                &record.chain_start,
+            ])
         });
         let identity = epochs.into_iter().chain(&header.segment_id).chain(log);
         identity

@@ -526,7 +526,7 @@ fn other_layout_versions_are_rejected_and_kept() {
     for (found, state) in [
         (1, SegmentState::CLEAN),
         (3, SegmentState::SERVING),
-        (6, SegmentState::RETIRED),
+        (7, SegmentState::RETIRED),
     ] {
         store(offset_of!(SegmentHeader, layout), found);
         store(offset_of!(SegmentHeader, state), state);
@@ -539,7 +539,7 @@ fn other_layout_versions_are_rejected_and_kept() {
             let message = error.to_string();
             assert!(
                 message.contains(&format!(
-                    "layout version {found}, but this mcomp requires version 5"
+                    "layout version {found}, but this mcomp requires version 6"
                 )),
                 "{message}"
             );

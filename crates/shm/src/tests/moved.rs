@@ -66,11 +66,12 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
     let progress = Progress {
         record: 4095,
         request: 2,
+        follows: None,
     };
     source
         .accumulate(
-            &[source.span(4096, 1).unwrap()],
-            &[0],
+            &[source.span(4096, 1).unwrap().into()],
+            [0].as_slice().into(),
             Some(progress),
             |_, _| {},
         )
@@ -109,11 +110,8 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
         (source.segment_id(), 5, 12)
     );
     assert_eq!(
-        (
-            target.pager_tokens().last(),
-            target.finished_parts(progress)
-        ),
-        (Some(13), Some(1))
+        (target.pager_tokens().last(), target.resumption(progress)),
+        (Some(13), crate::Resumption::Complete)
     );
     assert!(target.incarnation() > source.incarnation());
 

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::panic::Location;
 use std::sync::atomic::Ordering::Relaxed;
 
+use mcomp_wire::StridedRange;
+
 use crate::machine::{self, Named};
 use crate::{memory, mistake, shadow};
 
@@ -95,5 +97,30 @@ pub(crate) unsafe fn between_shared(from: *const u8, to: *mut u8, len_bytes: usi
         if machine::access(true) {
             mistake::store_in_time(caller, to.name, move || store(to, load(from)));
         }
+    }
+}
+
+/// The offset from the base of each selected word, and its offset among the packed bytes.
+fn selected_words(range: StridedRange<'_>) -> impl Iterator<Item = (usize, usize)> {
+    let offsets = range.per_block(8).map(|word| word.addr as usize);
+    offsets.zip(steps(range.len as usize))
+}
+
+/// # Safety
+/// As in `src/copy.rs`.
+pub(crate) unsafe fn gather(base: *const u8, range: StridedRange<'_>, private: *mut u8) {
+    for (offset, packed) in selected_words(range) {
+        // SAFETY: the caller's promise.
+        unsafe { from_shared(base.add(offset), private.add(packed), 8) };
+    }
+}
+
+/// # Safety
+/// As in `src/copy.rs`.
+#[track_caller]
+pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, range: StridedRange<'_>) {
+    for (offset, packed) in selected_words(range) {
+        // SAFETY: the caller's promise.
+        unsafe { to_shared(private.add(packed), base.add(offset), 8) };
     }
 }

@@ -4,6 +4,8 @@
 //! Words whose memory order matters are words of the model's memory. The others are plain, which
 //! keeps models small.
 
+use mcomp_wire::limits::MAX_AXES;
+
 use crate::sync::atomic::{AtomicU32, AtomicU64};
 
 /// Two words, the minimum for a mix of two writes.
@@ -23,6 +25,7 @@ pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
 pub(crate) const SLOT_PROGRESS: u32 = 4;
+pub(crate) const SLOT_STRIDED: u32 = 8;
 pub(crate) const REGISTER_BYTES: usize = 512;
 
 /// Epoch before the first cut.
@@ -108,10 +111,15 @@ pub(crate) struct RedoRecord {
     pub(crate) byte: AtomicU32,
     pub(crate) progress_record: AtomicU32,
     pub(crate) progress_word: AtomicU64,
+    pub(crate) skip: AtomicU64,
+    pub(crate) run: AtomicU64,
+    pub(crate) axis_count: AtomicU64,
+    pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
 }
 
 pub(crate) struct ProgressRecord {
     pub(crate) word: AtomicU64,
+    pub(crate) chain_start: AtomicU64,
 }
 
 impl RedoRecord {
@@ -125,6 +133,10 @@ impl RedoRecord {
             byte: AtomicU32::plain("record", 0),
             progress_record: AtomicU32::plain("record", 0),
             progress_word: AtomicU64::plain("next_progress", 0),
+            skip: AtomicU64::plain("record", 0),
+            run: AtomicU64::plain("record", 0),
+            axis_count: AtomicU64::plain("record", 0),
+            axes: [(); MAX_AXES].map(|()| [(); 2].map(|()| AtomicU64::plain("record", 0))),
         }
     }
 }

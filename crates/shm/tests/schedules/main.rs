@@ -51,6 +51,8 @@ mod semaphore;
 mod slot;
 #[path = "../../src/span.rs"]
 mod span;
+#[path = "../../src/strided.rs"]
+mod strided;
 
 // Replacements for other files of `src`, with the same names.
 mod copy; // copies words of the model's memory

@@ -79,6 +79,7 @@ impl Map {
             progress: (0..regions.progress_count)
                 .map(|_| ProgressRecord {
                     word: AtomicU64::plain("progress", 0),
+                    chain_start: AtomicU64::plain("chain_start", 0),
                 })
                 .collect(),
             words,

@@ -4,25 +4,30 @@
 
 use std::sync::Arc;
 
-use crate::accumulate::Progress;
+use mcomp_wire::{Pattern, StridedRange};
+
+use crate::accumulate::{Progress, Resumption};
 use crate::explore::{self, choose, fails};
 use crate::machine::{self, start_mortal};
 use crate::mistake::{Mistake, mistaken};
 use crate::recovery::{end_old_cut, recover_blocks};
 use crate::segment::{Segment, words_of};
+use crate::span::Selection;
 use crate::sync::atomic::Ordering::Relaxed;
 
 /// More accesses than a request makes, and than a recovery makes.
-const REQUEST_ACCESSES: usize = 100;
-const RECOVERY_ACCESSES: usize = 40;
+const REQUEST_ACCESSES: usize = 120;
+const RECOVERY_ACCESSES: usize = 60;
 
 const FIRST: Progress = Progress {
     record: 1,
     request: 7,
+    follows: None,
 };
 const SECOND: Progress = Progress {
     record: 1,
     request: 9,
+    follows: None,
 };
 
 fn add(words: &mut [u8], operands: &[u8]) {
@@ -39,10 +44,15 @@ fn add(words: &mut [u8], operands: &[u8]) {
 /// Adds [1, 102, 10, 0] to the words of two blocks. The first span has two parts, and the second
 /// one repeats a word.
 fn request(segment: &Segment, progress: Progress, combine: impl Fn(&mut [u8], &[u8])) {
-    let spans = [segment.part(0, 0, 24), segment.part(0, 8, 8)];
+    let spans = [segment.part(0, 0, 24), segment.part(0, 8, 8)].map(Selection::from);
     let operands = [1u64, 2, 10, 100].map(u64::to_le_bytes);
     segment
-        .accumulate(&spans, operands.as_flattened(), Some(progress), combine)
+        .accumulate(
+            &spans,
+            operands.as_flattened().into(),
+            Some(progress),
+            combine,
+        )
         .expect("not torn");
 }
 
@@ -125,6 +135,75 @@ fn deaths_during_a_request_and_its_repetition_change_no_sum() {
     });
 }
 
+/// Adds [1, 102, 10, 0] too, but the first and third word with a strided range.
+fn strided_request(segment: &Segment, progress: Progress) {
+    let range = StridedRange {
+        addr: 0,
+        len: 16,
+        skip: 0,
+        pattern: &Pattern::new(8, &[(2, 16)]).expect("a pattern"),
+    };
+    let selections = [
+        Selection::new(segment.part(0, 0, 24), range),
+        segment.part(0, 8, 8).into(),
+    ];
+    let operands = [1u64, 10, 102].map(u64::to_le_bytes);
+    segment
+        .accumulate(
+            &selections,
+            operands.as_flattened().into(),
+            Some(progress),
+            add,
+        )
+        .expect("not torn");
+}
+
+#[test]
+fn deaths_during_a_strided_request_change_no_sum() {
+    explore::all(0, || recovery_dies(strided_request));
+}
+
+/// A client has pipelined two requests, and the first server rejects the first one or executes it.
+/// After its death, the client can't tell which, and trusts a server that says "complete".
+#[test]
+fn deaths_in_a_chain_of_requests_change_no_sum() {
+    explore::all(0, || {
+        let segment = Segment::without_conflicts(2);
+        correct_request(
+            &segment,
+            Progress {
+                request: 5,
+                ..FIRST
+            },
+        );
+        let follower = Progress {
+            follows: Some(FIRST.request),
+            ..SECOND
+        };
+        let is_rejected = choose(2) == 1;
+        run_and_die(&segment, 2 * REQUEST_ACCESSES, move |server| {
+            if !is_rejected {
+                correct_request(server, FIRST);
+            }
+            correct_request(server, follower);
+        });
+        recover(&segment);
+        for progress in [FIRST, follower] {
+            assert!(matches!(
+                segment.resumption(progress),
+                Resumption::After(_) | Resumption::Complete
+            ));
+            correct_request(&segment, progress);
+        }
+        check_sums(&segment, 3);
+        let before_the_chain = Progress {
+            request: 6,
+            ..FIRST
+        };
+        assert_eq!(segment.resumption(before_the_chain), Resumption::Forgotten);
+    });
+}
+
 /// Recovery must not take back the part of another session, which has changed the block before the
 /// repetition.
 #[test]
@@ -196,7 +275,10 @@ fn deaths_find_every_known_mistake() {
 /// A wrong request that counts each part before `seq` is odd.
 fn counts_before_the_change(segment: &Segment, progress: Progress) {
     request(segment, progress, |words, operands| {
-        let finished = segment.finished_parts(progress).expect("the last request") as u64;
+        let Resumption::After(finished) = segment.resumption(progress) else {
+            panic!("the request is being executed");
+        };
+        let finished = finished as u64;
         segment
             .map
             .progress(progress.record)

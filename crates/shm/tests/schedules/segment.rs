@@ -71,6 +71,10 @@ impl Segment {
         self.map.header()
     }
 
+    pub(crate) fn torn_blocks(&self) -> u64 {
+        self.torn.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     pub(crate) fn blocks(&self) -> u64 {
         self.map.regions().blocks()
     }

@@ -1,7 +1,7 @@
 //! Describes which memory a data request reads and writes, so that the server can treat all kinds
 //! of request alike.
 
-use crate::{BatchItems, Ranges, Request};
+use crate::{BatchItems, Ranges, Request, StridedRange};
 
 /// The memory that a request reads and writes. A read-modify-write, such as an atomic operation or
 /// an ACCUMULATE, is listed only as a write.
@@ -13,8 +13,7 @@ pub struct Access<'a> {
     pub writes: AccessRanges<'a>,
 }
 
-/// The address ranges that a request accesses, in request order. Creating and iterating over them
-/// doesn't allocate.
+/// The address ranges that a request accesses, in request order.
 #[derive(Clone, Copy, Debug)]
 pub enum AccessRanges<'a> {
     /// No ranges at all.
@@ -57,10 +56,23 @@ impl<'a> Request<'a> {
         };
         Access { reads, writes }
     }
+
+    /// Whether the old contents of the ranges in [`Access::writes`] matter even where a range
+    /// covers a whole block. An accumulation depends on them, and a strided write preserves them in
+    /// its gaps.
+    pub fn keeps_old_bytes(&self) -> bool {
+        match self {
+            Request::Accumulate(..) => true,
+            Request::WriteV(ranges, _) => ranges.decode().is_strided(),
+            Request::Batch(batch) => batch.requests().any(|item| item.keeps_old_bytes()),
+            _ => false,
+        }
+    }
 }
 
 impl<'a> AccessRanges<'a> {
-    /// Iterates over the ranges as `(address, length)` pairs.
+    /// Iterates over the ranges as `(address, length)` pairs. For a strided request, they include
+    /// small gaps between the selected bytes, but never a block that the request doesn't touch.
     pub fn iter(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let items = match self {
             AccessRanges::Batch(batch, of_item) => Some(
@@ -76,25 +88,36 @@ impl<'a> AccessRanges<'a> {
     /// Iterates over the ranges of a request that isn't a batch, and yields nothing for a batch.
     /// Batches can't be nested, so `iter` can call this on each item instead of recursing.
     fn direct(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
-        let (one, vector) = match self {
-            AccessRanges::One(addr, len) => (Some((addr, len)), None),
-            AccessRanges::Vector(ranges) => (None, Some(ranges)),
-            AccessRanges::None | AccessRanges::Batch(..) => (None, None),
-        };
-        one.into_iter()
-            .chain(vector.into_iter().flat_map(|ranges| ranges.iter()))
+        let mut one = None;
+        let mut list = Vec::new();
+        match self {
+            AccessRanges::One(addr, len) => one = Some((addr, len)),
+            AccessRanges::Vector(ranges) => list = spans_of(ranges),
+            AccessRanges::None | AccessRanges::Batch(..) => {}
+        }
+        one.into_iter().chain(list)
     }
 
-    /// Returns the total length of the ranges in bytes.
+    /// Returns the number of bytes that the request accesses, without the gaps of strided ranges.
     #[inline]
     pub fn total(self) -> u64 {
         match self {
             AccessRanges::None => 0,
             AccessRanges::One(_, len) => len,
             AccessRanges::Vector(ranges) => ranges.total() as u64,
-            AccessRanges::Batch(..) => self.iter().map(|(_, len)| len).sum(),
+            AccessRanges::Batch(batch, of_item) => {
+                batch.requests().map(|item| of_item(&item).total()).sum()
+            }
         }
     }
+}
+
+/// Never inlined, so that the large decoded list stays off the stack frames of small requests.
+#[inline(never)]
+fn spans_of(ranges: Ranges<'_>) -> Vec<(u64, u64)> {
+    let ranges = ranges.decode();
+    let pieces = ranges.iter().flat_map(StridedRange::dense_pieces);
+    pieces.map(|piece| (piece.addr, piece.span())).collect()
 }
 
 #[cfg(test)]
@@ -229,7 +252,7 @@ mod tests {
             check(request, read, written);
             if !matches!(
                 request,
-                Request::ReadReplica { .. } | Request::WriteStaged { .. } | Request::Accumulate(..)
+                Request::ReadReplica { .. } | Request::WriteStaged { .. }
             ) {
                 emit_item(request, &mut items);
                 reads.extend_from_slice(read);

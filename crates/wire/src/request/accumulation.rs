@@ -1,7 +1,7 @@
 //! The arithmetic of the ACCUMULATE request, which updates numbers in memory elementwise. Servers
 //! use the same code for replicated and unreplicated memory.
 
-use crate::{AccumulateOp, ElementType, Ranges};
+use crate::{AccumulateOp, ElementType, StridedRange};
 
 /// What an ACCUMULATE request computes: an operation, and the numeric type to apply it to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,7 +44,8 @@ impl Accumulation {
     /// slices must have the same length, which must be a multiple of the element size.
     pub fn apply(self, elements: &mut [u8], operands: &[u8]) {
         debug_assert!(
-            elements.len() == operands.len() && self.is_aligned(0, elements.len() as u64)
+            elements.len() == operands.len()
+                && (elements.len() as u64).is_multiple_of(self.element.size())
         );
         match self.element {
             ElementType::I8 => apply_to!(i8, i8::wrapping_add, self.op, elements, operands),
@@ -60,18 +61,23 @@ impl Accumulation {
         }
     }
 
-    /// Appends the start of an ACCUMULATE body for these ranges to `out`. The caller must append
-    /// the operands.
-    pub fn emit(self, ranges: &[(u64, u64)], out: &mut Vec<u8>) {
-        out.extend_from_slice(&[self.op as u8, self.element as u8, 0, 0, 0, 0, 0, 0]);
-        Ranges::emit(ranges, out);
+    /// Encodes the first field of an ACCUMULATE body. The rest is the same as for a WRITEV.
+    pub fn emit(self) -> [u8; 8] {
+        [self.op as u8, self.element as u8, 0, 0, 0, 0, 0, 0]
     }
 
     /// Whether a range consists of whole, naturally aligned elements. Alignment guarantees that no
     /// element straddles two blocks.
     #[inline]
-    pub fn is_aligned(self, addr: u64, len: u64) -> bool {
-        (addr | len) & (self.element.size() - 1) == 0
+    pub fn is_aligned(self, range: StridedRange<'_>) -> bool {
+        let mut bits = range.addr | range.len;
+        if !range.pattern.is_contiguous() {
+            bits |= range.skip | range.pattern.run();
+            for (_, stride) in range.pattern.axes() {
+                bits |= stride;
+            }
+        }
+        bits & (self.element.size() - 1) == 0
     }
 }
 

@@ -143,12 +143,13 @@ fn requests_round_trip() {
 
 #[test]
 fn an_accumulation_is_checked() {
-    let mut body = Vec::new();
-    Accumulation {
+    const ACCUMULATE: u8 = Kind::Accumulate as u8;
+    let accumulation = Accumulation {
         op: AccumulateOp::Max,
         element: ElementType::U16,
-    }
-    .emit(&[(4, 2)], &mut body);
+    };
+    let mut body = accumulation.emit().to_vec();
+    Ranges::emit(&[(4, 2)], &mut body);
     body.extend_from_slice(b"ab");
     assert_eq!(
         body[..17],
@@ -175,7 +176,91 @@ fn an_accumulation_is_checked() {
     );
     let mut items = Vec::new();
     emit_item(&Request::parse(ACCUMULATE, &body).unwrap(), &mut items);
-    assert_eq!(BatchItems::parse(&items), Err(Malformed::Kind(ACCUMULATE)));
+    assert!(BatchItems::parse(&items).unwrap().modifies());
+}
+
+/// Encodes a list with one entry as docs/protocol.md describes it, followed by `data`. `head` has
+/// the form and the two numbers of axes.
+fn one_entry(head: [u8; 3], words: &[u64], data: &[u8]) -> Vec<u8> {
+    let mut body = vec![1, 0, 0, 0, head[0], head[1], head[2], 0];
+    body.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+    body.extend_from_slice(data);
+    body
+}
+
+#[test]
+fn a_list_of_equal_ranges_sends_their_length_once() {
+    let mut body = Vec::new();
+    Ranges::emit(&[(7, 4), (99, 4), (3, 4)], &mut body);
+    let words = [3 + (1 << 32), 4, 7, 99, 3].map(u64::to_le_bytes);
+    assert_eq!(body, words.as_flattened());
+}
+
+#[test]
+fn a_strided_write_can_broadcast_its_data() {
+    // Bytes 1 to 4 of three runs of 2 bytes, from the sequence "ababab".
+    let body = one_entry([2, 1, 1], &[2, 3, 10, 101, 4, 1, 2, 3, 0, 1], b"ab");
+    let Request::WriteV(ranges, data) = Request::parse(Kind::WriteV as u8, &body).unwrap() else {
+        panic!("another kind");
+    };
+    let decoded = ranges.decode();
+    let range = decoded.iter().next().unwrap();
+    let mut memory = [b'.'; 122];
+    range.scatter(decoded.source(data).expand(&mut [0; 4]), &mut memory);
+    assert_eq!(&memory[100..], b".b........ab........a.");
+    let mut emitted = Vec::new();
+    Ranges::emit_strided(decoded.iter(), Some(decoded.source(data)), &mut emitted);
+    assert_eq!(emitted, body);
+}
+
+#[test]
+fn hostile_descriptors_are_rejected() {
+    use InvalidPattern::{BeyondEnd, Empty, Overflow, Overlap, TooManyAxes};
+    let error = |head, words: &[u64], data: &[u8]| {
+        Request::parse(Kind::WriteV as u8, &one_entry(head, words, data)).unwrap_err()
+    };
+    // The words are the run, a count and a stride, and then the address and the length.
+    for (words, expected) in [
+        ([0, 2, 8, 0, 1], Empty),
+        ([1, 0, 8, 0, 1], Empty),
+        ([2, u64::MAX, 8, 0, 1], Overflow),
+        ([1, 3, 1 << 63, 0, 1], Overflow),
+        ([2, 2, 1, 0, 1], Overlap),
+        ([1, 2, 0, 0, 1], Overlap),
+        ([1, 2, 8, 0, 3], BeyondEnd),
+    ] {
+        assert_eq!(error([0, 1, 0], &words, b"a"), expected.into(), "{words:?}");
+    }
+    assert_eq!(
+        error([2, 1, 0], &[1, 2, 8, 0, 1, u64::MAX], b"a"),
+        BeyondEnd.into()
+    );
+    assert_eq!(error([0, 9, 0], &[1; 21], b"a"), TooManyAxes.into());
+    assert_eq!(
+        error([0, 1, 0], &[4, 2, 4, 0, 1], b"a"),
+        Malformed::Reserved
+    );
+    assert_eq!(error([2, 0, 0], &[0, 1, 0], b"a"), Malformed::Reserved);
+    assert_eq!(error([3, 0, 0], &[0, 1], b"a"), Malformed::Reserved);
+    let too_many_blocks = error([0, 1, 0], &[1, 1 << 20, 8192, 0, 16_385], &[0; 16_385]);
+    let too_long = error([0, 0, 1], &[0, 1 << 40, 1, 1 << 40, 0, 0], b"a");
+    for error in [too_many_blocks, too_long] {
+        assert!(matches!(error, Malformed::TooLarge { .. }), "{error}");
+    }
+    // These layouts need more data than there is, or select fewer bytes than the range has.
+    for words in [
+        [0, 8, 2, 4, 0, 0],
+        [0, 8, 1, 7, 0, 0],
+        [0, 8, 1, 8, 0, u64::MAX],
+    ] {
+        let error = error([0, 0, 1], &words, b"a");
+        assert!(matches!(error, Malformed::LengthMismatch { .. }), "{error}");
+    }
+    let read = one_entry([0, 0, 1], &[0, 1 << 26, 1, 1 << 26, 0, 0], b"");
+    assert_eq!(
+        Request::parse(Kind::ReadV as u8, &read),
+        Err(Malformed::Reserved)
+    );
 }
 
 #[test]

@@ -605,8 +605,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Notes
         -----
-        A signaled write takes one round trip if it covers at most 1 MiB in at most 4,096 contiguous
-        ranges, the elements and the counter are on the same server, and the cluster has no
+        A signaled write takes one round trip if it covers at most 1 MiB and 4,096 positions of
+        index arrays, the elements and the counter are on the same server, and the cluster has no
         replicas. Both arrays must also have been attached under the same lock, or under none.
         Otherwise the increment costs an extra round trip.
 
@@ -657,25 +657,6 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Like `_assignment`, for a caller that has already resolved `index` to `view`."""
         value = _sources.in_memory(value, view.dtype)
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
-
-    def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
-        """Turn an assignment into the offset and bytes of a single write, for `Batch.set`.
-
-        The elements must be contiguous in memory, except for the padding between adjacent whole
-        rows. We overwrite that padding with zeros.
-        """
-        view, data = self._assignment(index, value)
-        if view.nbytes == 0:
-            return 0, b""
-        if view.is_contiguous():
-            return view.offset, data.tobytes()
-        if not view.is_rows_of(self._capacity or self._whole):
-            raise make(
-                "usage",
-                f"the elements {index!r} of {self.name!r} are not contiguous: "
-                "assign them outside the batch",
-            )
-        return view.offset, _transfer.padded(view, data).tobytes()
 
     def _check_writable(self) -> None:
         if self._mode == "r":
@@ -1061,11 +1042,18 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         self._accumulate("max", index, values)
 
-    def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
+    def _operands(
+        self, operation: _accumulate.Operation, index: Any, values: ArrayLike
+    ) -> tuple[View, NDArray[Any]]:
+        """Like `_assignment`, for an accumulation."""
         self._check_writable()
         view = self._whole.select(index)
         values = _sources.in_memory(values, view.dtype)
-        _accumulate.accumulate(self._handle, operation, view, self._order, values, self._name)
+        return _accumulate.operands(operation, view, self._order, values)
+
+    def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
+        view, data = self._operands(operation, index, values)
+        _accumulate.accumulate(self._handle, operation, view, data, self._name)
 
     def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.

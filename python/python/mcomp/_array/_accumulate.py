@@ -26,17 +26,29 @@ _TYPES = {
 
 
 def accumulate(
-    handle: _core.Cluster, operation: Operation, view: View, order: str, values: Any, name: str
+    handle: _core.Cluster, operation: Operation, view: View, data: NDArray[Any], name: str
 ) -> None:
-    """Apply `operation` to each element of `view` and the corresponding entry of `values`.
+    """Apply `operation` to each element of `view` and the corresponding one of `data`.
 
-    `name` is the array's name, for error messages and the progress bar.
+    Both must come from `operands`. `name` labels errors and the progress bar.
     """
+    if view.size > 0:
+        call = partial(handle.accumulate, operation, type_name(view))
+        _transfer.send(call, view, data, name, view.dtype.itemsize)
+
+
+def operands(
+    operation: Operation, view: View, order: str, values: Any
+) -> tuple[View, NDArray[Any]]:
+    """Cast and broadcast `values` to a view. Returns both in memory order."""
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
-    if view.size > 0:
-        call = partial(handle.accumulate, operation, _TYPES[view.dtype.str])
-        _transfer.send(call, *view.in_memory_order(data, order), name, view.dtype.itemsize)
+    return view.in_memory_order(data, order)
+
+
+def type_name(view: View) -> str:
+    """Return the native client's name for the dtype of a view that `operands` has accepted."""
+    return _TYPES[view.dtype.str]
 
 
 def _check(view: View, operation: Operation) -> None:

@@ -5,6 +5,7 @@ This happens before any request is sent, so an invalid value never causes a part
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -14,9 +15,15 @@ from mcomp._array._index import Kind
 from mcomp._array._transfer import is_plain
 from mcomp._array._view import View, is_element
 
+_MAX_EXPANDED_BYTES = 1024
+"""Up to this size of a selection, repeating a value is cheaper than describing its repetition."""
+
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
-    """Return the elements that ``array[index] = value`` stores. `view` is what `index` selects."""
+    """Return the elements that ``array[index] = value`` stores. `view` is what `index` selects.
+
+    A value that is broadcast to a large selection is not repeated in memory: it gets strides of 0.
+    """
     if is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
         return np.asarray(value)
     is_record = view.dtype.names is not None
@@ -29,9 +36,33 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
         # avoid leaking heap contents.
         if not is_record:
             return value
+    if view.nbytes > _MAX_EXPANDED_BYTES and view.shape:
+        shape = _unrepeated_shape(view, value)
+        # If we have misjudged the shape, the assignment below succeeds or raises NumPy's error.
+        with suppress(ValueError):
+            data = np.zeros(shape, view.dtype)
+            data[...] = value
+            return np.broadcast_to(data, view.shape)
     data = np.zeros(view.shape, view.dtype)
     data[() if is_element(index, view) else ...] = value
     return data
+
+
+def _unrepeated_shape(view: View, value: Any) -> tuple[int, ...]:
+    """Return the view's shape, with a length of 1 on each axis where `value` seems to be broadcast.
+
+    We only look at the first item of each nested sequence, so as not to convert the value twice.
+    """
+    sequences = (list, range) if view.dtype.names else (list, range, tuple)
+    lengths = [1] * len(view.shape)
+    for _ in view.shape:
+        if not isinstance(value, sequences) or not value:
+            break
+        lengths.append(len(value))
+        value = value[0]
+    lengths += getattr(value, "shape", ())
+    pairs = zip(lengths[-len(view.shape) :], view.shape, strict=True)
+    return tuple(1 if own == 1 else length for own, length in pairs)
 
 
 def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:

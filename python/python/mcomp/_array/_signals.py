@@ -6,10 +6,10 @@ ordinary transfer with a progress bar, followed by a separate increment.
 
 from __future__ import annotations
 
+import math
 import operator
 from typing import Any
 
-import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
@@ -19,9 +19,9 @@ from mcomp._array._view import View
 from mcomp._errors import Error, make
 
 # A write is sent together with its increment only if it stays within these limits on its size and
-# on its number of contiguous ranges (runs).
+# on the number of offsets that its index arrays need.
 _MAX_BYTES = 1 << 24
-_MAX_RUNS = 1 << 16
+_MAX_OFFSETS = 1 << 16
 
 Counter = tuple[_core.Cluster, int]
 """A handle, and the byte offset of a 64-bit integer within its allocation."""
@@ -32,19 +32,16 @@ def write(
 ) -> None:
     """Write like `_transfer.write`, then add 1 to the counter."""
     nbytes = data.size * view.dtype.itemsize
-    axis, length = view.run()
+    offset_count = math.prod(view.shape[: view.pattern()[0]])
     if nbytes == 0:
         counters, offset = counter
         counters.add(offset, 1)
-    elif nbytes > min(_MAX_BYTES, _MAX_RUNS * length) or view.kind is Kind.FIELDS:
+    elif nbytes > _MAX_BYTES or offset_count > _MAX_OFFSETS or view.kind is Kind.FIELDS:
         _write_long(handle, view, data, name, counter)
+    elif view.is_contiguous() and data.flags.c_contiguous:
+        handle.write_and_signal(view.offset, data, counter)
     else:
-        if not data.flags.c_contiguous:
-            data = _transfer.copy_of(data)
-        if axis == 0:
-            handle.write_and_signal(view.offset, data, counter)
-        else:
-            handle.scatter_and_signal(view.offsets(axis).view(np.uint64), length, data, counter)
+        handle.write_strided(view.selection(), _transfer.native_data(data), counter)
 
 
 def parties_of(parties: int) -> int:

@@ -1,15 +1,16 @@
 """Copying between a `View` of cluster memory and a local ndarray of the same shape and dtype.
 
-A view consists of *runs*, equally long stretches of elements that are contiguous in memory. We send
-the native client a list of their offsets. To bound the size of that list, a large view is cut into
-*pieces*, which we transfer one after another, so that the last of several writes to an element
-wins. For reads and writes, a piece never ends in the middle of a run, so each run stays atomic
-within a block.
+We describe a view to the native client by a *pattern* of counts and strides, which the servers
+expand, and by the offsets at which that pattern starts. Only index arrays need several offsets. To
+bound the size of that list and of temporary copies, a large view is cut into *pieces*. We transfer
+them one after another, so that the last of several writes to an element wins. For reads and writes,
+a piece never ends in the middle of a *run* of contiguous elements, so each run stays atomic within
+a block.
 
 The local array and the index arrays might themselves be mappings of the same allocation. As in
 NumPy, the result must then be as if the data had gone through a temporary copy.
 
-All functions are fastest if the caller has sorted the axes with `View.in_memory_order`.
+The caller must have brought each view and its array into order with `View.in_memory_order`.
 """
 
 from __future__ import annotations
@@ -24,28 +25,25 @@ from numpy.typing import NDArray
 
 from mcomp import _core, _display
 from mcomp._array._index import Kind
-from mcomp._array._view import View
+from mcomp._array._view import MAX_AXES, View
 
-# A large view is transferred in pieces, each with a limited number of contiguous ranges (runs).
-# That limit grows with the view's size, and is clamped to these bounds.
-_MIN_RUNS = 1 << 13
-_MAX_RUNS = 1 << 16
+# A large view is transferred in pieces, each with a limited number of offsets. That limit grows
+# with the view's size, and is clamped to these bounds.
+_MIN_OFFSETS = 1 << 13
+_MAX_OFFSETS = 1 << 20
 
-_BYTES_PER_RUN = 128
-"""Estimated bytes of bookkeeping for each contiguous run, in Python and in the native client.
+_BOOKKEEPING_BYTES = 128
+"""An upper bound on the memory that each offset needs, in Python and in the native client.
 
-As far as `_MIN_RUNS` allows, we limit the runs per piece so that this overhead stays below the size
-of the data.
+As far as `_MIN_OFFSETS` allows, we limit the offsets per piece so that this overhead stays below
+the size of the data.
 """
 
-_RANGE_BYTES = 16
-"""The bytes that a request spends on the offset and length of one contiguous range."""
+_OFFSET_BYTES = 8
+"""The bytes that a request spends on each offset."""
 
-_CLOSE = 4
-"""If elements fill at least 1/_CLOSE of the range they span, we read the gaps along with them."""
-
-Send = Callable[[NDArray[np.uint64], int, NDArray[Any]], None]
-"""A native call that modifies equally long byte ranges, given their offsets, length and data."""
+Send = Callable[["_core._Selection", "_core._Data"], None]
+"""A native call that modifies the selected elements."""
 
 
 def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
@@ -55,7 +53,7 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
     if nbytes == 0:
         return
     if not view.is_contiguous() or not out.flags.c_contiguous:
-        _read_runs(handle, view, out, name)
+        _read_pieces(handle, view, out, name)
     elif nbytes <= _display.PART or _is_mapped(out):
         # If `out` is mapped cluster memory, it might overlap the bytes that we read. The native
         # client only handles such an overlap correctly within a single call.
@@ -70,10 +68,10 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
     if nbytes == 0:
         return
     if view.kind is Kind.FIELDS:
-        _write_fields(handle, view, copy_of(data), name)
+        _write_fields(handle, view, _compact_copy_of(data), name)
         return
-    if not view.is_contiguous():
-        send(handle.scatter, view, data, name, view.run()[1])
+    if not view.is_contiguous() or 0 in data.strides:
+        send(handle.write_strided, view, data, name, view.run()[1])
         return
     if not data.flags.c_contiguous:
         data = copy_of(data)
@@ -84,12 +82,12 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
 
 
 def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> None:
-    """Pass the view's contiguous ranges and their `data` to `call`, in pieces of bounded size.
+    """Pass the view and its `data` to `call`, in pieces of bounded size.
 
-    `uncut` is the length in bytes of the unit (an element or a whole range) that must not be split
+    `uncut` is the length in bytes of the unit (an element or a whole run) that must not be split
     between two pieces. We raise the size limit for a piece to that length if necessary.
     """
-    max_size = _piece_size(view, view.run()[0], uncut)
+    max_size = _piece_size(view, uncut)
     if view.size <= max_size:
         _send_piece(call, view, data)
         return
@@ -99,6 +97,21 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
         for index, piece in view.pieces(max_size):
             _send_piece(call, piece, data[index])
             advance(piece.nbytes)
+
+
+def native_data(data: NDArray[Any], *, copy: bool = False) -> _core._Data:
+    """Describe an array for the native client, without expanding the axes that it broadcasts.
+
+    Set `copy` if the result must not share memory with the array.
+    """
+    compact = _without_repetitions(data)
+    if compact.size == data.size or sum(length > 1 for length in data.shape) > MAX_AXES:
+        return (data if data.flags.c_contiguous and not copy else copy_of(data)), None
+    if copy or not compact.flags.c_contiguous:
+        compact = copy_of(compact)
+    strides = np.broadcast_to(compact, data.shape).strides
+    axes = [axis for axis in zip(data.shape, strides, strict=True) if axis[0] > 1]
+    return compact, (data.itemsize, axes)
 
 
 def is_plain(value: Any) -> bool:
@@ -144,10 +157,14 @@ def padded(view: View, data: NDArray[Any]) -> NDArray[np.uint8]:
 
 
 def _send_piece(call: Send, view: View, data: NDArray[Any]) -> None:
-    axis, length = view.run()
-    if not data.flags.c_contiguous:
-        data = copy_of(data)
-    call(view.offsets(axis).view(np.uint64), length, data)
+    call(view.selection(), native_data(data))
+
+
+def _without_repetitions(array: NDArray[Any]) -> NDArray[Any]:
+    """Reduce each axis that the array broadcasts to a length of 1."""
+    if 0 not in array.strides:
+        return array
+    return array[tuple(slice(None) if stride else slice(1) for stride in array.strides)]
 
 
 def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
@@ -161,11 +178,10 @@ def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: s
             advance(field.nbytes)
 
 
-def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
-    axis = _first_close_axis(view)
-    max_size = _piece_size(view, axis, view.run()[1])
+def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
+    max_size = _piece_size(view, view.run()[1])
     if view.size <= max_size:
-        _read_piece(handle, view, axis, out)
+        _read_piece(handle, view, out)
         return
     # If `out` might share memory with the source or with an index array, storing one piece could
     # change what the later pieces read. In that case we read into a temporary array.
@@ -175,78 +191,51 @@ def _read_runs(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) 
     found = np.zeros(out.shape, out.dtype) if is_input else out
     with _display.progress(name, view.nbytes) as advance:
         for index, piece in _with_private_lookups(view).pieces(max_size):
-            _read_piece(handle, piece, axis, found[index])
+            _read_piece(handle, piece, found[index])
             advance(piece.nbytes)
     if is_input:
         out[...] = found
 
 
-def _read_piece(handle: _core.Cluster, view: View, axis: int, out: NDArray[Any]) -> None:
-    """Read a view into `out` with a single native call.
+def _read_piece(handle: _core.Cluster, view: View, out: NDArray[Any]) -> None:
+    """Read a view into `out` with a single native call."""
+    packed = out if out.flags.c_contiguous else np.empty(out.shape, out.dtype)
+    offsets, (run, axes) = view.selection()
+    is_short_runs = view.lookups and not axes and run <= 2 * _OFFSET_BYTES
+    if not (is_short_runs and _read_dense_list(handle, offsets, run, packed)):
+        handle.read_strided((offsets, (run, axes)), packed)
+    if packed is not out:
+        out[...] = packed
 
-    For each position in the axes before `axis`, we fetch one byte range that covers all the later
-    axes, including any gaps between their elements.
+
+def _read_dense_list(
+    handle: _core.Cluster, offsets: NDArray[np.uint64], run: int, out: NDArray[Any]
+) -> bool:
+    """Read `run` bytes at each offset by fetching the whole span that contains them.
+
+    Does nothing and returns False, unless that moves fewer bytes than sending the offsets would.
+    It typically does for a boolean mask.
     """
-    offsets = view.offsets(axis)
-    run_axis, _ = view.run()
-    if run_axis <= axis and out.flags.c_contiguous:
-        _gather(handle, offsets, view.nbytes // len(offsets), out)
-        return
-    first, end = view.inner(axis).bounds()
-    runs = np.empty((*view.shape[:axis], end - first), "u1")
-    _gather(handle, offsets + first, end - first, runs)
-    out[...] = np.ndarray(
-        view.shape, view.dtype, runs, -first, runs.strides[:-1] + view.strides[axis:]
-    )
+    first = int(offsets.min())
+    last = int(offsets.max())
+    if last - first >= len(offsets) * (run + _OFFSET_BYTES):
+        return False
+    span = np.empty(last + run - first, "u1")
+    handle.read_into(first, span)
+    at_each_byte = np.ndarray(last - first + 1, f"V{run}", span, 0, (1,))
+    np.ndarray(len(offsets), f"V{run}", out)[...] = at_each_byte[offsets.view(np.int64) - first]
+    return True
 
 
-def _gather(
-    handle: _core.Cluster, offsets: NDArray[np.int64], length: int, out: NDArray[Any]
-) -> None:
-    """Read `length` bytes from each offset into `out`.
-
-    If the ranges are short and close together, we read the whole span that contains them and pick
-    them out locally, because that moves fewer bytes than sending all their offsets.
-    """
-    if len(offsets) == 1:
-        handle.read_into(int(offsets[0]), out)
-        return
-    if length <= _RANGE_BYTES:
-        first = int(offsets.min())
-        last = int(offsets.max())
-        if last - first < len(offsets) * (length + _RANGE_BYTES):
-            span = np.empty(last + length - first, "u1")
-            handle.read_into(first, span)
-            at_each_byte = np.ndarray(last - first + 1, f"V{length}", span, 0, (1,))
-            np.ndarray(len(offsets), f"V{length}", out)[...] = at_each_byte[offsets - first]
-            return
-    handle.gather(offsets.view(np.uint64), length, out)
-
-
-def _first_close_axis(view: View) -> int:
-    """Return the first of the trailing axes that are dense enough to read along with their gaps.
-
-    An axis that comes from an index array never qualifies, since its elements can lie anywhere.
-    """
-    axis, _ = view.run()
-    while axis > 0 and (view.strides[axis - 1] != 0 or view.shape[axis - 1] == 1):
-        inner = view.inner(axis - 1)
-        first, end = inner.bounds()
-        if end - first > _CLOSE * inner.nbytes:
-            break
-        axis -= 1
-    return axis
-
-
-def _piece_size(view: View, axis: int, uncut: int) -> int:
+def _piece_size(view: View, uncut: int) -> int:
     """Return the maximum number of elements to transfer in one native call.
 
-    The axes from `axis` on are transferred as a single byte range. The result always covers at
-    least `uncut` bytes.
+    The result always covers at least `uncut` bytes.
     """
-    runs = min(max(view.nbytes // _BYTES_PER_RUN, _MIN_RUNS), _MAX_RUNS)
-    max_bytes = max(_display.PART // _CLOSE, uncut)
-    return min(runs * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
+    axis, _ = view.pattern()
+    offsets = min(max(view.nbytes // _BOOKKEEPING_BYTES, _MIN_OFFSETS), _MAX_OFFSETS)
+    max_bytes = max(_display.PART, uncut)
+    return min(offsets * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
 
 
 def _with_private_lookups(view: View) -> View:
@@ -261,7 +250,12 @@ def _private(array: NDArray[Any]) -> NDArray[Any]:
 
     A transfer in several pieces could otherwise overwrite its own input before it has used it all.
     """
-    return copy_of(array) if _is_mapped(array) else array
+    return _compact_copy_of(array) if _is_mapped(array) else array
+
+
+def _compact_copy_of(array: NDArray[Any]) -> NDArray[Any]:
+    """Like `copy_of`, but the result is read-only, and broadcasts the same axes as the array."""
+    return np.broadcast_to(copy_of(_without_repetitions(array)), array.shape)
 
 
 def _is_mapped(array: NDArray[Any]) -> bool:

@@ -14,12 +14,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp import _core
 from mcomp._array import _index
 from mcomp._array._index import Kind, Lookup
 from mcomp._errors import make
 
 BLOCK = 4096
 """The size of a block in bytes. Accesses within one block are atomic."""
+
+MAX_AXES = 8
+"""The maximum number of strided axes in a request."""
 
 
 @dataclass(slots=True)
@@ -123,12 +127,15 @@ class View:
         )
 
     def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
-        """Sort the axes by decreasing stride, in both this view and an array of the same shape.
+        """Make the strides positive and decreasing, in this view and an array of the same shape.
 
         Iterating in C order then follows the layout in the cluster's memory. Axes that come from
         index arrays keep their relative order, so the last of several duplicate indices is still
         written last.
         """
+        if self.strides and min(self.strides) < 0:
+            flip = tuple(slice(None, None, -1 if stride < 0 else 1) for stride in self.strides)
+            return self._piece(flip).in_memory_order(array[flip], order)
         if order == "C" and not self.lookups:
             return self, array
         widest = max((abs(lookup.stride) for lookup in self.lookups), default=0)
@@ -144,10 +151,6 @@ class View:
             lookup.with_positions(lookup.positions.transpose(axes)) for lookup in self.lookups
         )
         return View(self.dtype, shape, strides, self.offset, lookups, self.kind)
-
-    def inner(self, axis: int) -> View:
-        """Return the layout of the axes from `axis` on, at offset 0 and without index arrays."""
-        return View(self.dtype, self.shape[axis:], self.strides[axis:])
 
     def bounds(self) -> tuple[int, int]:
         """Return the start and end of the byte range that the view spans, ignoring index arrays."""
@@ -180,13 +183,33 @@ class View:
         """
         return self.run()[0] == 0 and self.kind is not Kind.FIELDS
 
-    def is_rows_of(self, whole: View) -> bool:
-        """Return whether this view consists of adjacent, complete rows of `whole`."""
-        return (
-            self.kind is Kind.BASIC
-            and self.strides == whole.strides
-            and self.inner(1) == whole.inner(1)
-        )
+    def pattern(self) -> tuple[int, _core._Pattern]:
+        """Find the trailing axes that a request can describe by counts and strides.
+
+        Returns the first of those axes, and the pattern: the length of a run, and the count and
+        stride of each axis that repeats it. The view must be in memory order.
+        """
+        axis, run = self.run()
+        axes: list[tuple[int, int]] = []
+        while axis > 0 and len(axes) < MAX_AXES:
+            if self.shape[axis - 1] > 1:
+                if self.strides[axis - 1] == 0:
+                    break
+                axes.insert(0, (self.shape[axis - 1], self.strides[axis - 1]))
+            axis -= 1
+        return axis, (run, axes)
+
+    def selection(self) -> _core._Selection:
+        """Describe a view in memory order for the native client, as offsets and a pattern.
+
+        A view made of slices needs only one offset. Index arrays need one for each position.
+        """
+        if self.size == 0:
+            return np.empty(0, np.uint64), (1, [])
+        axis, pattern = self.pattern()
+        if axis == 0 and not self.lookups:
+            return self.offset, pattern
+        return self.offsets(axis).view(np.uint64), pattern
 
     def offsets(self, axis: int) -> NDArray[np.int64]:
         """Return one byte offset per position in the axes before `axis`, flattened in C order.

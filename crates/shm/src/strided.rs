@@ -1,0 +1,152 @@
+//! Reads and writes of a [`Selection`], whose bytes can have gaps between them.
+//!
+//! As with a span, everything that a selection has in one block is a single atomic part. We touch
+//! only the selected bytes, even while we hold the block's lock: a program that maps the block
+//! without userfaultfd can store to the gaps at any time.
+
+use mcomp_wire::Source;
+
+use crate::block::{self, ReadAttempt, SegmentWriter};
+use crate::change::BlockGuard;
+use crate::copy;
+use crate::error::{BlockError, Torn};
+use crate::layout::BLOCK_BYTES;
+use crate::map::Map;
+use crate::mutant;
+use crate::segment::Segment;
+use crate::slot::RedoSlot;
+use crate::span::{SelectedPart, Selection};
+
+impl Segment {
+    /// Appends the selected bytes to `bytes`.
+    ///
+    /// # Errors
+    /// Returns a [`BlockError`] for the first block that can't be read. `bytes` might have grown.
+    #[inline]
+    pub fn read_selection(
+        &self,
+        selection: Selection<'_>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), BlockError> {
+        if let Some(span) = selection.as_span() {
+            return self.read_append(span, bytes);
+        }
+        let start = bytes.len();
+        bytes.resize(start + selection.len_bytes(), 0);
+        for part in selection.parts() {
+            let packed = &mut bytes[start..][part.packed()];
+            if let Some(span) = part.as_span() {
+                self.read_into(span, packed)?;
+                continue;
+            }
+            match attempt(&self.map, part, packed) {
+                ReadAttempt::Done => {}
+                ReadAttempt::Torn | ReadAttempt::Changing => {
+                    let _guard = self.lock_whole_block(part.block())?;
+                    gather(&self.map, part, packed);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the selection doesn't touch any torn (half-written or lost) block. If
+    /// `is_overwritten` is set, blocks that it covers completely don't count, since a write repairs
+    /// them.
+    ///
+    /// # Errors
+    /// Returns [`Torn`] for the first such block.
+    #[inline]
+    pub fn reject_torn_selection(
+        &self,
+        selection: Selection<'_>,
+        is_overwritten: bool,
+    ) -> Result<(), Torn> {
+        if self.torn_blocks() == 0 {
+            return Ok(());
+        }
+        for part in selection.parts() {
+            let is_repaired = is_overwritten && part.packed().len() == BLOCK_BYTES;
+            if !is_repaired {
+                self.reject_torn_block(part.block())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores `packed` in the selected bytes of a locked block, and then calls `also`. If the
+    /// server is killed meanwhile, recovery replays the redo record that `slot` must already hold.
+    #[inline]
+    pub(crate) fn change_part(
+        &self,
+        part: SelectedPart<'_>,
+        packed: &[u8],
+        guard: &BlockGuard<'_>,
+        slot: &RedoSlot<'_>,
+        also: impl FnOnce(),
+    ) {
+        assert_eq!(packed.len(), part.packed().len(), "bytes of a part");
+        self.change(part.block(), guard, slot, false, || {
+            let scatter = |part: SelectedPart<'_>| {
+                // SAFETY: the part lies inside its block, which is mapped writably, and `packed` is
+                // at least as long as the part.
+                unsafe {
+                    copy::scatter(packed.as_ptr(), self.map.block(part.block()), part.range())
+                }
+            };
+            mutant::pause_in_copy(packed.len(), |half| scatter(part.prefix(half)));
+            scatter(part);
+            also();
+        });
+    }
+}
+
+impl SegmentWriter<'_> {
+    /// Writes the sequence `source` to the selections in order. Check them with
+    /// [`Segment::reject_torn_selection`] first, so that a rejected write has no effect.
+    ///
+    /// This function is never inlined, because it keeps a 4 KiB buffer on the stack.
+    ///
+    /// # Errors
+    /// Returns a [`BlockError`] for the first block that can't be changed. The blocks before it
+    /// have been written.
+    ///
+    /// # Panics
+    /// If `source` is shorter than all selections together.
+    #[inline(never)]
+    pub fn write_selections(
+        &self,
+        selections: &[Selection<'_>],
+        mut source: Source<'_>,
+    ) -> Result<(), BlockError> {
+        let mut scratch = [0; BLOCK_BYTES];
+        for part in selections.iter().flat_map(|selection| selection.parts()) {
+            let packed = source.split_off(part.range().len).expand(&mut scratch);
+            if let Some(span) = part.as_span() {
+                self.write(span, packed)?;
+                continue;
+            }
+            self.slot.record_selected(part, packed, None);
+            let guard = self.segment.lock_whole_block(part.block())?;
+            self.segment
+                .change_part(part, packed, &guard, &self.slot, || ());
+        }
+        Ok(())
+    }
+}
+
+/// Makes one lock-free (seqlock) attempt to copy the selected bytes of a block to `packed`.
+#[inline]
+pub(crate) fn attempt(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) -> ReadAttempt {
+    block::attempt_copy(map, part.block(), || gather(map, part, packed))
+}
+
+/// Copies the selected bytes of a block to `packed`. The caller must hold the block's lock, or
+/// validate the copy with the seqlock.
+#[inline]
+pub(crate) fn gather(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) {
+    assert_eq!(packed.len(), part.packed().len(), "buffer of a part");
+    // SAFETY: the part lies inside its block, which is mapped. `packed` is exactly as long as the
+    // part, and we borrow it exclusively.
+    unsafe { copy::gather(map.block(part.block()), part.range(), packed.as_mut_ptr()) }
+}

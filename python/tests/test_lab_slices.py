@@ -1,0 +1,48 @@
+"""The bytes and round trips that slices may cost, counted in `mcomp-bench lab`."""
+
+import os
+import sys
+
+import mcomp
+import pytest
+from support import ROOT
+
+sys.path.append(str(ROOT / "bench/lab"))
+import lab
+import slices
+from relay import Relay
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
+)
+
+
+@pytest.fixture(autouse=True)
+def _find_the_lab(monkeypatch):
+    built = os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug")
+    monkeypatch.setenv("PATH", str(built), prepend=os.pathsep)
+
+
+def count_known_round_trips():
+    relay = Relay()
+    raw = mcomp.connect(relay.config).raw
+    pipelined = relay.round_trips(lambda: raw.write(0, bytes(3 << 20)))
+    return pipelined, relay.round_trips(lambda: [raw.read(0, 8) for _ in range(2)])
+
+
+def serve():
+    lab.start_cluster("4MiB")
+    return lab.on(1, count_known_round_trips).result()
+
+
+def test_the_relay_counts_waits_and_not_requests():
+    assert lab.run(serve, machines=2) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "case", [slices.slice_traffic, slices.random_elements, slices.scalar_fill, slices.tables]
+)
+def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
+    rows = lab.run(case, True, machines=2)
+    assert rows
+    assert [str(row) for row in rows if row.value > row.at_most] == []

@@ -252,8 +252,9 @@ int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *
  *     uint64_t start[] = {100, 40}, count[] = {10, 5}, ld[] = {8};
  *     mcomp_get_patch(matrix, "float64", 'C', 2, start, count, &tile[3][1], ld);
  *
- * Up to 1 MiB per server take a single round trip. Each element is accessed atomically, but the
- * call as a whole is not atomic. When a put returns, every process sees its elements. */
+ * The servers expand the patch, so only its own bytes cross the network, in one round trip. Each
+ * element is accessed atomically, but the call as a whole is not atomic. When a put returns, every
+ * process sees its elements. */
 int mcomp_get_patch(const mcomp *array, const char *dtype, char order, size_t ndim,
                     const uint64_t *start, const uint64_t *count, void *into, const uint64_t *ld);
 int mcomp_put_patch(const mcomp *array, const char *dtype, char order, size_t ndim,

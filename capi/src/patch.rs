@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
 
-use mcomp_client::{AccumulateOp, Cluster, Error};
+use mcomp_client::{AccumulateOp, Cluster, Error, MAX_AXES, Pattern, Source};
 
 use crate::arguments::{Text, buffer, constant, required};
 use crate::array::{check_dtype, check_ndim, dtype_of, layout_of, name_of, order_of};
@@ -36,15 +36,16 @@ unsafe extern "C" fn mcomp_get_patch(
             return Ok(());
         }
         let into = required(into, "into")?;
+        let (starts, pattern) = patch.selection()?;
         if patch.in_buffer.is_contiguous() {
             // SAFETY: the caller provides the patch's elements for this call's exclusive use, and
             // they have no gaps.
             let dense = unsafe { buffer(Some(into), patch.bytes(), "into")?.as_mut() };
-            return Ok(patch.read(array, dense)?);
+            return Ok(array.read_strided(&starts, &pattern, dense)?);
         }
         let mut dense = patch.temporary_buffer()?;
         dense.resize(patch.bytes(), 0);
-        patch.read(array, &mut dense)?;
+        array.read_strided(&starts, &pattern, &mut dense)?;
         // SAFETY: the caller provides the patch's elements for this call's exclusive use.
         unsafe { patch.unpack(&dense, into) };
         Ok(())
@@ -72,7 +73,8 @@ unsafe extern "C" fn mcomp_put_patch(
         // SAFETY: the caller guarantees that the patch's elements are readable during this call. If
         // they lie in mapped cluster memory, the client copies them before it can modify them.
         let dense = unsafe { patch.pack(required(data, "data")?) }?;
-        Ok(array.scatter(&patch.offsets(), patch.in_array.run as usize, &dense)?)
+        let (starts, pattern) = patch.selection()?;
+        Ok(array.write_strided(&starts, &pattern, Source::from(&*dense))?)
     })
 }
 
@@ -99,13 +101,8 @@ unsafe extern "C" fn mcomp_accumulate_patch(
         }
         // SAFETY: as in `mcomp_put_patch`.
         let dense = unsafe { patch.pack(required(data, "data")?) }?;
-        Ok(array.accumulate_runs(
-            op,
-            element,
-            &patch.offsets(),
-            patch.in_array.run as usize,
-            &dense,
-        )?)
+        let (starts, pattern) = patch.selection()?;
+        Ok(array.accumulate_strided(op, element, &starts, &pattern, Source::from(&*dense))?)
     })
 }
 
@@ -182,15 +179,14 @@ impl Patch {
         self.bytes() == 0
     }
 
-    fn offsets(&self) -> Vec<u64> {
-        let mut offsets = Vec::new();
-        self.in_array
-            .visit(&mut |offset| offsets.push(self.offset + offset as u64));
-        offsets
-    }
-
-    fn read(&self, array: &Cluster, dense: &mut [u8]) -> Result<(), Error> {
-        array.gather(&self.offsets(), self.in_array.run as usize, dense)
+    /// Returns the start offsets and the pattern that select the patch, which must not be empty.
+    /// There is only one start, unless the patch has more axes than a pattern can describe.
+    fn selection(&self) -> Result<(Vec<u64>, Pattern), Error> {
+        let Runs { run, axes } = &self.in_array;
+        let (outer, inner) = axes.split_at(axes.len().saturating_sub(MAX_AXES));
+        let mut starts = Vec::new();
+        visit_axes(outer, self.offset, &mut |start| starts.push(start));
+        Ok((starts, Pattern::new(*run, inner)?))
     }
 
     /// Returns an empty vector with room for the elements. Unlike `Vec::with_capacity`, this
@@ -316,13 +312,13 @@ impl Runs {
 
     /// Calls `action` with the offset of each run, in order.
     fn visit(&self, action: &mut impl FnMut(usize)) {
-        visit_axes(&self.axes, 0, action);
+        visit_axes(&self.axes, 0, &mut |offset| action(offset as usize));
     }
 }
 
-fn visit_axes(axes: &[(u64, u64)], offset: u64, action: &mut impl FnMut(usize)) {
+fn visit_axes(axes: &[(u64, u64)], offset: u64, action: &mut impl FnMut(u64)) {
     let Some((&(count, stride), inner)) = axes.split_first() else {
-        return action(offset as usize);
+        return action(offset);
     };
     for index in 0..count {
         visit_axes(inner, offset + index * stride, action);

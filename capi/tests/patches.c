@@ -82,6 +82,19 @@ static void compare_with_a_model(mcomp *array) {
     CHECK(!mcomp_put_patch(array, "i4", 'C', 3, LIST(0, 0, 0), shape, buffer, NULL));
 }
 
+/* The patch has more dimensions than one request can describe. Python checks the result. */
+static void put_a_corner_of_many_dimensions(void) {
+    const uint64_t shape[] = {3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3};
+    const uint64_t start[] = {1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1};
+    const uint64_t count[] = {2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2};
+    int16_t values[2048], found[2048];
+    for (int at = 0; at < 2048; at++) values[at] = at;
+    mcomp *array = create_split("c/many", "i2", 'C', 11, shape);
+    CHECK(!mcomp_put_patch(array, "i2", 'C', 11, start, count, values, NULL));
+    CHECK(!mcomp_get_patch(array, "i2", 'C', 11, start, count, found, NULL));
+    CHECK(!memcmp(found, values, sizeof found));
+}
+
 /* Each row of the buffer is a page, and is followed by a gap that must not even be read. */
 static void leave_the_gaps_alone(void) {
     const uint64_t page = 4096, shape[] = {2, page}, origin[] = {0, 0}, ld[] = {2 * page};
@@ -198,6 +211,7 @@ int main(void) {
     compare_with_a_model(create_split("c/c", "i4", 'C', 3, LIST(X, Y, Z)));
     compare_with_a_model(create_split("c/f", "i4", 'F', 3, LIST(X, Y, Z)));
     compare_with_a_model(open_name("py/padded"));
+    put_a_corner_of_many_dimensions();
     leave_the_gaps_alone();
     add_in_many_threads();
     accumulate_each_type();

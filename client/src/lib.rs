@@ -222,6 +222,7 @@ pub use mcomp_pager::{
 };
 pub use mcomp_shm::set_resident_limit;
 pub use mcomp_wire::control::{Activity, ServerState, ServerStatus, Welcome};
+pub use mcomp_wire::limits::MAX_AXES;
 pub use mcomp_wire::mapping::{
     BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
 };

@@ -207,6 +207,8 @@ def test_patches_in_c(build, replicas):
         assert (columns.server, on_server_0) == (0, f"0:50 {columns.span.start}:300")
         for name in "c/c", "c/f", "py/padded":
             assert mcomp.get(name).ravel().tolist() == list(range(23 * 11 * 19))
+        corner = np.arange(2048).reshape([2] * 11)
+        np.testing.assert_array_equal(mcomp.get("c/many"), np.pad(corner, (1, 0)))
         sums = np.zeros((40, 40))
         sums[0] = 1
         sums[5:35, 7:] = 8 * 20

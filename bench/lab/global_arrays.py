@@ -53,7 +53,7 @@ def matrix_product(is_quick):
     """
     rows, block, runs = (200, 48, 1) if is_quick else (2048, 256, 3)
     ours, theirs = build_with_mcomp(), build_with_global_arrays()
-    lab.start_cluster("64MiB", servers=len(MACHINES))
+    lab.start_cluster("256MiB", servers=len(MACHINES))
 
     results = []
     for _ in range(runs):

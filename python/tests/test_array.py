@@ -197,15 +197,28 @@ def test_a_batch_has_a_result_for_each_operation(name, cluster):
     array = mcomp.create(name, (2, 2), "i8")
     with mcomp.batch() as batch:
         batch.set(array, 1, [3, 4])
-        batch.write(name, b"\5")
-        batch.add(name, -1)
-        batch.read((name, 16), 1)
+        batch.raw.write(name, b"\5")
+        batch.raw.add(name, -1)
+        batch.raw.read((name, 16), 1)
         assert not array[...].any()
     assert (batch.results, array[...].tolist()) == ([None, None, 5, b"\3"], [[4, 0], [3, 4]])
-    batch.add(name, 1)
+
+    def queue():
+        batch.raw.add(name, 1)
+        batch.raw.read(cluster.size, 1)
+
     with pytest.raises(mcomp.errors.UnknownOutcomeError, match="1 of 2"), batch:
-        batch.read(cluster.size, 1)
+        queue()
     assert [type(result) for result in batch.results] == [int, mcomp.errors.RangeError]
+
+
+def test_a_batch_rejects_names_and_late_operations(name):
+    array = mcomp.create(name, 2)
+    with mcomp.batch() as batch, pytest.raises(TypeError, match="not a str: .* attach"):
+        batch.get(name, 0)
+    for late in lambda: batch.set(array, 0, 1), lambda: batch.raw.add(name, 1):
+        with pytest.raises(ValueError, match="batch has ended"):
+            late()
 
 
 def test_an_array_can_end_with_its_client(name):

@@ -10,7 +10,7 @@ import mcomp.xarray
 import mcomp.zarr
 import numpy as np
 import pytest
-from mcomp._batch import Batch
+from mcomp._batch import Batch, RawBatch
 from mcomp._cluster import Raw
 
 
@@ -18,7 +18,7 @@ def public_api():
     """Map the qualified name of each public module, function, class and member to the object."""
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
-    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Batch, Raw]
+    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Batch, Raw, RawBatch]
     modules = mcomp, mcomp.errors, mcomp.raw, mcomp.xarray, mcomp.zarr
     api = {module.__name__: module for module in modules}
     api.update({f"xarray.{name}": getattr(mcomp.xarray, name) for name in mcomp.xarray.__all__})

@@ -29,7 +29,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         release, batch = old.map_release(), mcomp.batch()
         release.__enter__()[5] = 1
         batch.set(old, 5, 1)
-        batch.write("grid", b"\1")
+        batch.raw.write("grid", b"\1")
         command("free", "grid")
         # One of the arrays has the same address.
         successors = [mcomp.put(name, np.full(SIZE, 7)) for name in ["grid", "b", "c"][:replicas]]

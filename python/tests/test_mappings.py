@@ -102,7 +102,7 @@ memory, store = first.mapped(), mcomp.zarr.Store("store")
 
 def in_batch():
     with mcomp.batch() as batch:
-        batch.write("second", memory)
+        batch.raw.write("second", memory)
 
 writes = [
     ("second", lambda: mcomp.raw.write("second", memory)),

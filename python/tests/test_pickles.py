@@ -235,7 +235,7 @@ def test_our_functions_accept_a_placeholder(array, name, placeholder):
     assert np.array_equal(array[0], DATA[1])
     mcomp.raw.fill(other)
     with mcomp.batch() as batch:
-        batch.write(other, placeholder())
+        batch.raw.write(other, placeholder())
     assert np.array_equal(mcomp.get(other), DATA[1])
 
     # The set forces a pickle, which must hold the elements rather than a reference.

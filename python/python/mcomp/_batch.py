@@ -28,7 +28,8 @@ class Batch:
     """Operations that are queued during a `with` block and sent together when it exits.
 
     Create one with `Cluster.batch`. A batch saves round trips, but it is not a transaction: each
-    operation succeeds or fails on its own. If the `with` block raises, nothing is sent.
+    operation succeeds or fails on its own. If the `with` block raises, nothing is sent. Queuing an
+    operation after the block has ended raises `ValueError`.
 
     Parameters
     ----------
@@ -38,9 +39,9 @@ class Batch:
     Attributes
     ----------
     results : list
-        After the `with` block, one entry per operation: the elements for `get`, bytes for `read`,
-        the previous value for `add`, None for the other operations, or the `mcomp.Error` with which
-        the operation failed.
+        After the `with` block, one entry per operation: the elements for `get`, bytes for
+        `raw.read`, the previous value for `raw.add`, None for the other operations, or the
+        `mcomp.Error` with which the operation failed.
 
     Raises
     ------
@@ -64,6 +65,7 @@ class Batch:
     def __init__(self, cluster: _Cluster) -> None:
         self.results: list[Any] = []
         self._core = cluster._core
+        self._has_ended = False
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
         # For each array that can grow, by `id`: that array, and the rows that we last saw in it.
@@ -72,9 +74,11 @@ class Batch:
         self._getters: dict[int, Callable[[], Any]] = {}
 
     def __enter__(self) -> Batch:
+        self._has_ended = False
         return self
 
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
+        self._has_ended = True
         items = self._items
         getters = self._getters
         self._items = []
@@ -97,90 +101,10 @@ class Batch:
         )
         raise make("unknown", text, is_unknown=True) from errors[0]
 
-    def read(self, place: Place, length: int | None = None) -> None:
-        """Queue a read of raw bytes, like `mcomp.raw.read`. The bytes appear in `results`.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            Where to start, as described in `mcomp.raw`.
-        length : int, optional
-            Number of bytes. Defaults to the rest of the allocation; required for an address.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist.
-        IndexError
-            If the bytes extend beyond the allocation.
-
-        Examples
-        --------
-        >>> _ = mcomp.put("text", np.array(b"hello"))
-        >>> with mcomp.batch() as batch:
-        ...     batch.read("text", 2)
-        ...     batch.read(("text", 3))
-        >>> batch.results
-        [b'he', b'lo']
-        """
-        self._items.append(("read", *locate(self._core, place, length, self._find)))
-
-    def write(self, place: Place, data: Any) -> None:
-        """Queue a write of raw bytes, like `mcomp.raw.write`.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            Where to start, as described in `mcomp.raw`.
-        data : bytes-like
-            The bytes to write. They are copied now, so the buffer can be reused at once.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist.
-        IndexError
-            If the bytes extend beyond the allocation.
-
-        Examples
-        --------
-        >>> text = mcomp.raw.alloc(2)
-        >>> with mcomp.batch() as batch:
-        ...     batch.write(text, b"hi")
-        >>> mcomp.raw.read(text)
-        b'hi'
-        """
-        data = memoryview(_pickles.unwrap(data)).tobytes()
-        handle, addr, _ = locate(self._core, place, len(data), self._find)
-        self._items.append(("write", handle, addr, data))
-
-    def add(self, place: Place, delta: int) -> None:
-        """Queue an atomic addition, like `mcomp.raw.add`. The old value appears in `results`.
-
-        Parameters
-        ----------
-        place : int, str, Allocation or tuple
-            An unsigned 64-bit integer, aligned to 8 bytes. See `mcomp.raw` for the forms.
-        delta : int
-            The amount to add, which can be negative. The sum wraps around modulo 2**64.
-
-        Raises
-        ------
-        FileNotFoundError
-            If the name does not exist.
-        IndexError
-            If the integer extends beyond the allocation.
-
-        Examples
-        --------
-        >>> counter = mcomp.raw.alloc(8)
-        >>> with mcomp.batch() as batch:
-        ...     batch.add(counter, 5)
-        >>> batch.results
-        [0]
-        """
-        handle, addr, _ = locate(self._core, place, 8, self._find)
-        self._items.append(("add", handle, addr, operator.index(delta) % 2**64))
+    @property
+    def raw(self) -> RawBatch:
+        """The operations on raw bytes, which ignore the dtype of an array, as in `mcomp.raw`."""
+        return RawBatch(self)
 
     def get(self, array: Array, index: Any) -> None:
         """Queue the read ``array[index]``. The elements appear in `results`.
@@ -308,8 +232,23 @@ class Batch:
         operands = _accumulate.type_name(view), _transfer.native_data(data, copy=True)
         self._items.append(("add_strided", handle, view.selection(), operands))
 
+    def _check_open(self) -> None:
+        if self._has_ended:
+            raise make("usage", "this batch has ended: queue operations inside its `with` block")
+
+    def _locate(self, place: Place, length: int | None) -> tuple[_core.Cluster, int, int]:
+        self._check_open()
+        return locate(self._core, place, length, self._find)
+
     def _handle_of(self, array: Array) -> _core.Cluster:
         """Return a handle for the array's allocation that uses this batch's client."""
+        from mcomp._array import Array
+
+        self._check_open()
+        if not isinstance(array, Array):
+            raise TypeError(
+                f"expected an mcomp.Array, not a {type(array).__name__}: pass the result of attach()"
+            )
         if array._handle.name != self._core.name:
             raise make(
                 "usage",
@@ -339,3 +278,108 @@ class Batch:
             known = array._frozen()
             self._known_rows[id(array)] = array, known
         return known
+
+
+class RawBatch:
+    """The operations of a batch on raw bytes. Get it from `Batch.raw`.
+
+    Parameters
+    ----------
+    batch : Batch
+        The batch that queues the operations.
+
+    Examples
+    --------
+    >>> with mcomp.batch() as batch:
+    ...     batch.raw.read(mcomp.raw.alloc(2))
+    >>> batch.results[0].hex()
+    '0000'
+    """
+
+    def __init__(self, batch: Batch) -> None:
+        self._batch = batch
+
+    def read(self, place: Place, length: int | None = None) -> None:
+        """Queue a read of raw bytes, like `mcomp.raw.read`. Its result is the bytes.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as described in `mcomp.raw`.
+        length : int, optional
+            Number of bytes. Defaults to the rest of the allocation; required for an address.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the bytes extend beyond the allocation.
+
+        Examples
+        --------
+        >>> _ = mcomp.put("text", np.array(b"hello"))
+        >>> with mcomp.batch() as batch:
+        ...     batch.raw.read("text", 2)
+        ...     batch.raw.read(("text", 3))
+        >>> batch.results
+        [b'he', b'lo']
+        """
+        self._batch._items.append(("read", *self._batch._locate(place, length)))
+
+    def write(self, place: Place, data: Any) -> None:
+        """Queue a write of raw bytes, like `mcomp.raw.write`.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            Where to start, as described in `mcomp.raw`.
+        data : bytes-like
+            The bytes to write. They are copied now, so the buffer can be reused at once.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the bytes extend beyond the allocation.
+
+        Examples
+        --------
+        >>> text = mcomp.raw.alloc(2)
+        >>> with mcomp.batch() as batch:
+        ...     batch.raw.write(text, b"hi")
+        >>> mcomp.raw.read(text)
+        b'hi'
+        """
+        data = memoryview(_pickles.unwrap(data)).tobytes()
+        handle, addr, _ = self._batch._locate(place, len(data))
+        self._batch._items.append(("write", handle, addr, data))
+
+    def add(self, place: Place, delta: int) -> None:
+        """Queue an atomic addition, like `mcomp.raw.add`. Its result is the old value.
+
+        Parameters
+        ----------
+        place : int, str, Allocation or tuple
+            An unsigned 64-bit integer, aligned to 8 bytes. See `mcomp.raw` for the forms.
+        delta : int
+            The amount to add, which can be negative. The sum wraps around modulo 2**64.
+
+        Raises
+        ------
+        FileNotFoundError
+            If the name does not exist.
+        IndexError
+            If the integer extends beyond the allocation.
+
+        Examples
+        --------
+        >>> counter = mcomp.raw.alloc(8)
+        >>> with mcomp.batch() as batch:
+        ...     batch.raw.add(counter, 5)
+        >>> batch.results
+        [0]
+        """
+        handle, addr, _ = self._batch._locate(place, 8)
+        self._batch._items.append(("add", handle, addr, operator.index(delta) % 2**64))

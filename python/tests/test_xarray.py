@@ -77,9 +77,18 @@ def test_variables_follow_writes_and_keep_explicit_chunks(name, tmp_path):
     found.to_zarr(tmp_path / "out", consolidated=False)
     found.a[8, 0] = 6
     assert array[8, 0] == 5
-    for call in array.to_xarray, lambda chunks: mcomp.xarray.attach(name, chunks=chunks):
+    for call in array.to_dask, array.to_xarray, lambda c: mcomp.xarray.attach(name, chunks=c):
         with pytest.raises(ValueError, match="no dimension 'time'"):
             call({"time": 1})
+
+
+def test_a_variable_is_chunked_by_name_and_exported_without_its_prefix(name, tmp_path):
+    array = mcomp.put(f"{name}/sst", np.ones((4, 2)), dims=("time", "x"))
+    assert array.to_dask({"time": 3}).chunks == array.to_dask({0: 3}).chunks == ((3, 1), (2,))
+    array.to_xarray().to_zarr(tmp_path / "out", consolidated=False)
+    assert xr.open_zarr(tmp_path / "out", consolidated=False).sst.sum() == 8
+    with pytest.raises(AttributeError, match=r"to_xarray\(\).sel"):
+        array.sel(time=0)
 
 
 def test_one_array_becomes_a_data_array(name):

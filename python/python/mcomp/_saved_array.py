@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
 
 from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
+from mcomp._array._operators import XARRAY_ATTRIBUTES
 from mcomp._array._view import View
 from mcomp._errors import make
 
@@ -105,7 +106,7 @@ class SavedArray(Array):
     local = shards
 
     def __getattr__(self, name: str) -> Any:
-        if name in Array.__slots__:
+        if name in Array.__slots__ or name in XARRAY_ATTRIBUTES:
             return super().__getattr__(name)  # type: ignore[misc]
         if name in ("shards", "local"):
             raise AttributeError(
@@ -119,7 +120,7 @@ class SavedArray(Array):
         """Wrap this array like `Array.to_dask`. Workers need the file at the same path."""
         from mcomp import _dask
 
-        return _dask.to_dask(self, (), chunks)
+        return _dask.to_dask(self, (), self._chunks_by_axis(chunks))
 
 
 def _not_in_memory(kind: str, name: str) -> Exception:

@@ -335,14 +335,20 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Parameters
         ----------
-        chunks : int, tuple or str, default "auto"
+        chunks : int, tuple, str or dict, default "auto"
             As in `dask.array.from_array`. If Dask chooses the chunks along `Shard.axis`, as with
-            "auto" or "64MiB", they are also cut at every shard boundary.
+            "auto" or "64MiB", they are also cut at every shard boundary. A dict maps dimension
+            names or axis numbers to chunk lengths, and the axes that it omits are not divided.
 
         Returns
         -------
         dask.array.Array
             A lazy array with the same shape and dtype.
+
+        Raises
+        ------
+        ValueError
+            If `chunks` names an unknown dimension.
 
         Examples
         --------
@@ -353,19 +359,19 @@ class Array(Operators):  # numpydoc ignore=PR01
         from mcomp import _dask
 
         array = self._frozen()
-        return _dask.to_dask(array, array.shards, chunks)
+        return _dask.to_dask(array, array.shards, array._chunks_by_axis(chunks))
 
     def to_xarray(self, chunks: Any = "auto") -> xarray.DataArray:
         """Wrap this array in a lazy `xarray.DataArray`, with its name, `dims` and `attrs`.
 
+        The name is cut after its last slash, because netCDF and zarr take a slash for a group.
         The data is that of `to_dask`, so assigning to the result changes nothing in the cluster.
         An array has no coordinates; `mcomp.xarray.attach` returns them along with a dataset.
 
         Parameters
         ----------
         chunks : int, tuple, str or dict, default "auto"
-            As in `to_dask`. A dict maps dimension names to chunk lengths, and the dimensions that
-            it omits are not divided.
+            As in `to_dask`.
 
         Returns
         -------
@@ -385,12 +391,18 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         import xarray
 
-        dims = self.dims or tuple(f"dim_{axis}" for axis in range(self.ndim))
-        if isinstance(chunks, dict):
-            check_dims(chunks, dims)
-            chunks = tuple(chunks.get(dim, -1) for dim in dims)
+        name = self.name.rstrip("/").rpartition("/")[2]
         data = self.to_dask(chunks)
-        return xarray.DataArray(data, dims=dims, name=self.name, attrs=dict(self.attrs))
+        return xarray.DataArray(data, dims=self.dims, name=name, attrs=dict(self.attrs))
+
+    def _chunks_by_axis(self, chunks: Any) -> Any:
+        """Convert a dict of chunk lengths to a tuple, because Dask ignores keys it doesn't know."""
+        if not isinstance(chunks, Mapping):
+            return chunks
+        axes = range(self.ndim)
+        dims = self.dims or tuple(f"dim_{axis}" for axis in axes)
+        check_dims([key for key in chunks if key not in axes], dims)
+        return tuple(chunks.get(dim, chunks.get(axis, -1)) for axis, dim in enumerate(dims))
 
     def _facts(self) -> dict[str, object]:
         """Return the fields that `repr` and the notebook table show."""

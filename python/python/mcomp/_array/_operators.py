@@ -16,6 +16,9 @@ from numpy.typing import NDArray
 
 from mcomp._core import Unbuffered
 
+XARRAY_ATTRIBUTES = ("coords", "isel", "sel", "to_netcdf", "to_zarr", "values")
+"""What users of xarray are likely to try on an array that has dimension names."""
+
 
 class Operators(Unbuffered):
     """The base class of `Array`. Each method here either behaves as on an ndarray, or raises."""
@@ -32,6 +35,8 @@ class Operators(Unbuffered):
     else:
         # Hidden from type checkers, which would otherwise accept any attribute name.
         def __getattr__(self, name: str) -> NoReturn:
+            if name in XARRAY_ATTRIBUTES:
+                raise AttributeError(f"only xarray has {name!r}: use a.to_xarray().{name}")
             remedy = (
                 f": use a[...].{name} to work on a copy, or use map()"
                 if hasattr(np.ndarray, name)

@@ -153,8 +153,6 @@ def _chunk_lengths(
 
 def _is_automatic(chunks: Any, axis: int) -> bool:
     """Return whether `chunks` lets Dask choose for an axis, with "auto" or a size such as "1MB"."""
-    if isinstance(chunks, dict):
-        return isinstance(chunks.get(axis), str)
     if isinstance(chunks, (tuple, list)):
         return isinstance(chunks[axis], str)
     return isinstance(chunks, str)

@@ -31,6 +31,8 @@ def test_real_files_survive_a_snapshot_and_a_restore(tmp_path):
         saved = mcomp.snapshot()
         mcomp.remove("in", recursive=True)
         assert mcomp.ls() == []
+        in_snapshot = mcomp.xarray.attach("in/ostia_monthly", cluster=saved)
+        assert_identical(in_snapshot, xr.load_dataset(f"{iris_sample_data.path}/ostia_monthly.nc"))
         saved.restore("in/", to="out/")
         for path in paths:
             restored = mcomp.xarray.attach(f"out/{path.stem}")
@@ -175,6 +177,15 @@ def test_other_names_are_no_datasets(name):
         mcomp.put(name, value, replace=True)
         with pytest.raises(ValueError, match="not a dataset"):
             mcomp.xarray.attach(name)
+
+
+def test_a_dataset_is_not_mistaken_for_a_single_value(name):
+    mcomp.xarray.put(name, xr.Dataset({"a": ("x", [1])}))
+    with pytest.raises(ValueError, match=r"mcomp\.xarray\.attach"):
+        mcomp.attach(name)
+    with pytest.raises(ValueError, match="recursive=True"):
+        mcomp.remove(name)
+    assert mcomp.ls(name) == [name, f"{name}/a"]
 
 
 def test_recursive_removal_stops_at_the_slash(name):

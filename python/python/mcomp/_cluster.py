@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from mcomp import _core, _pickles
+from mcomp import _core, _pickles, _values
 from mcomp._batch import Batch
 from mcomp._client import Client, acquire_lock, open_core
 from mcomp._core import Allocation
@@ -540,6 +540,8 @@ class Cluster:
         ------
         FileNotFoundError
             If there is nothing to delete and `missing_ok` is false.
+        ValueError
+            If the name refers to a dataset of `mcomp.xarray` and `recursive` is false.
 
         Examples
         --------
@@ -551,6 +553,11 @@ class Cluster:
         >>> mcomp.ls()
         ['run2']
         """
+        found = None if recursive else self._core.find(name)
+        if found is not None and _values.DATASET in found.labels:
+            raise make(
+                "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
+            )
         children = self.ls(name.removesuffix("/") + "/") if recursive else []
         try:
             self._core.free_named(name)
@@ -558,7 +565,8 @@ class Cluster:
             if not missing_ok and not children:
                 raise
         for child in children:
-            self.remove(child, missing_ok=True)
+            with suppress(NotFoundError):
+                self._core.free_named(child)
 
     def ls(self, prefix: str = "") -> list[str]:
         """List the names in the cluster.

@@ -77,14 +77,19 @@ def put(
 
 
 def add_object(
-    drafts: _values.Drafts, name: str, value: Any, allow_pickle: bool, placement: Placement
+    drafts: _values.Drafts,
+    name: str,
+    value: Any,
+    allow_pickle: bool,
+    placement: Placement,
+    extra_labels: Iterable[tuple[str, str]] = (),
 ) -> None:
     """Encode a value as an immutable object, and write it to a new draft."""
     pieces = _codec.encode(value, allow_pickle)
-    label = _values.OBJECT, os.urandom(16).hex()
+    labels = (_values.OBJECT, os.urandom(16).hex()), _values.IMMUTABLE, *extra_labels
     size = sum(map(len, pieces))
     parts = placement.parts(drafts.core, size, 1)
-    draft = drafts.add(name, size, (label, _values.IMMUTABLE), parts, placement.is_flexible)
+    draft = drafts.add(name, size, labels, parts, placement.is_flexible)
     _values.write(drafts.core.open(draft), pieces, name)
 
 

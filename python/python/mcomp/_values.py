@@ -35,6 +35,9 @@ ARRAY = "array"
 OBJECT = "object"
 """The key of the label that marks an encoded Python object. Its value is random for each `put`."""
 
+DATASET = ("dataset", "xarray")
+"""The label of the object that lists the variables of a dataset. See `mcomp.xarray`."""
+
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
 

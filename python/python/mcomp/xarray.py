@@ -30,6 +30,7 @@ from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import LockLostError, NotFoundError, UsageError, make
 from mcomp._places import find
 from mcomp._shards import Placement
+from mcomp._snapshots import Snapshot
 
 __all__ = ["attach", "put"]
 
@@ -146,7 +147,7 @@ def put(
             "encodings": {key: _kept_encoding(dataset.variables[key]) for key in forms},
             "coords": list(dataset.coords),
         }
-        _store.add_object(drafts, name, manifest, False, anywhere)
+        _store.add_object(drafts, name, manifest, False, anywhere, [_values.DATASET])
         drafts.check_size()
         for copy in copies:
             copy()
@@ -158,7 +159,7 @@ def put(
             cluster._core.free(allocation.addr, allocation.generation)
 
 
-def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | None = None) -> xr.Dataset:
+def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | Snapshot | None = None) -> xr.Dataset:
     """Open a dataset that `put` has stored.
 
     The data variables are Dask arrays, which read the shared arrays each time they are computed.
@@ -171,8 +172,8 @@ def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | None = None) -
         The name of the dataset.
     chunks : int, str or dict, default "auto"
         The chunks of the data variables, as in `mcomp.Array.to_xarray`.
-    cluster : mcomp.Cluster, optional
-        The cluster to use instead of the default one.
+    cluster : mcomp.Cluster or mcomp.Snapshot, optional
+        The cluster to use instead of the default one, or a snapshot to read the dataset from.
 
     Returns
     -------
@@ -194,6 +195,8 @@ def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | None = None) -
     >>> mcomp.xarray.attach("weather", chunks={"day": 3}).rain.chunks
     ((3, 1),)
     """
+    if isinstance(cluster, Snapshot):
+        return _open(cluster, name, chunks)
     cluster = cluster or default_cluster
     # `put` replaces the manifest together with the arrays. So if the manifest is still the same
     # allocation after we have opened all arrays, they belong to one version.
@@ -228,9 +231,14 @@ def _obsolete_arrays(cluster: Cluster, name: str, new: xr.Dataset) -> list[_core
     return [each for each in cluster._core.with_prefix(f"{name}/") if each.name in names]
 
 
-def _open(cluster: Cluster, name: str, chunks: Any) -> xr.Dataset:
+def _open(cluster: Cluster | Snapshot, name: str, chunks: Any) -> xr.Dataset:
     manifest = _manifest(cluster, name)
-    arrays = {key: cluster.attach(f"{name}/{key}", mode="r") for key in manifest["variables"]}
+    arrays = {}
+    for key in manifest["variables"]:
+        if isinstance(cluster, Snapshot):
+            arrays[key] = cluster[f"{name}/{key}"]
+        else:
+            arrays[key] = cluster.attach(f"{name}/{key}", mode="r")
     if isinstance(chunks, dict):
         _array.check_dims(chunks, {dim for array in arrays.values() for dim in array.dims or ()})
     variables = {}
@@ -247,10 +255,14 @@ def _open(cluster: Cluster, name: str, chunks: Any) -> xr.Dataset:
     return xr.Dataset(variables, attrs=manifest["attrs"]).set_coords(manifest["coords"])
 
 
-def _manifest(cluster: Cluster, name: str) -> dict[str, Any]:
+def _manifest(cluster: Cluster | Snapshot, name: str) -> dict[str, Any]:
     """Load and validate a dataset's manifest, which any client could have written."""
+    if isinstance(cluster, Snapshot):
+        allocation = cluster._dataset.find(name)
+    else:
+        allocation = find(cluster._core, name, 0)
     # Check the label first, so that we don't download a large array by mistake.
-    if _values.OBJECT in dict(find(cluster._core, name, 0).labels):
+    if _values.OBJECT in dict(allocation.labels):
         manifest = cluster.get(name)
         match manifest:
             case {

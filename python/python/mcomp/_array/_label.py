@@ -35,7 +35,7 @@ from mcomp._array import _growth
 from mcomp._array._view import View
 from mcomp._core import Allocation
 from mcomp._errors import make
-from mcomp._values import ARRAY, OBJECT
+from mcomp._values import ARRAY, DATASET, OBJECT
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """Matches the strings that `dtype.str` can produce.
@@ -83,6 +83,11 @@ def decode(allocation: Allocation) -> Layout:
     """Return the layout of the array in an allocation, checking that it fits inside."""
     labels = dict(allocation.labels)
     text = labels.get(ARRAY)
+    if DATASET in allocation.labels:
+        raise make(
+            "usage",
+            f"{allocation.name!r} is a dataset, not an array: open it with mcomp.xarray.attach()",
+        )
     if OBJECT in labels:
         raise make(
             "usage", f"{allocation.name!r} is an immutable object, not an array: load it with get()"

@@ -299,3 +299,24 @@ def test_put_needs_little_memory(tmp_path):
             file.create_dataset(str(number), shape, "f8", **options)[-1, -1] = 2
     with mcomp.scratch(1, "130MiB"):
         assert int(run(sys.executable, "-c", MEASURE, tmp_path / "large.h5")) < 64 << 20
+
+
+def test_put_keeps_the_dimension_names_of_a_file(name, hdf5, netcdf):
+    labelled = hdf5.create_dataset("labelled", data=CUBE)
+    for dim, label in zip(labelled.dims, DIMS, strict=True):
+        assert mcomp.put(name, labelled, replace=True).dims is None
+        dim.label = label
+    for source in (
+        labelled,
+        netcdf.createVariable("a", "f4", DIMS),
+        zarr.create_array({}, data=CUBE, dimension_names=DIMS),
+        zarr.create_array({}, data=CUBE, zarr_format=2, attributes={"_ARRAY_DIMENSIONS": DIMS}),
+    ):
+        assert mcomp.put(name, source, replace=True).dims == DIMS
+
+
+def test_a_path_is_not_mistaken_for_its_file(name, tmp_path):
+    with pytest.raises(ValueError, match="does not open files"):
+        mcomp.put(name, "file.nc", split=True)
+    with pytest.raises(ValueError, match="does not open files"):
+        mcomp.put(name, tmp_path, dims=DIMS)

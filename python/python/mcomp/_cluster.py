@@ -387,9 +387,10 @@ class Cluster:
             scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
         dims : tuple of str, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
-            names of `value`, if that is an `Array` or an `xarray.DataArray`.
+            names of `value`, if it has a name for every axis.
         attrs : dict, optional
-            As in `create`, with the same restriction and default as `dims`.
+            As in `create`, with the same restriction as `dims`. Defaults to the attributes of an
+            `Array` or an `xarray.DataArray`. Those of h5py, zarr and netCDF4 are not copied.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
@@ -416,7 +417,8 @@ class Cluster:
         TypeError
             If `get` could not return the value unchanged, and `allow_pickle` is false.
         ValueError
-            If an array of integers has missing elements, or `dims` or `attrs` are invalid.
+            If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
+            string or path is given with `split` or `dims`.
 
         Examples
         --------

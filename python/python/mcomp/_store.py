@@ -59,6 +59,13 @@ def put(
             )
             copy()
             return _array.Array(core, drafts.publish(), "r+")
+    if isinstance(value, (str, os.PathLike)) and (placement.is_split or dims is not None):
+        raise make(
+            "usage",
+            f"put() does not open files, and would store {value!r:.80} itself: pass an array of "
+            "h5py, zarr or netCDF4, or pass the result of xarray.open_dataset() to "
+            "mcomp.xarray.put()",
+        )
     if dims is not None or attrs is not None:
         raise make(
             "usage",

@@ -208,7 +208,10 @@ def source_of(value: Any) -> Source:
     if _is_instance(value, "h5py", "Dataset"):
         return _of_hdf5(value)
     if _is_instance(value, "zarr", "Array"):
-        return Source(value, value.dtype, value.shape, value.chunks)
+        # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
+        names = getattr(getattr(value, "metadata", None), "dimension_names", None)
+        dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
+        return Source(value, value.dtype, value.shape, value.chunks, dims=dims)
     if isinstance(value, np.ndarray):
         return Source(value, value.dtype, value.shape, order=_transfer.order_of(value))
     if any(math.isnan(length) for length in value.shape):
@@ -245,9 +248,9 @@ def _of_hdf5(dataset: Any) -> Source:
     # h5py describes enumerations in the dtype's metadata. We only keep their integers.
     dtype = drop_metadata(dataset.dtype.base)
     is_compressed = dataset.id.get_create_plist().get_nfilters() > 0
-    return Source(
-        dataset, dtype, dataset.shape + dataset.dtype.shape, dataset.chunks, is_compressed
-    )
+    shape = dataset.shape + dataset.dtype.shape
+    dims = _complete_dims([dim.label for dim in dataset.dims], shape)
+    return Source(dataset, dtype, shape, dataset.chunks, is_compressed, dims=dims)
 
 
 def _of_netcdf(variable: Any) -> Source:
@@ -255,10 +258,12 @@ def _of_netcdf(variable: Any) -> Source:
     # learn the dtype of the unpacked values.
     sample = variable[(slice(0, 0),) * variable.ndim]
     dtype = variable.dtype if sample is np.ma.masked else np.asanyarray(sample).dtype
+    source = Source(variable, dtype, variable.shape, dims=variable.dimensions)
     chunks = variable.chunking()
-    if chunks in (None, "contiguous"):
-        return Source(variable, dtype, variable.shape)
-    return Source(variable, dtype, variable.shape, chunks, _has_filters(variable.filters()))
+    if chunks not in (None, "contiguous"):
+        source.chunks = chunks
+        source.is_compressed = _has_filters(variable.filters())
+    return source
 
 
 def _of_xarray(variable: Any) -> Source:
@@ -279,6 +284,13 @@ def _of_xarray(variable: Any) -> Source:
     source.dims = variable.dims
     source.attrs = variable.attrs
     return source
+
+
+def _complete_dims(names: Sequence[Any] | None, shape: tuple[int, ...]) -> tuple[str, ...] | None:
+    """Return a file's dimension names, or None unless every axis has one."""
+    if names and len(names) == len(shape) and all(names):
+        return tuple(names)
+    return None
 
 
 def _has_filters(settings: Mapping[str, Any]) -> bool:

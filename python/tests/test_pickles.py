@@ -86,7 +86,7 @@ def test_a_failed_connection_is_retried_at_the_next_use(tmp_path):
             uses = [array.read, lambda: cluster.get("array")]
             uses += [saved_array.read, lambda: saved.get("array")]
             for use in uses:
-                with pytest.raises(mcomp.Error, match=r"belongs to cluster|at the same path"):
+                with pytest.raises(mcomp.Error, match=r"belongs to cluster|has ended|at the same path"):
                     use()
             hidden.rename(tmp_path)
             for use in uses:
@@ -256,3 +256,11 @@ def test_unpickled_clusters_share_the_client_that_they_close(name):
         copy_by_pickle(cluster).close()
     assert mcomp.ls(name) == []
     mcomp._cluster._unpickle("missing", "/missing/mcomp.cfg").close()
+
+
+def test_an_array_says_that_its_scratch_cluster_has_ended():
+    with mcomp.scratch(1, "1MiB"):
+        pickled = pickle.dumps(mcomp.create("array", 1))
+    with pytest.raises(ValueError, match=r"^cluster 'scratch-.*' has ended") as raised:
+        pickle.loads(pickled).read()
+    assert "another user" not in str(raised.value.__cause__)

@@ -140,14 +140,17 @@ def client_of(name: str, config: str) -> Client:
     except Error as error:
         if default_name == name:
             return default_client
-        remedy = (
-            "use it while that cluster is running"
-            if name.startswith("scratch-")
-            else "set $MCOMP_CONFIG to its mcomp.cfg"
-        )
-        raise make(
-            "usage", f"the pickle belongs to cluster {name!r}, which was not found: {remedy}"
-        ) from error
+        if name.startswith("scratch-"):
+            text = (
+                f"cluster {name!r} has ended, or this machine has not joined it: use its arrays, "
+                "and compute Dask results from them, before the scratch() block ends"
+            )
+        else:
+            text = (
+                f"the pickle belongs to cluster {name!r}, which was not found: "
+                "set $MCOMP_CONFIG to its mcomp.cfg"
+            )
+        raise make("usage", text) from error
 
 
 @functools.lru_cache(16)
@@ -155,8 +158,10 @@ def _shared_client(name: str, config: str) -> Client:
     """Open a client. The cache lets all pickles from one cluster share their connections."""
     if config.startswith(_SEEDS):
         core = open_core(seeds=config.removeprefix(_SEEDS))
+    elif not os.path.exists(config):
+        raise make("usage", f"{config} is missing or inaccessible")
     elif _is_planted(Path(config)):
-        raise make("usage", f"{config} is missing, or another user has put it into a shared folder")
+        raise make("usage", f"another user has put {config} into a shared folder")
     else:
         core = open_core(config)
     if core.name != name:

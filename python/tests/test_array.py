@@ -214,7 +214,7 @@ def test_a_batch_has_a_result_for_each_operation(name, cluster):
 
 def test_a_batch_rejects_names_and_late_operations(name):
     array = mcomp.create(name, 2)
-    with mcomp.batch() as batch, pytest.raises(TypeError, match="not a str: .* attach"):
+    with mcomp.batch() as batch, pytest.raises(TypeError, match=r"not a str: .* attach"):
         batch.get(name, 0)
     for late in lambda: batch.set(array, 0, 1), lambda: batch.raw.add(name, 1):
         with pytest.raises(ValueError, match="batch has ended"):

@@ -86,7 +86,9 @@ def test_a_failed_connection_is_retried_at_the_next_use(tmp_path):
             uses = [array.read, lambda: cluster.get("array")]
             uses += [saved_array.read, lambda: saved.get("array")]
             for use in uses:
-                with pytest.raises(mcomp.Error, match=r"belongs to cluster|has ended|at the same path"):
+                with pytest.raises(
+                    mcomp.Error, match=r"belongs to cluster|has ended|at the same path"
+                ):
                     use()
             hidden.rename(tmp_path)
             for use in uses:

@@ -94,11 +94,12 @@ def test_a_variable_is_chunked_by_name_and_exported_without_its_prefix(name, tmp
 
 
 def test_one_array_becomes_a_data_array(name):
+    base = name.split("/")[-1]
     array = mcomp.put(name, np.arange(3), dims="x", attrs={"units": "m"})
-    expected = xr.DataArray(np.arange(3), dims="x", name=name, attrs={"units": "m"})
+    expected = xr.DataArray(np.arange(3), dims="x", name=base, attrs={"units": "m"})
     assert_identical(array.to_xarray(), expected)
     array = mcomp.put(name, np.ones((2, 1)), replace=True)
-    assert_identical(array.to_xarray(), xr.DataArray(np.ones((2, 1)), name=name))
+    assert_identical(array.to_xarray(), xr.DataArray(np.ones((2, 1)), name=base))
 
 
 def test_replacing_removes_only_the_old_variables(name):

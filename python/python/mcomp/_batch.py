@@ -247,7 +247,7 @@ class Batch:
         self._check_open()
         if not isinstance(array, Array):
             raise TypeError(
-                f"expected an mcomp.Array, not a {type(array).__name__}: pass the result of attach()"
+                f"expected an Array, not a {type(array).__name__}: pass the result of attach()"
             )
         if array._handle.name != self._core.name:
             raise make(

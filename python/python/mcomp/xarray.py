@@ -159,7 +159,9 @@ def put(
             cluster._core.free(allocation.addr, allocation.generation)
 
 
-def attach(name: str, *, chunks: Any = "auto", cluster: Cluster | Snapshot | None = None) -> xr.Dataset:
+def attach(
+    name: str, *, chunks: Any = "auto", cluster: Cluster | Snapshot | None = None
+) -> xr.Dataset:
     """Open a dataset that `put` has stored.
 
     The data variables are Dask arrays, which read the shared arrays each time they are computed.

@@ -44,7 +44,7 @@ def own_cluster():
 @pytest.fixture
 def _empty_cluster(own_cluster):
     for name in mcomp.ls():
-        mcomp.remove(name)
+        mcomp.remove(name, recursive=True, missing_ok=True)
 
 
 def test_everything_but_properties_and_exceptions_has_an_example():

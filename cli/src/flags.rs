@@ -33,7 +33,7 @@ use mcomp_client::meta::Fence;
 use mcomp_config::HostPort;
 
 pub(crate) use allocations::{
-    AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseCommand, LockArgs, ReallocArgs, StatArgs,
+    AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseCommand, ListArgs, LockArgs, ReallocArgs, StatArgs,
 };
 pub(crate) use bench::BenchArgs;
 pub(crate) use command_groups::COMMAND_GROUPS;
@@ -143,7 +143,7 @@ impl Command {
             Pager(args) => !args.on_demand,
             Read(_) | Write(_) | Fill(_) | Copy(_) | Compare(_) | Cas(_) | Add(_) | Swap(_)
             | Watch(_) | Map(_) => true,
-            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_)
+            Alloc(_) | Free(_) | Realloc(_) | Ls(_) | Stat(_) | Gc(_) | Lease(_) | Session(_)
             | Lock(_) | Run(_) => true,
             Member(_) | Restore(_) | Status | Health | Top | OkToStop(_) | Bench(_)
             | Gateway(_) | Repl | Shell => true,
@@ -200,9 +200,8 @@ pub(crate) enum Command {
     Free(FreeArgs),
     /// Resize an allocation
     Realloc(ReallocArgs),
-    /// List all allocations
-    #[command(after_help = LS_EXAMPLES)]
-    Ls,
+    /// List allocations
+    Ls(ListArgs),
     /// Show one allocation, or the memory usage
     Stat(StatArgs),
     /// Free allocations left by programs that died
@@ -277,11 +276,6 @@ pub(crate) enum Command {
     #[command(after_help = PURGE_EXAMPLES)]
     Purge(PurgeArgs),
 }
-
-const LS_EXAMPLES: &str = "\
-Examples:
-  mcomp ls
-  mcomp ls --json | jq '.allocations[] | select(.lease)'";
 
 const STATUS_EXAMPLES: &str = "\
 Exits with 69 if a server does not reply, if memory has been lost, or if `mcomp health` still \

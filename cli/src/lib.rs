@@ -143,7 +143,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Alloc(args) => commands::allocations::alloc(globals, args),
         Command::Free(args) => commands::allocations::free(globals, &args),
         Command::Realloc(args) => commands::allocations::realloc(globals, &args),
-        Command::Ls => commands::allocations::ls(globals),
+        Command::Ls(args) => commands::allocations::ls(globals, &args),
         Command::Stat(args) => commands::allocations::stat(globals, &args),
         Command::Gc(args) => commands::allocations::gc(globals, &args),
         Command::Member(args) => commands::member::run(globals, &args),

@@ -175,7 +175,10 @@ def test_ls_describes_arrays():
             mcomp.create(dtype, (), dtype)
         mcomp.create("growing", (0, 180), "f4", maxshape=(1000, 180))
         _values.store(cluster._core, "forged", None, 1, (("array", growing), ("dims", '["x"]')))
+        mcomp.create("fortran", (2, 3), "f4", order="F")
         header, *lines = command("ls").splitlines()
+        _, *matches = command("ls", "fo").splitlines()
+    assert [line.split()[3] for line in matches] == ["forged", "fortran"]
     assert {line.split()[3]: line[header.index("LABELS") :] for line in lines} == {
         "named": r"float32 (t: 2, \u{1b}[2J: 3)",
         "?": "bool ()",
@@ -186,6 +189,7 @@ def test_ls_describes_arrays():
         "U3": "<U3 ()",
         "i1,i1": "record ()",
         "bfloat16": "bfloat16 ()",
+        "fortran": "float32 (2, 3) order F",
         "growing": "float32 (<=1000, 180)",
         "forged": f'array={growing} dims=["x"]',
     }

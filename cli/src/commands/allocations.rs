@@ -11,7 +11,7 @@ use mcomp_wire::printable;
 use serde_json::{Map, Value, json};
 
 use crate::exit::{CliError, Exit};
-use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
+use crate::flags::{AllocArgs, FreeArgs, GcArgs, ListArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
 use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
 use crate::output::{self, array, table};
@@ -117,12 +117,14 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
     Ok(Exit::DONE)
 }
 
-pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
-    print_allocations(
-        globals,
-        &globals.cluster()?.allocations()?,
-        "there are no allocations",
-    )?;
+pub(crate) fn ls(globals: &Globals, args: &ListArgs) -> anyhow::Result<Exit> {
+    let cluster = globals.cluster()?;
+    if let Some(prefix) = &args.prefix {
+        let none = format!("no name starts with {prefix:?}");
+        print_allocations(globals, &cluster.allocations_with_prefix(prefix)?, &none)?;
+    } else {
+        print_allocations(globals, &cluster.allocations()?, "there are no allocations")?;
+    }
     note_lost_memory(globals)?;
     Ok(Exit::DONE)
 }

@@ -90,6 +90,19 @@ pub(crate) struct ReallocArgs {
     pub(crate) size: u64,
 }
 
+/// Arguments of `mcomp ls`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  mcomp ls
+  mcomp ls ocean/
+  mcomp ls --json | jq '.allocations[] | select(.lease)'")]
+pub(crate) struct ListArgs {
+    /// List only the names that start with this text
+    #[arg(value_name = "PREFIX")]
+    pub(crate) prefix: Option<String>,
+}
+
 /// Arguments of `mcomp stat`.
 #[derive(Args, Debug)]
 #[command(after_help = "\

@@ -13,7 +13,7 @@ pub(crate) const KEYS: [&str; 4] = ["array", "dims", "attrs", "fill_value"];
 /// Returns an array's dtype, dimension names and shape, as in `float32 (time: 12, lat: 180)`.
 ///
 /// The current length of a growing array is stored in its memory rather than in a label, so we show
-/// its limit instead, as in `<=1000`.
+/// its limit instead, as in `<=1000`. We mention the order only if it is not the default, "C".
 pub(crate) fn describe(labels: &[(String, String)]) -> Option<String> {
     let layout = json_label(labels, "array")?;
     let dtype = dtype_name(&layout["dtype"])?;
@@ -34,7 +34,12 @@ pub(crate) fn describe(labels: &[(String, String)]) -> Option<String> {
             *axis = format!("{dim}: {axis}");
         }
     }
-    Some(format!("{dtype} ({})", axes.join(", ")))
+    let order = if layout["order"] == "F" {
+        " order F"
+    } else {
+        ""
+    };
+    Some(format!("{dtype} ({}){order}", axes.join(", ")))
 }
 
 fn json_label(labels: &[(String, String)], wanted: &str) -> Option<Value> {

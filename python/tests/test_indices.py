@@ -327,3 +327,12 @@ def test_a_batch_keeps_its_order_and_reports_each_failure(servers):
     assert [np.unique(batch.results[at]).tolist() for at in (2, 5)] == [[1], [2]]
     assert (batch.results[-1] == [3, 7]).all()
     servers.remove("table")
+
+
+def test_many_duplicates_of_a_strided_selection_fit_into_their_requests(servers):
+    """The last element of one row and the first of the next one share a block."""
+    array = servers.put("ends", np.zeros((4, 2, 1500), "f4"), replace=True)
+    index = np.s_[np.zeros(9000, int), :, ::1499]
+    array.add_at(index, 1)
+    Batched(servers, array).add_at(index, 1)
+    assert array[0, :, ::1499].tolist() == [[18_000] * 2] * 2

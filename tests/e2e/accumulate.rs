@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options, Pattern};
 use mcomp_wire::control::{Hello, features};
-use mcomp_wire::{Accumulation, Kind, Role, Status};
+use mcomp_wire::{Accumulation, Kind, Role, Source, Status, StridedRange};
 use uuid::Uuid;
 
 use crate::harness::{Cluster, Setup, TIMEOUT, seed_or, wait_until};
@@ -262,6 +262,41 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
     cluster.wait_until_serving();
     let sums = floats(&connect(patient(&cluster)));
     (result, vec![sums[0], sums[BLOCK as usize / 8], sums[1]])
+}
+
+#[test]
+fn replicas_reject_a_broadcast_that_would_take_much_memory() {
+    let cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
+    cluster.wait_until_serving();
+    let (mut peer, _) = open_session(&cluster, 0);
+    let mut send = |id, count: usize| {
+        let layout = Pattern::new(1, &[(count as u64 * BLOCK, 0)]).expect("a pattern");
+        let ranges = std::iter::repeat_n(StridedRange::contiguous(0, BLOCK), count);
+        let mut body = Vec::new();
+        mcomp_wire::Ranges::emit_strided(ranges, Source::broadcast(b"x", &layout), &mut body);
+        peer.call(Kind::WriteV as u8, id, &body).status()
+    };
+    assert_eq!([send(2, 256), send(3, 257)], [Status::Ok, Status::TooLarge]);
+}
+
+#[test]
+fn a_batch_with_an_accumulation_waits_for_the_server_of_a_read() {
+    let mut cluster = Setup::new(2, "64KiB").start_servers();
+    let client = connect(patient(&cluster));
+    cluster.kill_server(1);
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| {
+            let byte = Pattern::new(1, &[]).expect("a pattern");
+            let mut batch = client.batch();
+            let (add, element) = (AccumulateOp::Add, ElementType::U8);
+            batch.accumulate_strided(add, element, &[0], &byte, [1][..].into());
+            batch.read(64 << 10, 1);
+            batch.run()
+        });
+        cluster.start_server(1);
+        let results = call.join().expect("no panic");
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    });
 }
 
 /// A program without userfaultfd can store to the gaps of a strided request at any time, even while

@@ -402,8 +402,9 @@ fn send(
     frames: &[BatchFrame<'_>],
     progress: &mut BatchProgress<'_>,
 ) {
+    let has_accumulations = frames.iter().any(BatchFrame::is_standalone);
     if let [frame] = frames
-        && !frame.is_standalone()
+        && !has_accumulations
     {
         // Most batches fit into a single frame, which doesn't need a pipeline.
         let result = cluster.call_into(
@@ -422,7 +423,7 @@ fn send(
     let mut shares = Vec::new();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
         let checkout = || cluster.checkout(share[0].server(), reconnect_epoch);
-        let connection = if share.iter().any(BatchFrame::is_standalone) {
+        let connection = if has_accumulations {
             cluster.retry_while_down(checkout)
         } else {
             checkout()

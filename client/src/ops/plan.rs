@@ -306,20 +306,26 @@ impl<'a> TransferPlan<'a> {
             total: 0,
             blocks: 0,
         };
+        // For its limit on strided requests, a server counts a block again for each range in it.
+        let mut counted_by_server = 0;
         for (count, part) in (1..=max_ranges).zip(*parts) {
             let mut longer = Frame {
                 parts: &parts[..count],
                 total: frame.total + part.len,
                 ..frame
             };
-            let shares_block =
-                self.is_sorted && frame.parts.last().map(Part::block) == Some(part.block());
-            if let Some(max) = max_blocks
-                && !shares_block
-            {
-                longer.blocks += self.range_of(part).blocks(max);
+            if let Some(max) = max_blocks {
+                let blocks = self.range_of(part).blocks(max);
+                counted_by_server += blocks;
+                let last_block = frame.parts.last().map(Part::block);
+                if !self.is_sorted || last_block != Some(part.block()) {
+                    longer.blocks += blocks;
+                }
             }
-            let fits = longer.fits() && max_blocks.is_none_or(|max| longer.blocks <= max);
+            let fits = longer.fits()
+                && max_blocks.is_none_or(|max| longer.blocks <= max)
+                && (self.pattern.is_contiguous()
+                    || counted_by_server <= limits::MAX_STRIDED_BLOCKS);
             if count > 1 && !fits {
                 break;
             }

@@ -495,6 +495,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             self.postponed_for.get_or_insert(error);
             return self.postpone_oldest();
         }
+        // This answer is final, so the requests behind it get a new timeout.
+        self.broken_since = None;
         let entry = self.pop_oldest();
         // The server might have applied part of the accumulation before it restarted.
         let error = if entry.may_be_done {

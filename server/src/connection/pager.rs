@@ -10,7 +10,7 @@ use mcomp_pager::{LinkError, Need, PagerLink, Pin, written_runs};
 use mcomp_shm::Span;
 use mcomp_wire::control::encode;
 use mcomp_wire::mapping::Attach;
-use mcomp_wire::{Access, AccessRanges, BLOCK_SIZE, Header, Kind, Request, Status};
+use mcomp_wire::{AccessRanges, BLOCK_SIZE, Header, Kind, Request, Status};
 
 use super::control::decode;
 use super::{ConnectionEnd, ServedConnection};
@@ -148,14 +148,7 @@ impl ServerContext {
     /// correct even if a pager acquires the block concurrently.
     #[cold]
     fn ranges_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
-        let Access { reads, writes } = request.access();
-        let reads_to_pin = self.block_ranges(reads).map(|range| (range, Need::Read));
-        if request.keeps_old_bytes() {
-            // We need a block's current contents even if one of the ranges covers all of it.
-            let ranges = self.block_ranges(writes).filter(|range| !range.is_empty());
-            let writes = ranges.map(|range| (range, Need::Write));
-            return Some(reads_to_pin.chain(writes).collect());
-        }
+        let reads = request.access().reads;
         let mut read = self.block_ranges(reads).flatten();
         let is_simple = read
             .next()
@@ -164,10 +157,37 @@ impl ServerContext {
         if is_simple && !request.modifies() {
             return None;
         }
-        let writes = self
-            .spans(writes)
-            .flat_map(|span| written_runs(span.offset()..span.end()));
-        Some(reads_to_pin.chain(writes).collect())
+        let mut ranges: Vec<_> = self
+            .block_ranges(reads)
+            .map(|range| (range, Need::Read))
+            .collect();
+        if let Request::Batch(batch) = request {
+            for item in batch.requests() {
+                self.add_written_ranges(&item, &mut ranges);
+            }
+        } else {
+            self.add_written_ranges(request, &mut ranges);
+        }
+        Some(ranges)
+    }
+
+    /// Appends the blocks that a request other than a batch modifies, with the access that it
+    /// needs.
+    fn add_written_ranges(&self, request: &Request<'_>, ranges: &mut Vec<(Range<u64>, Need)>) {
+        // An accumulation depends on the old bytes, and a strided write preserves them in its gaps.
+        // So both need a block's current contents even if one of their ranges covers all of it.
+        let needs_old_bytes = match request {
+            Request::Accumulate(..) => true,
+            Request::WriteV(list, _) => list.decode().is_strided(),
+            _ => false,
+        };
+        for span in self.spans(request.access().writes) {
+            if !needs_old_bytes {
+                ranges.extend(written_runs(span.offset()..span.end()));
+            } else if !span.is_empty() {
+                ranges.push((blocks(span), Need::Write));
+            }
+        }
     }
 
     fn block_ranges(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {

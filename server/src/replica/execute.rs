@@ -302,6 +302,15 @@ impl Replicas {
         data: &[u8],
         requester: Requester,
     ) -> Result<Vec<(u64, BlockOp)>, RequestError> {
+        // The operations hold their data in expanded form, which no buffer budget accounts for.
+        if ranges.total() > limits::MAX_PAYLOAD {
+            let message = format!(
+                "a request broadcasts to {} replicated bytes: use at most {} in each request",
+                ranges.total(),
+                limits::MAX_PAYLOAD
+            );
+            return Err(RequestError::new(Status::TooLarge, message));
+        }
         let ranges = ranges.decode();
         let pieces = self.pieces(ranges.iter())?;
         if let Some(accumulation) = accumulation {
@@ -547,7 +556,10 @@ impl Replicas {
                 continue;
             }
             let ops = self.block_ops(&request, requester);
-            if ops.as_ref().is_ok_and(|ops| group.conflicts_with(ops)) {
+            if ops
+                .as_ref()
+                .is_ok_and(|ops| group.conflicts_with(&request, ops))
+            {
                 self.run_group(&mut group, requester, &mut message_bytes, out);
             }
             group.push(request, ops);
@@ -569,6 +581,7 @@ impl Replicas {
             ops,
             blocks,
             is_rejected,
+            ..
         } = std::mem::take(group);
         group.is_rejected = is_rejected;
         if items.is_empty() {
@@ -650,6 +663,8 @@ struct ItemGroup<'a> {
     ops: Vec<(u64, BlockOp)>,
     /// The blocks that `ops` touches, and whether each one is written.
     blocks: HashMap<u64, bool>,
+    /// The number of bytes that `ops` writes. With broadcasting, this can exceed the batch's size.
+    written_bytes: u64,
     /// Whether an item of an earlier group failed and has to be resent by the client. We then
     /// reject all later items too, to preserve their order.
     is_rejected: bool,
@@ -658,13 +673,16 @@ struct ItemGroup<'a> {
 impl<'a> ItemGroup<'a> {
     /// Returns whether an item with these operations must wait for the next group, either because
     /// this group would get too large or because one side reads a block that the other writes.
-    fn conflicts_with(&self, ops: &[(u64, BlockOp)]) -> bool {
+    fn conflicts_with(&self, request: &Request<'_>, ops: &[(u64, BlockOp)]) -> bool {
         let is_conflict = |(block, op): &(u64, BlockOp)| {
             self.blocks
                 .get(block)
                 .is_some_and(|is_written| *is_written != matches!(op, BlockOp::Write(..)))
         };
-        self.ops.len() + ops.len() > MAX_BLOCKS || ops.iter().any(is_conflict)
+        let written_bytes = self.written_bytes + request.access().writes.total();
+        self.ops.len() + ops.len() > MAX_BLOCKS
+            || written_bytes > limits::MAX_BODY as u64
+            || ops.iter().any(is_conflict)
     }
 
     fn push(&mut self, request: Request<'a>, ops: Result<Vec<(u64, BlockOp)>, RequestError>) {
@@ -679,6 +697,7 @@ impl<'a> ItemGroup<'a> {
             .iter()
             .map(|(block, op)| (*block, matches!(op, BlockOp::Write(..))));
         self.blocks.extend(blocks);
+        self.written_bytes += request.access().writes.total();
         let range = self.ops.len()..self.ops.len() + ops.len();
         self.ops.extend(ops);
         self.items.push((request, Ok(range)));

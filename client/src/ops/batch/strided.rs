@@ -32,6 +32,8 @@ impl<'a> Batch<'a> {
     /// [`Cluster::accumulate_strided`](crate::Cluster::accumulate_strided). The operands are copied
     /// now.
     ///
+    /// Without replicas, up to 128 accumulations per server share one round trip.
+    ///
     /// If the batch contains only reads and accumulations, it waits for a server that was killed,
     /// and still applies each operand exactly once. Without replicas, any other modification that
     /// follows an accumulation on the same server costs an extra round trip.

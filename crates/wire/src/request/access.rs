@@ -56,18 +56,6 @@ impl<'a> Request<'a> {
         };
         Access { reads, writes }
     }
-
-    /// Whether the old contents of the ranges in [`Access::writes`] matter even where a range
-    /// covers a whole block. An accumulation depends on them, and a strided write preserves them in
-    /// its gaps.
-    pub fn keeps_old_bytes(&self) -> bool {
-        match self {
-            Request::Accumulate(..) => true,
-            Request::WriteV(ranges, _) => ranges.decode().is_strided(),
-            Request::Batch(batch) => batch.requests().any(|item| item.keeps_old_bytes()),
-            _ => false,
-        }
-    }
 }
 
 impl<'a> AccessRanges<'a> {

@@ -241,15 +241,24 @@ impl Pattern {
 
     /// Divides `positions` into strips, whose offsets count from `origin`.
     #[inline]
-    fn strips(&self, mut positions: Range<u64>, origin: u64) -> impl Iterator<Item = Strip> {
+    fn strips(&self, positions: Range<u64>, origin: u64) -> impl Iterator<Item = Strip> {
+        // An odometer: the step along each axis, the offset of that run, and a byte within the run.
+        let mut steps = [0; MAX_AXES];
+        let mut run_offset = 0;
+        let mut within = positions.start;
+        for (axis, step) in self.inner_first().zip(&mut steps).rev() {
+            *step = within / axis.inner_len;
+            run_offset += *step * axis.stride;
+            within %= axis.inner_len;
+        }
+        let mut left = positions.end - positions.start;
         std::iter::from_fn(move || {
-            if positions.is_empty() {
+            if left == 0 {
                 return None;
             }
-            let left = positions.end - positions.start;
-            let run = (self.run - positions.start % self.run).min(left);
+            let run = (self.run - within).min(left);
             let mut strip = Strip {
-                offset: (self.offset_of(positions.start) - origin) as usize,
+                offset: (run_offset + within - origin) as usize,
                 run: run as usize,
                 stride: run as usize,
                 count: 1,
@@ -257,11 +266,22 @@ impl Pattern {
             if let Some(axis) = self.inner_first().next()
                 && run == self.run
             {
-                let runs_in_axis = axis.count - positions.start / run % axis.count;
-                strip.count = runs_in_axis.min(left / run) as usize;
+                strip.count = (axis.count - steps[0]).min(left / run) as usize;
                 strip.stride = axis.stride as usize;
             }
-            positions.start += strip.selected_len() as u64;
+            left -= strip.selected_len() as u64;
+            within = 0;
+            let mut carry = strip.count as u64;
+            for (axis, step) in self.inner_first().zip(&mut steps) {
+                if *step + carry < axis.count {
+                    *step += carry;
+                    run_offset += carry * axis.stride;
+                    break;
+                }
+                run_offset -= *step * axis.stride;
+                *step = 0;
+                carry = 1;
+            }
             Some(strip)
         })
     }

@@ -70,7 +70,7 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
     if view.kind is Kind.FIELDS:
         _write_fields(handle, view, _compact_copy_of(data), name)
         return
-    if not view.is_contiguous() or 0 in data.strides:
+    if not view.is_contiguous() or _without_repetitions(data).size < data.size:
         send(handle.write_strided, view, data, name, view.run()[1])
         return
     if not data.flags.c_contiguous:

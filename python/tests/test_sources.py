@@ -16,7 +16,7 @@ import xarray as xr
 import zarr
 from distributed import Client
 from mcomp._array import _sources
-from support import command, run, wait_until
+from support import TIMEOUT, command, run, wait_until
 
 CUBE = np.arange(7 * 5 * 6, dtype="f4").reshape(7, 5, 6)
 CHUNKS = (3, 2, 4)
@@ -237,6 +237,19 @@ def test_dask_workers_supply_a_put_and_an_append(name, tmp_path):
         array.append(source)
         array[...] = array.to_dask(4)[::-1]
     assert_equal(array, expected[::-1])
+
+
+def test_a_dask_source_is_computed_before_it_blocks_other_appenders(name):
+    array = mcomp.create(name, 0, maxshape=2)
+    with ThreadPoolExecutor(1) as pool:
+
+        def after_another_append():
+            pool.submit(array.append, 1).result(TIMEOUT)
+            return np.array([2.0])
+
+        array.append(dask.array.from_delayed(dask.delayed(after_another_append)(), (1,), float))
+    assert array[...].tolist() == [1, 2]
+    assert_no_draft()
 
 
 def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):

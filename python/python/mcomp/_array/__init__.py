@@ -24,7 +24,7 @@ from __future__ import annotations
 import operator
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
 
@@ -533,11 +533,19 @@ class Array(Operators):  # numpydoc ignore=PR01
         elif source.might_read(self._is_same_memory):
             # As in NumPy, the result must be as if the source had been computed first. Otherwise
             # `a[...] = a.to_dask().T` would read chunks that it has already overwritten.
-            with _values.Drafts(self._handle, replace=True) as drafts:
-                copy = add_draft(drafts, self._name, source.data, _shards.Placement.of(None, False))
-                _source_of(copy()).copy_to(_Selection(self, view), self._name, is_draft=False)
+            with self._computed(source, view.dtype) as result:
+                result.copy_to(_Selection(self, view), self._name, is_draft=False)
         else:
             source.copy_to(_Selection(self, view), self._name, is_draft=False)
+
+    @contextmanager
+    def _computed(self, source: _sources.Source, dtype: np.dtype[Any]) -> Iterator[_sources.Source]:
+        """Compute a Dask source into a temporary array in the cluster, and yield that instead."""
+        anywhere = _shards.Placement.of(None, False)
+        with _values.Drafts(self._handle, replace=True) as drafts:
+            lazy = source.data.astype(dtype)
+            copy = add_draft(drafts, self._name, lazy, anywhere, dims=source.dims)
+            yield _source_of(copy())
 
     def _is_same_memory(self, value: Any) -> bool | None:
         """Return whether a value is an array in our allocation, or None if it is no `Array`."""
@@ -695,7 +703,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         rows : array_like
             Either several rows, with shape ``(n, *a.shape[1:])``, or a single one, with shape
             ``a.shape[1:]``. They are converted as in ``a[...] = rows``, but not broadcast. A Dask
-            array is computed while the other appenders wait.
+            array is first computed into a temporary array, so the cluster needs room for that.
 
         Returns
         -------
@@ -727,7 +735,12 @@ class Array(Operators):  # numpydoc ignore=PR01
         if isinstance(rows, Array):
             rows = rows._frozen()
         count = _growth.count_rows(rows, capacity, self._name)
-        return self._grow(capacity, lambda length: length + count, rows)
+        with ExitStack() as cleanup:
+            if _sources.is_source(rows) and (source := _sources.source_of(rows)).is_dask:
+                # Computing under the lock could deadlock, because all of Dask's threads might be
+                # running tasks that wait for the same lock.
+                rows = cast(Any, cleanup.enter_context(self._computed(source, self.dtype)))
+            return self._grow(capacity, lambda length: length + count, rows)
 
     def resize(self, length: int) -> None:
         """Grow an array that was created with `maxshape`, filling the new rows with `fill_value`.

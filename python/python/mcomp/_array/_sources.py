@@ -190,15 +190,17 @@ class Source:
 
 
 def is_source(value: Any) -> bool:
-    """Return whether a value is an array of one of the supported packages."""
+    """Return whether a value is an array of one of the supported packages, or a `Source`."""
     # Every assignment passes through here, so the usual values skip the search.
     if isinstance(value, (np.ndarray, np.generic, int, float, list)):
         return False
-    return any(_is_instance(value, package, name) for package, name in _TYPES)
+    return isinstance(value, Source) or any(_is_instance(value, *kind) for kind in _TYPES)
 
 
 def source_of(value: Any) -> Source:
     """Describe an ndarray, or a value that `is_source` accepts."""
+    if isinstance(value, Source):
+        return value
     if _is_instance(value, "xarray", "DataArray"):
         return _of_xarray(value.variable)
     if _is_instance(value, "xarray", "Variable"):

@@ -252,6 +252,20 @@ def test_a_dask_source_is_computed_before_it_blocks_other_appenders(name):
     assert_no_draft()
 
 
+def test_a_dask_assignment_that_fails_halfway_has_an_unknown_outcome(name):
+    array = mcomp.create(name, 2)
+    calls = []
+
+    def fail_second(chunk):
+        calls.append(1)
+        return mcomp.get(f"{name}/missing") if len(calls) == 2 else chunk
+
+    source = dask.array.ones(2, chunks=1).map_blocks(fail_second, meta=np.empty(0))
+    with dask.config.set(scheduler="synchronous"), pytest.raises(mcomp.Error) as raised:
+        array[...] = source
+    assert (raised.value.outcome, array[...].sum()) == ("unknown", 1)
+
+
 def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):
     lazy = [each for each in sources if not getattr(each, "_in_memory", False)]
     containers = [hdf5, netcdf, zarr.open_group(tmp_path / "group"), sources[-1].to_dataset()]

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from mcomp import _display
 from mcomp._array import _transfer
 from mcomp._array._view import View
-from mcomp._errors import make
+from mcomp._errors import Error, make
 
 _SLAB_BYTES = 8 << 20
 """The size of a slab, unless a single compressed chunk is larger."""
@@ -131,7 +131,13 @@ class Source:
         # We run a Dask graph in a single call, so that tasks which several chunks depend on run
         # only once.
         if self.is_dask and not target.is_fenced:
-            self.data.store(target, lock=False)
+            try:
+                self.data.store(target, lock=False)
+            except Error as error:
+                if is_draft:
+                    raise
+                text = f"{error}; other chunks might have been written to {name!r}"
+                raise make("unknown", text, is_unknown=True) from error
             return
         source = self
         if self.is_dask:

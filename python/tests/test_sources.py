@@ -266,6 +266,18 @@ def test_a_dask_assignment_that_fails_halfway_has_an_unknown_outcome(name):
     assert (raised.value.outcome, array[...].sum()) == ("unknown", 1)
 
 
+def test_missing_values_in_a_list_of_rows(name, netcdf):
+    variable = netcdf.createVariable("sst", "f4", ("y",), fill_value=1e20)
+    variable[:2] = 1
+    array = mcomp.create(name, (0, 1, 5), "f4", maxshape=(3, 1, 5))
+    array.append([[variable[:]], [variable[:]]])
+    array[1] = [variable]
+    array.append([variable[:]])
+    assert_equal(array, np.tile(np.array([1, 1, np.nan, np.nan, np.nan], "f4"), (3, 1, 1)))
+    with pytest.raises(ValueError, match="has no NaN"):
+        mcomp.create(name, (1, 5), "i4", replace=True)[...] = [variable[:]]
+
+
 def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):
     lazy = [each for each in sources if not getattr(each, "_in_memory", False)]
     containers = [hdf5, netcdf, zarr.open_group(tmp_path / "group"), sources[-1].to_dataset()]

@@ -32,6 +32,8 @@ _SLAB_BYTES = 8 << 20
 _MAX_CHUNKS = 1024
 """The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
 
+_MAX_DIMENSIONS = 64
+
 _TYPES = (
     ("h5py", "Dataset"),
     ("zarr", "Array"),
@@ -237,6 +239,8 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
     """
     if is_source(value):
         value = source_of(value).load()
+    if isinstance(value, (list, tuple)) and dtype.names is None and _might_hide_masks(value):
+        return [in_memory(item, dtype) for item in value]
     if not _is_instance(value, "numpy.ma", "MaskedArray"):
         return value
     # The mask of a record has one flag for each field.
@@ -248,6 +252,26 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
             "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
         )
     return np.where(value.mask, np.nan, value.data)
+
+
+def _might_hide_masks(items: Sequence[Any]) -> bool:
+    """Return whether a nested list contains a masked array or a netCDF4 variable.
+
+    We compare the types of a whole level at once, because a list can hold millions of numbers.
+    """
+    if "numpy.ma" not in sys.modules:
+        return False
+    masked = np.ma.MaskedArray, getattr(sys.modules.get("netCDF4"), "Variable", ())
+    for _ in range(_MAX_DIMENSIONS):
+        kinds = set(map(type, items))
+        if any(issubclass(kind, masked) for kind in kinds):
+            return True
+        if kinds.isdisjoint((list, tuple)):
+            return False
+        # Visit each distinct row once, in case a list contains itself several times.
+        rows = {id(item): item for item in items if type(item) in (list, tuple)}
+        items = list(itertools.chain.from_iterable(rows.values()))
+    return False
 
 
 def _of_hdf5(dataset: Any) -> Source:

@@ -1,6 +1,7 @@
 """Arrays of h5py, zarr, netCDF4, Dask and xarray as the value of `put` and of an assignment."""
 
 import contextlib
+import functools
 import json
 import sys
 import threading
@@ -276,6 +277,19 @@ def test_missing_values_in_a_list_of_rows(name, netcdf):
     assert_equal(array, np.tile(np.array([1, 1, np.nan, np.nan, np.nan], "f4"), (3, 1, 1)))
     with pytest.raises(ValueError, match="has no NaN"):
         mcomp.create(name, (1, 5), "i4", replace=True)[...] = [variable[:]]
+
+
+def test_every_write_rejects_a_transposed_value(name):
+    array = mcomp.create(name, (2, 2), dims=("y", "x"))
+    ready = mcomp.create(f"{name}/ready", 1, "i8")
+    labelled = xr.DataArray(np.ones((2, 2)), dims=("x", "y"))
+    for value in labelled, mcomp.put(f"{name}/value", labelled):
+        for write in array.write, array.add_at, functools.partial(array.write, signal=(ready, 0)):
+            with pytest.raises(ValueError, match="transpose"):
+                write(..., value)
+        with pytest.raises(ValueError, match="transpose"), mcomp.batch() as batch:
+            batch.set(array, ..., value)
+    assert not array[...].any()
 
 
 def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):

@@ -525,7 +525,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Assign an array that might not fit in this process's memory."""
         self._check_writable()
         view = self._whole.select(index)
-        source.check_fits(view, self.dims)
+        source.check_fits(view)
+        self._check_dim_order(source)
         # With index arrays, the order of the writes matters, because an index can be repeated.
         can_stream = view.kind is Kind.BASIC and view.shape[-len(source.shape) :] == source.shape
         if source.is_in_memory or not can_stream:
@@ -671,12 +672,32 @@ class Array(Operators):  # numpydoc ignore=PR01
         Both are transposed so that iterating in C order follows the layout in the cluster.
         """
         self._check_writable()
+        self._check_dim_order(value)
         return self._converted(self._whole.select(index), index, value)
 
     def _converted(self, view: View, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
         """Like `_assignment`, for a caller that has already resolved `index` to `view`."""
         value = _sources.in_memory(value, view.dtype)
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
+
+    def _check_dim_order(self, value: Any) -> None:
+        """Reject a value whose dimension names show that it is transposed.
+
+        We match axes by position, so equal lengths would hide that mistake.
+        """
+        if _sources.is_source(value):
+            value_dims = _sources.source_of(value).dims or ()
+        elif isinstance(value, Array):
+            value_dims = value.dims or ()
+        else:
+            return
+        dims = self.dims or ()
+        if [dim for dim in value_dims if dim in dims] != [dim for dim in dims if dim in value_dims]:
+            raise make(
+                "usage",
+                f"the value has the dimensions {value_dims}, but the array has {dims}: "
+                "transpose the value",
+            )
 
     def _check_writable(self) -> None:
         if self._mode == "r":
@@ -1073,6 +1094,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Like `_assignment`, for an accumulation."""
         self._check_writable()
         view = self._whole.select(index)
+        self._check_dim_order(values)
         values = _sources.in_memory(values, view.dtype)
         return _accumulate.operands(operation, view, self._order, values)
 

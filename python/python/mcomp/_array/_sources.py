@@ -86,19 +86,10 @@ class Source:
         """Whether `data` is an ndarray, so that there is nothing to gain from slabs."""
         return isinstance(self.data, np.ndarray)
 
-    def check_fits(self, view: View, dims: tuple[str, ...] | None) -> None:
-        """Reject an assignment to `view`, in an array with these `dims`, before reading data."""
+    def check_fits(self, view: View) -> None:
+        """Reject a source that is too large for `view` before we read any data."""
         if math.prod(self.shape) > view.size > 0:
             raise ValueError(f"could not broadcast shape {self.shape} into shape {view.shape}")
-        # We assign by position, so equal lengths would hide that the source is transposed.
-        ours = [dim for dim in self.dims or () if dim in (dims or ())]
-        theirs = [dim for dim in dims or () if dim in ours]
-        if ours != theirs:
-            raise make(
-                "usage",
-                f"the value has the dimensions {self.dims}, but the array has {dims}: "
-                "transpose() the value",
-            )
 
     def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
         """Return whether computing this source might read the array that we are assigning to.

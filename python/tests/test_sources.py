@@ -292,6 +292,13 @@ def test_every_write_rejects_a_transposed_value(name):
     assert not array[...].any()
 
 
+@pytest.mark.parametrize("change", [lambda chunk: chunk / 2, lambda chunk: chunk[:1]])
+def test_dask_chunks_must_match_their_declaration(name, change):
+    source = dask.array.arange(4, chunks=2).map_blocks(change, dtype=int)
+    with pytest.raises(ValueError, match="declares"):
+        mcomp.put(name, source)
+
+
 def test_nothing_is_pickled_by_reference(name, sources, hdf5, netcdf, tmp_path):
     lazy = [each for each in sources if not getattr(each, "_in_memory", False)]
     containers = [hdf5, netcdf, zarr.open_group(tmp_path / "group"), sources[-1].to_dataset()]

@@ -125,7 +125,7 @@ class Source:
         # only once.
         if self.is_dask and not target.is_fenced:
             try:
-                self.data.store(target, lock=False)
+                self.data.store(_Checked(target, self.dtype), lock=False)
             except Error as error:
                 if is_draft:
                     raise
@@ -186,6 +186,29 @@ class Source:
             slab[axis] *= count
             units //= count
         return slab
+
+
+@dataclass
+class _Checked:
+    """Passes Dask's chunks on to a target, unless they differ from what their array declares.
+
+    Dask trusts the `dtype` and `chunks` that a program gives to `map_blocks` or `from_delayed`. If
+    they are wrong, we would silently truncate or broadcast the real values.
+    """
+
+    target: Target
+    dtype: np.dtype[Any]
+
+    def __setitem__(self, box: Box, chunk: Any) -> None:
+        values = np.asanyarray(chunk)
+        shape = tuple(part.stop - part.start for part in box)
+        is_castable = values is np.ma.masked or np.can_cast(values.dtype, self.dtype, "same_kind")
+        if values.shape != shape or not is_castable:
+            raise ValueError(
+                f"a Dask chunk has shape {values.shape} and dtype {values.dtype}, but its array "
+                f"declares {shape} and {self.dtype}: correct the array's chunks or dtype"
+            )
+        self.target[box] = values
 
 
 def is_source(value: Any) -> bool:

@@ -95,7 +95,8 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
             start, stop, step = part.indices(shape[axis])
             count = len(range(start, stop, step))
             lengths.append(count)
-            steps.append(strides[axis] * step if count > 1 else strides[axis])
+            # An axis with one position has no direction, so its stride is never negative.
+            steps.append(strides[axis] * step if count > 1 else abs(strides[axis]))
             if count > 0:
                 offset += start * strides[axis]
             axis += 1

@@ -119,6 +119,12 @@ def test_a_data_array_brings_its_labels(name):
     assert (array.dims, array.attrs) == (("a", "b"), {})
 
 
+def test_a_repeated_dimension_is_not_taken_for_a_transposition(name):
+    array = mcomp.create(name, (2, 2), "i8", dims=("band", "band"))
+    array[1] = xr.DataArray([1, 2], dims="band")
+    assert array[...].tolist() == [[0, 0], [1, 2]]
+
+
 def test_unusual_hdf5_data_sets(name, hdf5):
     hdf5["scalar"] = 1.5
     hdf5["empty"] = np.zeros((0, 3))

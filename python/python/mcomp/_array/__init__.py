@@ -692,7 +692,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         else:
             return
         dims = self.dims or ()
-        if [dim for dim in value_dims if dim in dims] != [dim for dim in dims if dim in value_dims]:
+        # A repeated name, as in a covariance matrix, doesn't identify an axis, so we ignore it.
+        shared = [dim for dim in value_dims if value_dims.count(dim) == dims.count(dim) == 1]
+        if shared != [dim for dim in dims if dim in shared]:
             raise make(
                 "usage",
                 f"the value has the dimensions {value_dims}, but the array has {dims}: "

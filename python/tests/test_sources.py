@@ -157,6 +157,30 @@ def test_missing_floats_become_nan(name, netcdf):
         assert_equal(array, np.stack([expected] * 3))
     scalar = netcdf.createVariable("scalar", "f4")
     assert_equal(mcomp.put(name, scalar, replace=True), np.float32("nan"))
+    packed = netcdf.createVariable("packed", "i2")
+    packed.scale_factor = np.float32(0.5)
+    assert_equal(mcomp.put(name, packed, replace=True), np.float32("nan"))
+
+
+def test_missing_times_become_nat(name):
+    array = mcomp.create(name, 2, "M8[s]")
+    array[...] = np.ma.array(np.array(["2000", "2001"], "M8[D]"), mask=[False, True])
+    assert_equal(array, np.array(["2000", "NaT"], "M8[s]"))
+
+
+@pytest.mark.parametrize("dims", [("y", "x"), ("x",)])
+@pytest.mark.parametrize("is_compressed", [False, True])
+def test_netcdf_characters(name, netcdf, dims, is_compressed):
+    variable = netcdf.createVariable("station", "S1", dims, zlib=is_compressed)
+    characters = np.broadcast_to(np.frombuffer("Köln\0".encode(), "S1"), variable.shape)
+    variable[:] = characters
+    assert_equal(mcomp.put(name, variable), characters)
+    variable._Encoding = "utf-8"
+    assert_equal(
+        mcomp.put(name, variable, replace=True), np.full(variable.shape[:-1], "Köln", "U6")
+    )
+    unwritten = netcdf.createVariable("crs", "c")
+    assert_equal(mcomp.put(name, unwritten, replace=True), np.array(b"", "S1"))
 
 
 @pytest.mark.parametrize("dims", [("y",), ()])

@@ -70,7 +70,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     followed by a write, so it can lose concurrent updates; use `add_at` instead.
 
     The value can also be an array of h5py, zarr, netCDF4, Dask or xarray, which is copied piece by
-    piece. Masked elements become NaN, and raise `ValueError` if the dtype has no NaN.
+    piece. Masked elements become NaN, NaT or empty strings, and raise `ValueError` in other dtypes.
 
     These reads and writes are atomic within each block of 4 KiB. In order "C", a row whose size is
     a power of two up to 4 KiB is therefore never seen half-written. See `align_rows` in

@@ -43,6 +43,9 @@ _TYPES = (
     ("xarray", "Variable"),
 )
 
+_MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": ""}
+"""What a masked element becomes, by `dtype.kind`. netCDF4 masks the NULs that pad a string."""
+
 Box = tuple[slice, ...]
 """The position of a slab or chunk within its source, as one slice for each axis."""
 
@@ -151,7 +154,7 @@ class Source:
         if values.shape != shape:
             raise ValueError(
                 f"the source returned shape {values.shape} instead of {shape}: don't resize it "
-                "while it is copied, and for netCDF characters, call set_auto_chartostring(False)"
+                "while it is copied"
             )
         return values
 
@@ -165,7 +168,7 @@ class Source:
             yield tuple(slice(start, min(start + step, length)) for start, step, length in axes)
 
     def _slab_shape(self) -> list[int]:
-        element = [1] * self.data.ndim + list(self.shape[self.data.ndim :])
+        element = [1 if axis < self.data.ndim else length for axis, length in enumerate(self.shape)]
         if self.chunks is None:
             return self._repeat(element, self.shape, sys.maxsize)
         chunk = [*map(min, self.chunks, self.shape), *element[self.data.ndim :]]
@@ -247,7 +250,7 @@ def source_of(value: Any) -> Source:
 
 
 def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
-    """Prepare a value for an array of `dtype`: load a source, and replace masked elements by NaN.
+    """Prepare a value for an array of `dtype`: load a source, and replace masked elements.
 
     NumPy would drop the mask and expose what is below it, which in a netCDF file is typically 1e20.
     """
@@ -260,12 +263,16 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
     # The mask of a record has one flag for each field.
     if not np.ascontiguousarray(value.mask).view(bool).any():
         return value.data
-    if dtype.kind not in "fc":
+    if dtype.kind not in _MISSING:
         raise ValueError(
             f"the values have masked elements, but dtype {dtype} has no NaN: assign them to an "
             "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
         )
-    return np.where(value.mask, np.nan, value.data)
+    missing = np.full((), _MISSING[dtype.kind], dtype)
+    # This constant stands for a masked scalar of any dtype, but its own dtype is float64.
+    if value is np.ma.masked:
+        return missing
+    return np.where(value.mask, missing, value.data)
 
 
 def _might_hide_masks(items: Sequence[Any]) -> bool:
@@ -300,14 +307,24 @@ def _of_hdf5(dataset: Any) -> Source:
 
 
 def _of_netcdf(variable: Any) -> Source:
+    shape = variable.shape
+    # If characters have an encoding, netCDF4 joins those along the last axis into one string.
+    if variable.dtype == "S1" and variable.chartostring and "_Encoding" in variable.ncattrs():
+        shape = shape[:-1]
     # The declared dtype is that of the packed integers in the file, so we read an empty slice to
     # learn the dtype of the unpacked values.
-    sample = variable[(slice(0, 0),) * variable.ndim]
-    dtype = variable.dtype if sample is np.ma.masked else np.asanyarray(sample).dtype
-    source = Source(variable, dtype, variable.shape, dims=variable.dimensions)
+    sample = variable[(slice(0, 0),) * len(shape)]
+    if sample is not np.ma.masked:
+        dtype = np.asanyarray(sample).dtype
+    else:
+        # The variable is a missing scalar, which netCDF4 returns without a dtype.
+        keys = {"scale_factor", "add_offset"}.intersection(variable.ncattrs())
+        packing = [variable.getncattr(key) for key in keys if variable.scale]
+        dtype = np.result_type(variable.dtype, *packing)
+    source = Source(variable, dtype, shape, dims=variable.dimensions[: len(shape)])
     chunks = variable.chunking()
     if chunks not in (None, "contiguous"):
-        source.chunks = chunks
+        source.chunks = chunks[: len(shape)]
         source.is_compressed = _has_filters(variable.filters())
     return source
 

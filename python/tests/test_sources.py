@@ -143,6 +143,22 @@ def test_unusual_hdf5_data_sets(name, hdf5):
             mcomp.put(name, hdf5[key], replace=True, allow_pickle=True)
 
 
+def test_views_of_hdf5_data_sets(name, hdf5):
+    hdf5["records"] = np.array([(1, [2, 3]), (4, [5, 6])], "i2,(2,)f4")
+    hdf5["numbers"] = CUBE
+    hdf5["text"] = ["a", "bc"]
+    for view in [
+        hdf5["records"].fields("f1"),
+        hdf5["records"].fields(["f0"]),
+        hdf5["numbers"].astype("i2"),
+        hdf5["text"].astype("S2"),
+    ]:
+        assert_equal(mcomp.put(name, view, replace=True), view[...])
+    array = mcomp.create(name, 2, "U2", replace=True)
+    array[...] = hdf5["text"].asstr()
+    assert array[...].tolist() == ["a", "bc"]
+
+
 def test_missing_floats_become_nan(name, netcdf):
     variable = netcdf.createVariable("sst", "f4", ("y",), fill_value=1e20)
     variable[:2] = 1

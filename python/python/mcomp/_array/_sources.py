@@ -36,6 +36,7 @@ _MAX_DIMENSIONS = 64
 
 _TYPES = (
     ("h5py", "Dataset"),
+    ("h5py._hl.dataset", "AbstractView"),
     ("zarr", "Array"),
     ("netCDF4", "Variable"),
     ("dask.array", "Array"),
@@ -233,7 +234,9 @@ def source_of(value: Any) -> Source:
     if _is_instance(value, "netCDF4", "Variable"):
         return _of_netcdf(value)
     if _is_instance(value, "h5py", "Dataset"):
-        return _of_hdf5(value)
+        return _of_hdf5(value, value)
+    if _is_instance(value, "h5py._hl.dataset", "AbstractView"):
+        return _of_hdf5(value._dset, value)
     if _is_instance(value, "zarr", "Array"):
         # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
         names = getattr(getattr(value, "metadata", None), "dimension_names", None)
@@ -295,15 +298,17 @@ def _might_hide_masks(items: Sequence[Any]) -> bool:
     return False
 
 
-def _of_hdf5(dataset: Any) -> Source:
+def _of_hdf5(dataset: Any, view: Any) -> Source:
+    """Describe `view`, which is `dataset` or the result of its `astype`, `asstr` or `fields`."""
     if dataset.shape is None:
         raise TypeError(f"the HDF5 data set {dataset.name!r} is empty and has no shape: skip it")
     # h5py describes enumerations in the dtype's metadata. We only keep their integers.
-    dtype = drop_metadata(dataset.dtype.base)
+    element = np.dtype(view.dtype)
+    dtype = drop_metadata(element.base)
     is_compressed = dataset.id.get_create_plist().get_nfilters() > 0
-    shape = dataset.shape + dataset.dtype.shape
+    shape = dataset.shape + element.shape
     dims = _complete_dims([dim.label for dim in dataset.dims], shape)
-    return Source(dataset, dtype, shape, dataset.chunks, is_compressed, dims=dims)
+    return Source(view, dtype, shape, dataset.chunks, is_compressed, dims=dims)
 
 
 def _of_netcdf(variable: Any) -> Source:

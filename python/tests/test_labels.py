@@ -52,6 +52,12 @@ def test_attributes_become_plain_values_and_are_read_only(name):
     assert array.dims == ("x",)
 
 
+def test_bytes_in_attributes_become_strings(name):
+    attrs = {"title": np.bytes_("é".encode()), "units": np.array([b"m", b"\xb0C"])}
+    mcomp.create(name, 1, attrs=attrs)
+    assert mcomp.attach(name).attrs == {"title": "é", "units": ["m", "\udcb0C"]}
+
+
 @pytest.mark.parametrize(
     ("dtype", "value"),
     [

@@ -251,7 +251,8 @@ class Cluster:
         attrs : dict, optional
             Attributes such as units, which cannot be changed later. The keys are strings, and the
             values are strings, numbers, None, or lists and dicts of these. NumPy values become
-            lists and numbers. As JSON, they must fit in 4 KiB. See `Array.attrs`.
+            lists and numbers, and bytes are decoded as UTF-8. As JSON, they must fit in 4 KiB. See
+            `Array.attrs`.
         fill_value : scalar, default 0
             The initial value of every element, cast as in a NumPy assignment. The name only appears
             once the array is filled. With 0, the elements are those of `numpy.zeros`.

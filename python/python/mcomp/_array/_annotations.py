@@ -110,8 +110,11 @@ def _checked_dims(dims: Iterable[str], shape: tuple[int, ...]) -> list[str]:
 def _plain(value: Any, path: str) -> Any:
     """Convert an attribute to the types of JSON. `path` locates it in error messages."""
     # We exclude dates and durations, which `tolist` would turn into integers without a unit.
-    if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufUOT":
+    if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufSUOT":
         value = value.tolist()
+    # HDF5 files hold much of their text as bytes. We decode them as h5py decodes its other strings.
+    if isinstance(value, bytes):
+        return value.decode(errors="surrogateescape")
     if value is None or isinstance(value, (str, int, float)):
         return value
     if isinstance(value, (list, tuple)):
@@ -130,7 +133,9 @@ def _plain(value: Any, path: str) -> Any:
 
 
 def _to_json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    # UTF-8 cannot encode a lone surrogate, but Python's escape sequence for one is valid JSON.
+    return text.encode(errors="backslashreplace").decode()
 
 
 def _from_json(allocation: Allocation, key: str) -> Any:

@@ -85,6 +85,16 @@ def test_the_fill_value_is_exact(name, dtype, value, shape):
 
 
 @pytest.mark.parametrize(
+    ("dtype", "value"),
+    [("S1", "NA"), ("u1", np.int16(-999)), ("i4", 0.5), ("?", np.nan), ("f2", 1e20)],
+)
+def test_a_fill_value_must_fit_its_dtype(name, dtype, value):
+    with pytest.raises((ValueError, OverflowError), match="would become|out of bounds"):
+        mcomp.create(name, 1, dtype, fill_value=value)
+    assert mcomp.create(name, 1, dtype, fill_value=None)[0] == np.zeros((), dtype)
+
+
+@pytest.mark.parametrize(
     ("options", "error", "message"),
     [
         ({"dims": ("x",)}, ValueError, "do not match shape"),

@@ -254,8 +254,9 @@ class Cluster:
             lists and numbers, and bytes are decoded as UTF-8. As JSON, they must fit in 4 KiB. See
             `Array.attrs`.
         fill_value : scalar, default 0
-            The initial value of every element, cast as in a NumPy assignment. The name only appears
-            once the array is filled. With 0, the elements are those of `numpy.zeros`.
+            The initial value of every element, which `dtype` must be able to hold; floats are
+            rounded. The name only appears once the array is filled. With 0 or None, the elements
+            are those of `numpy.zeros`.
         maxshape : int or tuple of int, optional
             Let the array grow up to this shape, with `Array.append` and `Array.resize`. It can
             differ from `shape` only in axis 0, and requires order "C". All its memory is reserved

@@ -56,11 +56,32 @@ def encode(
 
 
 def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
-    """Convert a fill value to a 0-dimensional array, as an assignment to one element would."""
+    """Convert a fill value to a 0-dimensional array.
+
+    Programs find unwritten elements by comparing with this value. So unlike an assignment, we raise
+    if the cast would wrap it around or cut it off, which could turn it into a plausible datum.
+    """
     element = np.zeros((), dtype)
     # The default of 0 means the same as in `numpy.zeros`. For a string dtype, that is "", not "0".
-    if type(fill_value) is not int or fill_value != 0:
+    # h5py, zarr and netCDF4 spell their default as None.
+    if fill_value is None or (type(fill_value) is int and fill_value == 0):
+        return element
+    with np.errstate(all="ignore"):
         element[()] = fill_value
+    if dtype.kind in "biu":
+        fits = element.item() == fill_value
+    elif dtype.kind in "SU":
+        fits = element.item() == np.array(fill_value, dtype.kind).item()
+    elif dtype.kind in "fc":
+        fits = np.isinf(element) == np.isinf(np.array(fill_value, np.clongdouble))
+    else:
+        fits = True
+    if not fits:
+        raise make(
+            "usage",
+            f"fill_value {fill_value!r} would become {element.item()!r} in dtype {dtype}: "
+            "choose a value that this dtype can hold",
+        )
     return element
 
 

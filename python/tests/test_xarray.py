@@ -51,12 +51,15 @@ def test_dates_and_strings_come_back_exactly(name, is_lazy):
             "dates": ("x", dates, {"axis": "T"}),
             "text": ("x", np.array(["é", ""], object)),
             "bytes": ("x", np.array([b"ab", b"c"], object)),
+            "missing text": ("x", np.array(["", np.nan], object)),
+            "missing bytes": ("x", np.array([np.nan, b"1"], object)),
+            "missing scalar": ((), np.array(np.nan, object)),
             "undecoded": ("x", [1, -9], {"units": "days since 2000-01-01", "_FillValue": -9}),
             "times": ("x", np.array(["2020-01-01", "NaT"], "M8[s]")),
             "nothing": ("none", np.array([], object)),
             "scalar": np.array("one", object),
         },
-        {"x": pd.Index(["a", "bc"]), "time": dates, "height": 2.0},
+        {"x": pd.Index(["a", "bc"]), "time": dates, "height": 2.0, "flag": ("x", ["a", None])},
         {"history": "long " * 2000, "levels": np.arange(3)},
     )
     mcomp.xarray.put(name, dataset.chunk(x=1) if is_lazy else dataset, split=True)
@@ -136,7 +139,7 @@ def fail(block):
 @pytest.mark.parametrize(
     ("variables", "error", "message"),
     [
-        ({"z": ("x", np.array(["a", None]))}, TypeError, "fillna"),
+        ({"z": ("x", np.array(["a", 1], object))}, TypeError, "astype"),
         ({"z": ("x", np.array(["a\0"], object))}, TypeError, "trailing NULs"),
         ({"z": ("x", pd.Categorical(["a"]))}, TypeError, "variable 'z'"),
         ({"z": ((), 1, {"history": "x" * 5000})}, ValueError, "variable 'z'"),

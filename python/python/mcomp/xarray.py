@@ -24,6 +24,7 @@ from typing import Any
 
 import numpy as np
 import xarray as xr
+from numpy.typing import NDArray
 
 from mcomp import _array, _core, _store, _values
 from mcomp._cluster import Cluster, default_cluster
@@ -59,6 +60,9 @@ programs would misread.
 _TIME_ENCODING = {"units": "microseconds since 1970-01-01", "dtype": np.dtype("i8")}
 """How we store cftime dates. This is their full resolution, and covers 292,000 years each way."""
 
+_MISSING_KEY = "mcomp_missing_string"
+"""The attribute of an array of strings that says which string stands for a missing value."""
+
 _ATTACH_ATTEMPTS = 10
 
 
@@ -75,8 +79,8 @@ def put(
     Variables are streamed as by `mcomp.put`, so they need not fit in this process's memory. All
     names appear in one atomic step. The arrays hold the decoded values, such as kelvins instead of
     a file's packed integers. cftime dates are stored as integers with the attributes "units" and
-    "calendar", and Python strings with a fixed width. A variable's `encoding` keeps the format of
-    its times, but not its compression, chunks or packing.
+    "calendar", and Python strings with a fixed width. Missing strings come back as NaN. A
+    variable's `encoding` keeps the format of its times, but not its compression, chunks or packing.
 
     Parameters
     ----------
@@ -300,23 +304,45 @@ def _encode(variable: xr.Variable) -> tuple[str, xr.Variable]:
     if encoded.dtype.kind == "i":
         return "cftime", encoded
     # The width is that of the longest string, so we have to load them all.
-    values = variable.values
-    kinds = set(map(type, values.flat))
+    values = variable.values.astype(object)
+    is_missing = xr.Variable(variable.dims, values).isnull().values
+    present = values[~is_missing]
+    kinds = set(map(type, present))
     if kinds <= {str, np.str_} or kinds <= {bytes, np.bytes_}:
-        strings = np.array(values.tolist(), None if kinds else str).reshape(values.shape)
+        strings = np.array(present.tolist(), None if kinds else str)
         # A string of fixed width loses its trailing NULs.
-        if strings.tolist() == values.tolist():
-            return "strings", xr.Variable(variable.dims, strings, variable.attrs)
+        if strings.tolist() == present.tolist():
+            return "strings", _with_gaps(variable, strings, is_missing)
     raise TypeError(
         f"Python objects of the types {sorted(kind.__name__ for kind in kinds)} cannot be stored, "
-        "only cftime dates and strings without trailing NULs: convert them with astype() or "
-        "fillna(), or a MultiIndex with reset_index()"
+        "only cftime dates and strings without trailing NULs: convert them with astype(), or a "
+        "MultiIndex with reset_index()"
     )
+
+
+def _with_gaps(
+    variable: xr.Variable, strings: NDArray[Any], is_missing: NDArray[Any]
+) -> xr.Variable:
+    """Arrange `strings` in the variable's shape, with an unused string in each missing element."""
+    if not is_missing.any():
+        return xr.Variable(variable.dims, strings.reshape(variable.shape), variable.attrs)
+    marker = ""
+    while np.array(marker, strings.dtype.kind) in strings:
+        marker += "?"
+    dtype = np.result_type(strings, np.array(marker, strings.dtype.kind))
+    values = np.full(variable.shape, marker, dtype)
+    values[~is_missing] = strings
+    return xr.Variable(variable.dims, values, {**variable.attrs, _MISSING_KEY: marker})
 
 
 def _decode(form: str, variable: xr.Variable) -> xr.Variable:
     if form == "strings":
-        return variable.astype(object)
+        attrs = dict(variable.attrs)
+        strings = variable.data.astype(object)
+        if _MISSING_KEY in attrs:
+            marker = np.array(attrs.pop(_MISSING_KEY), variable.dtype)
+            strings = np.where(variable.data == marker, np.nan, strings)
+        return xr.Variable(variable.dims, strings, attrs)
     if form == "cftime":
         decoded = xr.coders.CFDatetimeCoder(use_cftime=True).decode(variable)
         return xr.Variable(decoded.dims, decoded.data, decoded.attrs)

@@ -46,7 +46,8 @@ def test_old_handles_leave_the_next_array_alone(replicas):
             lambda: mcomp.raw.read(allocation), lambda: mcomp.raw.read_into(allocation, np.ones(1)),
             lambda: mcomp.raw.fill(allocation), lambda: mcomp.raw.write((allocation, 8), b"\1"),
             lambda: mcomp.raw.add(allocation, 1), lambda: held.raw.add(allocation, 1),
-            lambda: mcomp.raw.wait(allocation, 7, TIMEOUT), lambda: in_batch("raw.read", allocation, 8),
+            lambda: mcomp.raw.wait(allocation, 7, TIMEOUT),
+            lambda: in_batch("raw.read", allocation, 8),
             lambda: in_batch("raw.add", allocation, 1),
             *([old.map().__enter__] if replicas == 1 else []),
         ]  # fmt: skip

@@ -478,7 +478,7 @@ def test_an_arrow_extension_type_returns_in_a_new_process_or_raises(name):
 def test_nothing_writes_to_an_immutable_value(name, value):
     def write_in_batch(operation, *arguments):
         with mcomp.batch() as batch:
-            getattr(batch, operation)(*arguments)
+            getattr(batch.raw, operation)(*arguments)
 
     mcomp.put(name, value)
     before = mcomp.raw.read(name)

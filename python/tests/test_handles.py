@@ -141,7 +141,7 @@ def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
             == pickle.loads(pickle.dumps(outer))[0]
             == 1
         )
-    with pytest.raises(ValueError, match="belongs to cluster"):
+    with pytest.raises(ValueError, match="has ended"):
         pickle.loads(inner)[0]
 
     # The receiver does not have the sender's file.

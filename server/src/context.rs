@@ -117,11 +117,13 @@ pub(crate) struct OpenedFiles {
 pub(crate) enum Rights {
     /// An ordinary request, with the generation (unique ID) of its allocation and its fencing
     /// token, if it carries them. `known` is the index of the last log entry that this server had
-    /// applied before validating them.
+    /// applied before validating them, and `newest_token` the highest token number that it knew
+    /// then.
     Client {
         generation: Option<Generation>,
         fence: Option<Fence>,
         known: u64,
+        newest_token: u64,
     },
     /// The request is part of a restore. A restore revokes all leases, so it needs no fencing
     /// token.

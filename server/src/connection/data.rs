@@ -200,6 +200,7 @@ impl ServedConnection {
                 generation,
                 fence,
                 known: self.context.metadata.fences.known(),
+                newest_token: self.context.metadata.fences.serial(),
             },
         }
     }
@@ -383,13 +384,19 @@ pub(super) fn requester(
         id: fence.id.as_u64_pair().1,
         number: replicas.log_number(fence.number),
     };
-    let (generation, fence, known) = match rights {
-        Rights::Restorer => (None, None, None),
+    let (generation, fence, known, newest_token) = match rights {
+        Rights::Restorer => (None, None, None, 0),
         Rights::Client {
             generation,
             fence,
             known,
-        } => (generation, fence, Some(replicas.log_number(known))),
+            newest_token,
+        } => (
+            generation,
+            fence,
+            Some(replicas.log_number(known)),
+            newest_token,
+        ),
     };
     let is_owned = generation.or(request.newest_generation()).is_some();
     Ok(Requester {
@@ -397,6 +404,7 @@ pub(super) fn requester(
         is_repeated,
         fence: fence.map(of_block).unwrap_or_default(),
         known,
+        newest_token: replicas.log_number(newest_token),
         is_owned,
     })
 }

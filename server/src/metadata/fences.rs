@@ -127,7 +127,14 @@ impl FenceTable {
     /// with this number is valid.
     #[inline]
     pub(crate) fn has_applied(&self, number: u64) -> bool {
-        number <= self.serial.load(Ordering::Acquire)
+        number <= self.serial()
+    }
+
+    /// Returns the highest generation or token number that the table reflects. Any later check sees
+    /// at least the log entry that issued it.
+    #[inline]
+    pub(crate) fn serial(&self) -> u64 {
+        self.serial.load(Ordering::Acquire)
     }
 
     /// Checks that the request's fencing token, if any, is current, and that the request doesn't

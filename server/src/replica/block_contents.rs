@@ -26,10 +26,9 @@ pub(super) struct BlockContents {
     /// Whether the block was part of an allocation when it was last written. If so, its bytes are
     /// just leftovers once the allocation is freed, and don't prevent removing the server.
     pub(super) was_allocated: bool,
-    /// The highest fencing token that this block has seen for each of a few locks or leases. The
-    /// lock or lease that was added last comes first, and evicts the one that was added earliest.
-    /// We reject an operation with a lower token for the same lock or lease, even if an out-of-date
-    /// server has admitted it.
+    /// The highest fencing token that this block has seen for each of a few locks or leases, namely
+    /// those with the highest tokens. We reject an operation with a lower token for the same lock
+    /// or lease, even if an out-of-date server has admitted it.
     pub(super) fences: [BlockFence; MAX_FENCES],
 }
 
@@ -51,6 +50,9 @@ pub(super) struct FencedOp {
     /// tagged by [`log_number`]. `None` for operations that are exempt from ownership checks,
     /// namely the servers' own and those of a restore.
     pub(super) known: Option<u64>,
+    /// The highest token number that the coordinating server knew when it admitted the request,
+    /// tagged like `known`. No token up to this one had superseded `fence`.
+    pub(super) newest_token: u64,
     /// Whether any part of the block is allocated. The coordinator fills this in.
     pub(super) is_allocated: bool,
 }
@@ -206,6 +208,11 @@ pub(super) fn log_number(number: u64, log_id: u64) -> u64 {
     number | (log_id << LOG_SHIFT)
 }
 
+/// Returns the lowest tagged number of the log that `number` belongs to.
+fn log_start(number: u64) -> u64 {
+    (number >> LOG_SHIFT) << LOG_SHIFT
+}
+
 /// Returns whether two tagged numbers belong to the same log and `number` is at least `other`.
 pub(super) fn has_reached(number: u64, other: u64) -> bool {
     (number >> LOG_SHIFT) == (other >> LOG_SHIFT) && number >= other
@@ -228,11 +235,33 @@ impl BlockContents {
             }
             Some(fence) => fence.number = new.number,
             None => {
-                self.fences.rotate_right(1);
-                self.fences[0] = new;
+                // Unused entries and those of an earlier log rank below all others.
+                let rank = |fence: &BlockFence| {
+                    (
+                        has_reached(fence.number, log_start(new.number)),
+                        fence.number,
+                    )
+                };
+                let lowest = self.fences.iter_mut().min_by_key(|fence| rank(fence));
+                let lowest = lowest.expect("a block has entries for tokens");
+                if rank(lowest) < rank(&new) {
+                    *lowest = new;
+                }
             }
         }
         true
+    }
+
+    /// Returns whether the block might have forgotten a token that supersedes the operation's, and
+    /// that the operation's server didn't know about.
+    ///
+    /// A forgotten token is lower than all those that we keep. So there is no such token if the
+    /// server knew one that is at least as high as one of ours.
+    fn may_have_forgotten_successor(&self, op: &FencedOp) -> bool {
+        let is_unknown = |fence: &BlockFence| {
+            fence.id != op.fence.id && has_reached(fence.number, op.newest_token + 1)
+        };
+        op.fence.number != 0 && self.fences.iter().all(is_unknown)
     }
 }
 
@@ -255,9 +284,10 @@ impl Object for BlockContents {
     }
 
     /// Rejects operations from a server that doesn't know the block's current owner yet, since it
-    /// might have admitted a write from the previous owner.
+    /// might have admitted a write from the previous owner. The same goes for a lock's previous
+    /// holder if the block can no longer check the token itself.
     fn admits(&self, op: &FencedOp) -> bool {
-        is_known(op.known, self.generation)
+        is_known(op.known, self.generation) && !self.may_have_forgotten_successor(op)
     }
 
     /// Handing memory to a new owner expires all older operations on that memory. Otherwise, a
@@ -721,6 +751,7 @@ mod tests {
                 number,
             },
             known: None,
+            newest_token: number,
             is_allocated: false,
         }
     }
@@ -771,10 +802,30 @@ mod tests {
         assert_eq!(
             (
                 register.object().bytes[0],
-                register.object().fences[1].number
+                register.object().fences.map(|fence| fence.number)
             ),
-            (5, 7)
+            (5, [7, 2])
         );
+    }
+
+    /// Lock 1 has passed from token 3 to token 5, and then two other locks use the block.
+    #[test]
+    fn a_block_that_has_forgotten_a_token_only_trusts_servers_that_know_it() {
+        let touch = |id, number, newest_token| FencedOp {
+            fence: BlockFence { id, number },
+            newest_token,
+            ..with_fence(Op::Touch, 0)
+        };
+        for order in [[(1, 5), (2, 8), (3, 9)], [(2, 8), (3, 9), (1, 5)]] {
+            let mut block = blank().object().clone();
+            for (id, number) in order {
+                assert!(block.admits(&touch(id, number, 9)));
+                assert!(block.apply(&touch(id, number, 9)).applied);
+            }
+            assert!(!block.admits(&touch(1, 3, 4)), "the earlier holder");
+            assert!(block.admits(&touch(1, 5, 8)), "the current holder");
+            assert!(block.admits(&touch(2, 8, 8)) && block.admits(&touch(0, 0, 0)));
+        }
     }
 
     #[test]
@@ -890,6 +941,7 @@ mod tests {
                     op: Op::Touch,
                     fence,
                     known: None,
+                    newest_token: 0,
                     is_allocated: false,
                 },
             );

@@ -914,8 +914,8 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
     }
 }
 
-/// Returns the error for when this server hasn't yet applied the log entry that gave the memory its
-/// current owner.
+/// Returns the error for when this server hasn't yet applied the log entry that gave the memory, or
+/// a lock that is used on it, its current owner.
 fn behind() -> RequestError {
     let message = "this server does not know the newest owner of this memory yet, and has done \
                    nothing: try another replica";

@@ -86,6 +86,7 @@ impl Replicas {
             is_repeated: false,
             fence: BlockFence::default(),
             known: None,
+            newest_token: 0,
             is_owned: false,
         };
         let generation = self.log_number(index);

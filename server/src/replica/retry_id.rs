@@ -54,6 +54,8 @@ pub(crate) struct Requester {
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
+    /// See [`FencedOp::newest_token`].
+    pub(crate) newest_token: u64,
     /// Whether the request is tied to a specific allocation, as opposed to using plain addresses.
     pub(crate) is_owned: bool,
 }
@@ -94,6 +96,7 @@ impl Requester {
                 op,
                 fence: self.fence,
                 known: self.known,
+                newest_token: self.newest_token,
                 is_allocated: false,
             },
         )

@@ -17,9 +17,6 @@ it. Two rules make that sufficient, whichever servers hold the rows and the leng
   case we see its length, or can never commit.
 - We write every row that we commit, even if it is all zeros. A late write of our predecessor then
   either comes first and is overwritten, or is rejected, or lands beyond the length.
-
-With replicas, a block remembers the tokens of only two locks, so this shares the limit of all locks
-that docs/replication.md describes under "Fencing".
 """
 
 from __future__ import annotations

@@ -426,3 +426,16 @@ def test_a_path_is_not_mistaken_for_its_file(name, tmp_path):
         mcomp.put(name, "file.nc", split=True)
     with pytest.raises(ValueError, match="does not open files"):
         mcomp.put(name, tmp_path, dims=DIMS)
+
+
+@pytest.mark.parametrize(("chunk", "declared"), [([300], "i1"), (["abcdef"], "U3"), ([0.5], "i8")])
+def test_no_way_to_store_a_dask_array_truncates_its_chunks(name, chunk, declared):
+    lazy = dask.array.from_delayed(dask.delayed(np.array)(chunk), (1,), declared)
+    array = mcomp.create(name, 1, np.array(chunk).dtype, maxshape=2)
+    for store in (
+        lambda: array.write(..., lazy),
+        lambda: array.write([0], lazy),
+        lambda: array.append(lazy),
+    ):
+        with pytest.raises(ValueError, match="declares"):
+            store()

@@ -544,7 +544,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Compute a Dask source into a temporary array in the cluster, and yield that instead."""
         anywhere = _shards.Placement.of(None, False)
         with _values.Drafts(self._handle, replace=True) as drafts:
-            lazy = source.data.astype(dtype)
+            checked = source.data.map_blocks(_sources.check_dtype, source.dtype, dtype=source.dtype)
+            lazy = checked.astype(dtype)
             copy = add_draft(drafts, self._name, lazy, anywhere, dims=source.dims)
             yield _source_of(copy())
 

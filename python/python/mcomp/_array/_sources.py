@@ -131,7 +131,7 @@ class Source:
             try:
                 self.data.store(_Checked(target, self.dtype), lock=False)
             except Error as error:
-                if is_draft:
+                if is_draft or error.kind == "not_found":
                     raise
                 text = f"{error}; other chunks might have been written to {name!r}"
                 raise make("unknown", text, is_unknown=True) from error
@@ -151,7 +151,7 @@ class Source:
         # An HDF5 element can itself be an array. Its axes are part of our shape, but h5py does not
         # accept an index for them.
         part = self.data[box[: self.data.ndim]]
-        values = np.asanyarray(part.compute() if self.is_dask else part)
+        values = np.asanyarray(check_dtype(part.compute(), self.dtype) if self.is_dask else part)
         if values.shape != shape:
             raise ValueError(
                 f"the source returned shape {values.shape} instead of {shape}: don't resize it "
@@ -204,15 +204,30 @@ class _Checked:
     dtype: np.dtype[Any]
 
     def __setitem__(self, box: Box, chunk: Any) -> None:
-        values = np.asanyarray(chunk)
+        values = check_dtype(chunk, self.dtype)
         shape = tuple(part.stop - part.start for part in box)
-        is_castable = values is np.ma.masked or np.can_cast(values.dtype, self.dtype, "same_kind")
-        if values.shape != shape or not is_castable:
+        if values.shape != shape:
             raise ValueError(
-                f"a Dask chunk has shape {values.shape} and dtype {values.dtype}, but its array "
-                f"declares {shape} and {self.dtype}: correct the array's chunks or dtype"
+                f"a Dask chunk has shape {values.shape}, but its array declares {shape}: "
+                "correct the array's chunks"
             )
         self.target[box] = values
+
+
+def check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
+    """Return a Dask chunk as an array, unless its declared dtype would truncate its values."""
+    values = np.asanyarray(chunk)
+    if values is np.ma.masked or np.can_cast(values.dtype, declared):
+        return values
+    # Dask often declares float32 for a result in float64, so we accept rounding.
+    if np.can_cast(values.dtype, declared, "same_kind") and (
+        declared.kind in "fc" or np.ma.allequal(values.astype(declared), values)
+    ):
+        return values
+    raise ValueError(
+        f"a Dask chunk has dtype {values.dtype}, but its array declares {declared}: "
+        "correct the array's dtype"
+    )
 
 
 def is_source(value: Any) -> bool:

@@ -5,8 +5,8 @@ libscalapack-openmpi-dev and libopenblas-dev.
 
 That build of Global Arrays uses the one-sided calls of MPI, which Open MPI implements over TCP with
 messages ("pt2pt"). A rank only serves those messages while it is in an MPI call, because pt2pt
-doesn't support a progress thread. mcomp has its servers for that. On the other hand, mcomp encrypts
-its traffic, and writes through the server even to the memory of a rank's own machine.
+doesn't support a progress thread. mcomp has its servers for that. On the other hand, mcomp writes
+through the server even to the memory of a rank's own machine. Neither side encrypts.
 """
 
 import os
@@ -53,7 +53,7 @@ def matrix_product(is_quick):
     """
     rows, block, runs = (200, 48, 1) if is_quick else (2048, 256, 3)
     ours, theirs = build_with_mcomp(), build_with_global_arrays()
-    lab.start_cluster("256MiB", servers=len(MACHINES))
+    lab.start_cluster("256MiB", servers=len(MACHINES), encrypt=False)
 
     results = []
     for _ in range(runs):

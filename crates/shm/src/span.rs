@@ -239,7 +239,8 @@ impl<'p> SelectedPart<'p> {
     /// Returns the part as a span if it has no gaps.
     #[inline]
     pub(crate) fn as_span(self) -> Option<Span> {
-        (self.range.span() == self.range.len).then_some(Span {
+        let fits_in_run = self.range.len <= self.range.pattern.run();
+        (fits_in_run && self.range.span() == self.range.len).then_some(Span {
             offset: self.range.addr,
             len_bytes: self.range.len as usize,
         })

@@ -239,9 +239,10 @@ impl Pattern {
         offset + first..offset + last + 1
     }
 
-    /// Divides `positions` into strips, whose offsets count from `origin`.
+    /// Divides `positions` into strips, whose offsets count from `origin`, or by default from the
+    /// first position.
     #[inline]
-    fn strips(&self, positions: Range<u64>, origin: u64) -> impl Iterator<Item = Strip> {
+    fn strips(&self, positions: Range<u64>, origin: Option<u64>) -> impl Iterator<Item = Strip> {
         // An odometer: the step along each axis, the offset of that run, and a byte within the run.
         let mut steps = [0; MAX_AXES];
         let mut run_offset = 0;
@@ -251,6 +252,7 @@ impl Pattern {
             run_offset += *step * axis.stride;
             within %= axis.inner_len;
         }
+        let origin = origin.unwrap_or(run_offset + within);
         let mut left = positions.end - positions.start;
         std::iter::from_fn(move || {
             if left == 0 {
@@ -431,12 +433,24 @@ impl<'p> StridedRange<'p> {
     /// that are not empty.
     #[inline]
     pub fn per_block(mut self, block_size: u64) -> impl Iterator<Item = StridedRange<'p>> {
+        // This is `len_within` and `split_off`, but we keep the offset between blocks. Converting
+        // it takes divisions, which are much of the work for a selection with few bytes per block.
+        let mut offset = self.pattern.offset_of(self.skip);
         std::iter::from_fn(move || {
             if self.len == 0 {
                 return None;
             }
-            let len = self.len_within(block_size - self.addr % block_size);
-            Some(self.split_off(len))
+            let block_end = offset.saturating_add(block_size - self.addr % block_size);
+            let len = (self.pattern.position_of(block_end) - self.skip).min(self.len);
+            let piece = StridedRange { len, ..self };
+            self.skip += len;
+            self.len -= len;
+            if self.len > 0 {
+                let next_offset = self.pattern.offset_of(self.skip);
+                self.addr = self.addr.wrapping_add(next_offset - offset);
+                offset = next_offset;
+            }
+            Some(piece)
         })
     }
 
@@ -500,8 +514,7 @@ impl<'p> StridedRange<'p> {
     /// Divides the selected bytes into strips, whose offsets count from the first selected byte.
     #[inline]
     pub fn strips(self) -> impl Iterator<Item = Strip> {
-        let origin = self.pattern.offset_of(self.skip);
-        self.pattern.strips(self.skip..self.skip + self.len, origin)
+        self.pattern.strips(self.skip..self.skip + self.len, None)
     }
 
     /// Copies the selected bytes of `memory` to `packed`. The range's address is an index into
@@ -684,7 +697,7 @@ impl<'a> Source<'a> {
         }
         let packed = &mut scratch[..self.len as usize];
         let positions = self.skip..self.skip + self.len;
-        let strips = self.layout.strips(positions, self.hull().start);
+        let strips = self.layout.strips(positions, Some(self.hull().start));
         gather(strips, self.bytes, packed);
         packed
     }

@@ -149,8 +149,8 @@ fn contiguous_axes_are_merged() {
 fn unusable_patterns_are_rejected() {
     use InvalidPattern::{Empty, Overflow, Overlap, TooManyAxes};
     let nine_axes: Vec<_> = (1..=9).rev().map(|axis| (2, 3u64.pow(axis))).collect();
-    let cases: [(u64, &[(u64, u64)], InvalidPattern); 9] = [
-        (0, &[], Empty),
+    let cases = [
+        (0, &[][..], Empty),
         (4, &[(0, 8)], Empty),
         (1 << 63, &[], Overflow),
         (4, &[(u64::MAX, 0)], Overflow),

@@ -309,9 +309,14 @@ pub(super) fn execute(
             let check_item =
                 |generation| context.metadata.fences.check_generation(generation, guard);
             if let Some(replicas) = &context.replicas {
-                return execute_replicated(
+                let executed = execute_replicated(
                     replicas, request, rights, retry_id, check_item, counters, out,
                 );
+                if executed.is_err() && matches!(rights, Rights::Client { fence: Some(_), .. }) {
+                    // A block might have refused the fencing token because we lag behind the log.
+                    context.metadata.hurry();
+                }
+                return executed;
             }
             let executed = context
                 .memory
@@ -479,7 +484,12 @@ fn admit_after_catching_up(
 ) -> Result<Rights, DataError> {
     let fences = &context.metadata.fences;
     // A revoked fencing token never becomes valid again, so catching up wouldn't help in that case.
-    if let Rights::Client { fence, known, .. } = &mut rights
+    if let Rights::Client {
+        fence,
+        known,
+        newest_token,
+        ..
+    } = &mut rights
         && !fence.is_some_and(|fence| fences.is_stale(fence))
     {
         // Don't count as busy while we catch up, because applying new fencing tokens waits for all
@@ -496,6 +506,7 @@ fn admit_after_catching_up(
             )));
         }
         *known = fences.known();
+        *newest_token = fences.serial();
     }
     context.admit(guard, header, request, rights)?;
     Ok(rights)

@@ -139,11 +139,16 @@ impl Cluster {
 
     /// Retries `step` until the timeout, as long as it fails without any effect and for a temporary
     /// reason, such as a server that is down or still starting.
-    pub(crate) fn retry_while_down<T>(
+    fn retry_while_down<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        self.retry_until(Instant::now() + self.pool(0).timeout(), step)
+    }
+
+    /// Like [`Cluster::retry_while_down`], for steps that share a deadline.
+    pub(crate) fn retry_until<T>(
         &self,
+        deadline: Instant,
         step: impl Fn() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + self.pool(0).timeout();
         loop {
             match step() {
                 Err(error) if error.is_transient() && pause(deadline, self.cancellation())? => {}

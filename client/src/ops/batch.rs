@@ -421,10 +421,11 @@ fn send(
     }
     let mut pipelines = Vec::new();
     let mut shares = Vec::new();
+    let deadline = Instant::now() + cluster.pool(0).timeout();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
         let checkout = || cluster.checkout(share[0].server(), reconnect_epoch);
         let connection = if has_accumulations {
-            cluster.retry_while_down(checkout)
+            cluster.retry_until(deadline, checkout)
         } else {
             checkout()
         };

@@ -7,6 +7,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use mcomp_wire::{BLOCK_SIZE, limits};
+
 /// A server starts a request with at most this many ranges or batch items immediately, and might
 /// queue larger ones. The limit is specified in docs/protocol.md.
 const FEW_RANGES: usize = 8;
@@ -21,6 +23,10 @@ const MIN_BLOCKS: usize = 16;
 /// executes them one after another, so this doesn't add to its load, and only hides the round
 /// trips.
 pub(crate) const PIPELINE_DEPTH: usize = 4;
+
+// Replicas accept at most one payload of broadcast data per request, and only the limit on blocks
+// keeps our requests below that.
+const _: () = assert!(SHARED_BLOCKS / PIPELINE_DEPTH * BLOCK_SIZE as usize <= limits::MAX_PAYLOAD);
 
 /// Whether a request with this many ranges or batch items is *scattered*, which means that a
 /// replica might queue it behind other such requests.

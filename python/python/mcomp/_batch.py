@@ -195,9 +195,10 @@ class Batch:
     def add_at(self, array: Array, index: Any, values: Any) -> None:
         """Queue ``array.add_at(index, values)``.
 
-        A batch of only reads and `add_at` takes one round trip. It waits for a server that was
-        killed, and still adds each value exactly once. Any other modification that follows an
-        `add_at` on the same server costs a second round trip.
+        A batch of only reads and `add_at` takes one round trip for up to 128 operations per server.
+        It waits for a server that was killed, and still adds each value exactly once, but a `get`
+        can then see later additions of the batch. Any other modification that follows an `add_at`
+        on the same server costs a second round trip.
 
         Parameters
         ----------

@@ -439,3 +439,15 @@ def test_no_way_to_store_a_dask_array_truncates_its_chunks(name, chunk, declared
     ):
         with pytest.raises(ValueError, match="declares"):
             store()
+
+
+def test_dask_chunks_of_another_dtype_are_accepted_if_they_fit(name):
+    for chunks, declared in [
+        ([np.array([10**9, "NaT"], "M8[ns]")], "M8[s]"),
+        ([np.ones(2, [("x", "f8")])], [("x", "f4")]),
+        ([np.array([b"ab"]), np.array(["abc"], "U9")], "U3"),
+        ([np.array([]), np.array([5])], "i1"),
+    ]:
+        parts = [dask.array.from_delayed(dask.delayed(it), it.shape, declared) for it in chunks]
+        stored = mcomp.put(name, dask.array.concatenate(parts), replace=True)
+        assert stored[...].tobytes() == b"".join(it.astype(declared).tobytes() for it in chunks)

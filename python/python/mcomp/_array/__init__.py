@@ -527,6 +527,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         view = self._whole.select(index)
         source.check_fits(view)
         self._check_dim_order(source)
+        if source.is_dask:
+            # Once Dask runs, any error might follow a partial write. So check now that we exist.
+            self._handle.checksum(0, 1)
         # With index arrays, the order of the writes matters, because an index can be repeated.
         can_stream = view.kind is Kind.BASIC and view.shape[-len(source.shape) :] == source.shape
         if source.is_in_memory or not can_stream:
@@ -544,8 +547,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Compute a Dask source into a temporary array in the cluster, and yield that instead."""
         anywhere = _shards.Placement.of(None, False)
         with _values.Drafts(self._handle, replace=True) as drafts:
-            checked = source.data.map_blocks(_sources.check_dtype, source.dtype, dtype=source.dtype)
-            lazy = checked.astype(dtype)
+            lazy = source.data.astype(dtype)
             copy = add_draft(drafts, self._name, lazy, anywhere, dims=source.dims)
             yield _source_of(copy())
 

@@ -129,9 +129,9 @@ class Source:
         # only once.
         if self.is_dask and not target.is_fenced:
             try:
-                self.data.store(_Checked(target, self.dtype), lock=False)
+                self.data.store(_Checked(target), lock=False)
             except Error as error:
-                if is_draft or error.kind == "not_found":
+                if is_draft:
                     raise
                 text = f"{error}; other chunks might have been written to {name!r}"
                 raise make("unknown", text, is_unknown=True) from error
@@ -151,7 +151,7 @@ class Source:
         # An HDF5 element can itself be an array. Its axes are part of our shape, but h5py does not
         # accept an index for them.
         part = self.data[box[: self.data.ndim]]
-        values = np.asanyarray(check_dtype(part.compute(), self.dtype) if self.is_dask else part)
+        values = np.asanyarray(part.compute() if self.is_dask else part)
         if values.shape != shape:
             raise ValueError(
                 f"the source returned shape {values.shape} instead of {shape}: don't resize it "
@@ -194,17 +194,16 @@ class Source:
 
 @dataclass
 class _Checked:
-    """Passes Dask's chunks on to a target, unless they differ from what their array declares.
+    """Passes Dask's chunks on to a target, unless their shape isn't what their array declares.
 
-    Dask trusts the `dtype` and `chunks` that a program gives to `map_blocks` or `from_delayed`. If
-    they are wrong, we would silently truncate or broadcast the real values.
+    Dask trusts the `chunks` that a program gives to `map_blocks` or `from_delayed`. If they are
+    wrong, we would silently broadcast the real values.
     """
 
     target: Target
-    dtype: np.dtype[Any]
 
     def __setitem__(self, box: Box, chunk: Any) -> None:
-        values = check_dtype(chunk, self.dtype)
+        values = np.asanyarray(chunk)
         shape = tuple(part.stop - part.start for part in box)
         if values.shape != shape:
             raise ValueError(
@@ -214,16 +213,25 @@ class _Checked:
         self.target[box] = values
 
 
-def check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
-    """Return a Dask chunk as an array, unless its declared dtype would truncate its values."""
+def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
+    """Cast a Dask chunk to the dtype that its array declares, unless that would truncate it.
+
+    Dask doesn't check such declarations. We accept the rounding of floats, because it often
+    declares float32 for a result in float64.
+    """
     values = np.asanyarray(chunk)
-    if values is np.ma.masked or np.can_cast(values.dtype, declared):
+    if values is np.ma.masked or values.dtype == declared:
         return values
-    # Dask often declares float32 for a result in float64, so we accept rounding.
-    if np.can_cast(values.dtype, declared, "same_kind") and (
-        declared.kind in "fc" or np.ma.allequal(values.astype(declared), values)
-    ):
-        return values
+    if values.size == 0:
+        return np.empty(values.shape, declared)
+    if np.can_cast(values.dtype, declared, "same_kind"):
+        cast = values.astype(declared)
+        if declared.kind not in "iuSUmM":
+            return cast
+        exact = values.astype(declared.kind) if declared.kind in "SU" else values
+        # NaT differs from itself.
+        if np.ma.filled((cast == exact) | (exact != exact), True).all():
+            return cast
     raise ValueError(
         f"a Dask chunk has dtype {values.dtype}, but its array declares {declared}: "
         "correct the array's dtype"
@@ -264,7 +272,8 @@ def source_of(value: Any) -> Source:
             "usage",
             f"the Dask array has the unknown shape {value.shape}: call compute_chunk_sizes() first",
         )
-    return Source(value, value.dtype, tuple(map(int, value.shape)))
+    checked = value.map_blocks(_check_dtype, value.dtype, dtype=value.dtype, meta=value._meta)
+    return Source(checked, value.dtype, tuple(map(int, value.shape)))
 
 
 def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:

@@ -47,7 +47,8 @@ fn json_label(labels: &[(String, String)], wanted: &str) -> Option<Value> {
     serde_json::from_str(text).ok()
 }
 
-/// Returns NumPy's name for a little-endian number, and otherwise NumPy's code, such as `<U8`.
+/// Returns the NumPy name of a little-endian numeric dtype, such as `float32`. For other dtypes,
+/// returns NumPy's type code, such as `<U8`.
 fn dtype_name(dtype: &Value) -> Option<String> {
     if dtype.get("fields").is_some() {
         return Some("record".to_owned());

@@ -293,7 +293,10 @@ def _kept_encoding(variable: xr.Variable) -> dict[str, Any]:
 
 
 def _encode(variable: xr.Variable) -> tuple[str, xr.Variable]:
-    """Convert a variable to a fixed-size dtype, and return the name of that form with it."""
+    """Convert a variable to a dtype of fixed size, which an array can store.
+
+    Returns a tag that says how to convert it back, such as "plain" or "cftime", and the result.
+    """
     if variable.dtype.kind not in "OT":
         return "plain", variable
     if not isinstance(variable.dtype, np.dtype) and variable.dtype.type is not str:

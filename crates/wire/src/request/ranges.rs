@@ -51,7 +51,8 @@ pub struct DecodedRanges<'a> {
     common_len: u64,
     entries: &'a [[u8; 8]],
     pattern: Pattern,
-    /// The layout of the request's data, and the position in it of the first byte.
+    /// How the request's data is broadcast: the layout of the whole call's source, and the position
+    /// at which this request continues it.
     source: (Pattern, u64),
 }
 

@@ -10,9 +10,10 @@
 //! position   0 1 . . . 2 3 . . . 4  5
 //! ```
 //!
-//! A [`StridedRange`] places some consecutive positions of a pattern at an address. Cutting one at
-//! any address yields two more, so the client's share for a server and the server's share for a
-//! block are both described in this way, and nobody ever lists the individual runs.
+//! A [`StridedRange`] is a section of a pattern, such as positions 1 to 4, together with the
+//! address of the section's first byte. If we cut such a range at an address, both halves are
+//! strided ranges again. The client cuts them between servers, and a server cuts them between
+//! blocks, so nobody ever has to list the individual runs.
 //!
 //! A [`Source`] uses a pattern in the opposite direction, to say where the bytes for a write come
 //! from. There, a stride of 0 repeats bytes, as in NumPy's broadcasting.
@@ -220,7 +221,8 @@ impl Pattern {
     }
 
     /// Returns a range of offsets that contains the bytes at all `positions`, which must not be
-    /// empty. Unlike the offsets of the first and last byte, this is also right if runs repeat.
+    /// empty. With a stride of 0, offsets don't grow with positions, so the range can be wider than
+    /// from the first position to the last.
     pub fn hull(&self, positions: Range<u64>) -> Range<u64> {
         let mut first = positions.start;
         let mut last = positions.end - 1;
@@ -597,7 +599,7 @@ impl<'a> Source<'a> {
         (hull.end - hull.start == bytes.len() as u64).then_some(source)
     }
 
-    /// Returns the layout, and the position in it of the sequence's first byte.
+    /// Returns the layout, and the position at which the sequence starts within it.
     pub(crate) fn layout(self) -> (&'a Pattern, u64) {
         (self.layout, self.skip)
     }

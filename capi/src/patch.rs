@@ -1,10 +1,12 @@
 //! The C functions that get, put and accumulate a *patch*: a rectangular section of an array, as
-//! Global Arrays calls it. Each of them is one strided call of the client.
+//! Global Arrays calls it. Each function makes one strided call to the Rust client library,
+//! `mcomp_client`.
 //!
-//! The client needs the patch's elements back to back, in the array's order. If the caller's buffer
-//! has that form, we pass it on. Otherwise we copy through a temporary buffer. Leading dimensions
-//! leave gaps in the caller's buffer that other threads might be using, so we never touch those
-//! gaps, nor create a reference that covers them.
+//! That library needs the patch's elements back to back, in the array's order. If the caller's
+//! buffer has that form, we pass it on. Otherwise we copy through a temporary buffer. The caller's
+//! buffer can be a section of a larger local array, whose lengths (the *leading dimensions*) are
+//! passed in `ld`. Other threads might be using the rest of that array, so we never touch the gaps
+//! between the patch's elements, nor create a reference that covers them.
 
 use std::borrow::Cow;
 use std::ffi::{c_char, c_int};
@@ -39,7 +41,7 @@ unsafe extern "C" fn mcomp_get_patch(
         let (starts, pattern) = patch.selection()?;
         if patch.in_buffer.is_contiguous() {
             // SAFETY: the caller provides the patch's elements for this call's exclusive use, and
-            // they have no gaps.
+            // we have just checked that there are no gaps between them.
             let dense = unsafe { buffer(Some(into), patch.bytes(), "into")?.as_mut() };
             return Ok(array.read_strided(&starts, &pattern, dense)?);
         }
@@ -70,8 +72,10 @@ unsafe extern "C" fn mcomp_put_patch(
         if patch.is_empty() {
             return Ok(());
         }
-        // SAFETY: the caller guarantees that the patch's elements are readable during this call. If
-        // they lie in mapped cluster memory, the client copies them before it can modify them.
+        // SAFETY: the caller guarantees that the patch's elements are readable during this call.
+        // They might lie in a mapping of the very memory that we are writing to, where our own
+        // write would change them while they are borrowed. `write_strided` handles that case by
+        // copying the elements before it sends anything.
         let dense = unsafe { patch.pack(required(data, "data")?) }?;
         let (starts, pattern) = patch.selection()?;
         Ok(array.write_strided(&starts, &pattern, Source::from(&*dense))?)

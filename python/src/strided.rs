@@ -6,7 +6,8 @@ use pyo3::prelude::*;
 
 use crate::buffer::{Buffer, Offsets};
 
-/// A pattern, from the length of its runs and the count and stride of each axis, outermost first.
+/// A [`Pattern`], which Python passes as `(run_length, [(count, stride), ...])` with the outermost
+/// axis first.
 pub(crate) struct Layout(pub(crate) Pattern);
 
 impl FromPyObject<'_, '_> for Layout {
@@ -25,8 +26,8 @@ impl FromPyObject<'_, '_> for Layout {
 #[derive(FromPyObject)]
 pub(crate) struct Selection(pub(crate) Offsets, pub(crate) Layout);
 
-/// The bytes for a write or an accumulation. This is a contiguous buffer, and a layout if the
-/// buffer is to be broadcast.
+/// The bytes for a write or an accumulation. Python passes a pair: a contiguous buffer, and a
+/// layout that says how to broadcast it (or `None`).
 pub(crate) struct Data {
     buffer: Buffer,
     layout: Option<Layout>,

@@ -6,8 +6,9 @@
 
 use serde_json::Value;
 
-/// The labels of an array that [`describe`] replaces in a listing. Those that it doesn't show can
-/// be thousands of characters long, so we leave them to `mcomp stat`.
+/// The labels that a listing omits for an array, because it shows the summary from [`describe`]
+/// instead. The summary leaves out "attrs" and "fill_value", which can be thousands of characters
+/// long. `mcomp stat` shows those.
 pub(crate) const KEYS: [&str; 4] = ["array", "dims", "attrs", "fill_value"];
 
 /// Returns an array's dtype, dimension names and shape, as in `float32 (time: 12, lat: 180)`.

@@ -1,8 +1,8 @@
-//! Plans a call with many ranges, such as a gather, or with strided ones, by grouping the ranges by
-//! server and packing them into request frames.
+//! Plans a call that accesses many ranges (such as a gather) or strided ranges. We group the ranges
+//! by server and pack them into request frames.
 //!
 //! We only split a range at block boundaries, so the access to each block stays atomic. Planning
-//! needs no heap allocation per range, and never lists the runs of a strided range.
+//! needs no heap allocation per range, and never enumerates the contiguous runs of a strided range.
 //!
 //! With replication, the replicas exchange a whole block for every block that a request modifies,
 //! however few bytes change. We therefore limit the number of blocks per frame, and sort a long
@@ -45,8 +45,9 @@ pub(crate) struct TransferPlan<'a> {
     pub(crate) parts: Vec<Vec<Part>>,
 }
 
-/// A range on one server that fits into a request, and the place of its bytes in the caller's
-/// buffers. `addr`, `len` and `skip` are the fields of a [`StridedRange`] with the plan's pattern.
+/// A range that lies on one server and fits into one request, together with the location of its
+/// bytes in the caller's buffers. `addr`, `len` and `skip` are the fields of a [`StridedRange`]
+/// with the plan's pattern.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     addr: u64,
@@ -65,7 +66,7 @@ pub(crate) struct Frame<'p> {
     pub(crate) parts: &'p [Part],
     /// The total length of the parts, in bytes.
     total: u64,
-    /// The number of blocks that the parts touch, or 0 if the plan doesn't limit it.
+    /// The number of blocks that the parts touch, or 0 if there is no block limit to enforce.
     pub(crate) blocks: u64,
 }
 
@@ -135,7 +136,7 @@ impl<'a> TransferPlan<'a> {
         Ok(())
     }
 
-    /// Adds ranges that each have a buffer of their own, given by their address and length.
+    /// Adds ranges given as `(address, length)` pairs. Each range has its own buffer.
     pub(crate) fn add_buffers(
         &mut self,
         cluster: &Cluster,
@@ -149,7 +150,7 @@ impl<'a> TransferPlan<'a> {
     }
 
     /// Checks one range, whose bytes are at offset `at` of a buffer, and divides it among the
-    /// servers. `start` is an address of `cluster`, which can be a handle.
+    /// servers. If `cluster` is a handle to an allocation, `start` is relative to that allocation.
     #[inline]
     fn add(
         &mut self,
@@ -186,8 +187,9 @@ impl<'a> TransferPlan<'a> {
         Ok(())
     }
 
-    /// Returns how many bytes from the start of `range` fit into one request. If they are broadcast
-    /// from a small buffer, that can be much more than a request's payload.
+    /// Returns how many bytes from the start of `range` fit into one request. If the data is
+    /// broadcast from a small buffer, we only send that buffer, so the result can be much more than
+    /// a request's payload.
     #[inline]
     fn part_len(&self, range: StridedRange<'_>, buffer: usize, at: u64) -> u64 {
         if range.span() <= BLOCK_SIZE {
@@ -306,7 +308,8 @@ impl<'a> TransferPlan<'a> {
             total: 0,
             blocks: 0,
         };
-        // For its limit on strided requests, a server counts a block again for each range in it.
+        // When a server enforces `MAX_STRIDED_BLOCKS`, it counts a block once for every range that
+        // touches the block. That total can exceed `frame.blocks`, so we track it separately.
         let mut counted_by_server = 0;
         for (count, part) in (1..=max_ranges).zip(*parts) {
             let mut longer = Frame {
@@ -363,7 +366,8 @@ impl Part {
     fn can_merge(&self, next: Part) -> bool {
         let follows_in_memory = self.addr + self.len == next.addr;
         let follows_in_buffer = self.buffer == next.buffer && self.at + self.len == next.at;
-        // A part that has skipped bytes is the rest of a range that we have just cut.
+        // A nonzero `skip` means that `next` is the remainder of a range that we have just split on
+        // purpose, so we must not merge it back.
         next.skip == 0 && follows_in_memory && follows_in_buffer && self.len + next.len <= MAX_PART
     }
 }
@@ -390,8 +394,8 @@ impl Frame<'_> {
         body
     }
 
-    /// Returns this frame's data as a single source, if sending that is shorter than sending the
-    /// data itself.
+    /// Returns this frame's data as a single broadcast source, if the source's buffer is smaller
+    /// than the expanded data. We then send the buffer and let the server expand it.
     fn broadcast_source(&self) -> Option<Source<'_>> {
         let [source] = self.plan.action.sources() else {
             return None;

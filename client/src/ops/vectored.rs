@@ -1,4 +1,4 @@
-//! Reads and writes of many ranges or of strided ones, packed into as few frames per server as
+//! Reads and writes of many ranges or of strided ranges, packed into as few frames per server as
 //! possible.
 //!
 //! We check the bounds of all ranges first, and then send the frames to all servers concurrently.
@@ -29,7 +29,8 @@ impl Cluster {
     /// [`Mapping`](crate::Mapping), even one of the memory that is being read.
     ///
     /// The call takes one round trip. With replication, a round trip is limited to 4,096 ranges, 1
-    /// MiB and 1,024 blocks per server, and concurrent calls in this process share the blocks.
+    /// MiB and 1,024 blocks per server, and concurrent calls in this process share that budget of
+    /// blocks.
     ///
     /// ```no_run
     /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -254,8 +255,9 @@ impl Cluster {
         self.call_many(requests, &mut |_, _, _: &[u8]| Ok(()))
     }
 
-    /// Passes all frames of a plan to `send`, either at once or, if the replicas need that, in
-    /// rounds of one frame per server. The next round only starts after `send` has succeeded.
+    /// Passes all frames of a plan to `send`, normally at once. With replication, long lists and
+    /// overlapping writes go in rounds of one frame per server instead (see the module docs). The
+    /// next round only starts after `send` has succeeded.
     pub(crate) fn send_planned(
         &self,
         mut plan: TransferPlan<'_>,
@@ -305,8 +307,9 @@ impl Cluster {
     }
 }
 
-/// Returns `source`, unless it lies in a [`Mapping`](crate::Mapping), where our own requests could
-/// change it before we have sent all of it. In that case, returns a copy that is stored in `copy`.
+/// Returns `source`, or a copy (stored in `copy`) if its buffer lies in a
+/// [`Mapping`](crate::Mapping). Our own requests could overwrite a mapped buffer before we have
+/// finished sending it.
 pub(crate) fn unmapped<'a>(source: Source<'a>, copy: &'a mut Vec<u8>) -> Source<'a> {
     if mapped_address(source.buffer().as_ptr()).is_none() {
         return source;
@@ -322,7 +325,7 @@ struct FrameReader<'r, 'p, 'b> {
 }
 
 impl<'p> FrameReader<'_, 'p, '_> {
-    /// Returns the tag for the request of the frame with this index in this share.
+    /// Returns the request tag that identifies frame number `index` of `shares[share]`.
     fn tag(share: u32, index: u32) -> u64 {
         (u64::from(share) << 32) | u64::from(index)
     }

@@ -1,8 +1,8 @@
 //! Reads and writes of a [`Selection`], whose bytes can have gaps between them.
 //!
-//! As with a span, everything that a selection has in one block is a single atomic part. We touch
-//! only the selected bytes, even while we hold the block's lock: a program that maps the block
-//! without userfaultfd can store to the gaps at any time.
+//! As with a contiguous span, the selected bytes within one block form a *part*, which we read or
+//! write atomically. We touch only the selected bytes, even while we hold the block's lock: a
+//! program that maps the block without userfaultfd can store to the gaps at any time.
 
 use mcomp_wire::Source;
 
@@ -51,8 +51,8 @@ impl Segment {
     }
 
     /// Checks that the selection doesn't touch any torn (half-written or lost) block. If
-    /// `is_overwritten` is set, blocks that it covers completely don't count, since a write repairs
-    /// them.
+    /// `is_overwritten` is set, we ignore blocks that the selection covers completely, since
+    /// overwriting a whole block repairs it.
     ///
     /// # Errors
     /// Returns [`Torn`] for the first such block.
@@ -74,8 +74,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Stores `packed` in the selected bytes of a locked block, and then calls `also`. If the
-    /// server is killed meanwhile, recovery replays the redo record that `slot` must already hold.
+    /// Stores `packed` in the selected bytes of a locked block, and then calls `also`. `slot` must
+    /// already hold the redo record for this change, which recovery replays if the server is killed
+    /// midway.
     #[inline]
     pub(crate) fn change_part(
         &self,
@@ -102,7 +103,7 @@ impl Segment {
 }
 
 impl SegmentWriter<'_> {
-    /// Writes the sequence `source` to the selections in order. Check them with
+    /// Writes the bytes of `source` to the selections in order. Check the selections with
     /// [`Segment::reject_torn_selection`] first, so that a rejected write has no effect.
     ///
     /// This function is never inlined, because it keeps a 4 KiB buffer on the stack.

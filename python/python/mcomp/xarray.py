@@ -79,8 +79,9 @@ def put(
     Variables are streamed as by `mcomp.put`, so they need not fit in this process's memory. All
     names appear in one atomic step. The arrays hold the decoded values, such as kelvins instead of
     a file's packed integers. cftime dates are stored as integers with the attributes "units" and
-    "calendar", and Python strings with a fixed width. Missing strings come back as NaN. A
-    variable's `encoding` keeps the format of its times, but not its compression, chunks or packing.
+    "calendar". Python strings are stored in a fixed-width string dtype that fits the longest one.
+    Missing strings come back as NaN. A variable's `encoding` keeps the format of its times, but not
+    its compression, chunks or packing.
 
     Parameters
     ----------
@@ -156,7 +157,8 @@ def put(
         for copy in copies:
             copy()
         drafts.publish_all()
-    # We free these by generation, because a later version of the dataset might reuse their names.
+    # We identify the obsolete arrays by address and generation (an ID that is never reused),
+    # because a later version of the dataset might reuse their names.
     for allocation in obsolete:
         # If the array is gone and its address has been reused, the error is `LockLostError`.
         with suppress(NotFoundError, LockLostError):
@@ -284,7 +286,8 @@ def _manifest(cluster: Cluster | Snapshot, name: str) -> dict[str, Any]:
 def _kept_encoding(variable: xr.Variable) -> dict[str, Any]:
     """Return the part of a variable's `encoding` that matters for the meaning of its values."""
     encoding = variable.encoding
-    # xarray only moves the units to the encoding when it decodes times.
+    # "units" in the encoding marks a time variable, because xarray only moves that attribute there
+    # when it decodes times.
     keys = _LINK_KEYS + _TIME_KEYS if "units" in encoding else _LINK_KEYS
     kept = {key: encoding[key] for key in keys if key in encoding}
     if "dtype" in kept:
@@ -295,7 +298,8 @@ def _kept_encoding(variable: xr.Variable) -> dict[str, Any]:
 def _encode(variable: xr.Variable) -> tuple[str, xr.Variable]:
     """Convert a variable to a dtype of fixed size, which an array can store.
 
-    Returns a tag that says how to convert it back, such as "plain" or "cftime", and the result.
+    Returns a tag that tells `_decode` how to convert it back ("plain", "cftime" or "strings"), and
+    the converted variable.
     """
     if variable.dtype.kind not in "OT":
         return "plain", variable
@@ -306,14 +310,14 @@ def _encode(variable: xr.Variable) -> tuple[str, xr.Variable]:
     encoded = xr.coders.CFDatetimeCoder().encode(variable)
     if encoded.dtype.kind == "i":
         return "cftime", encoded
-    # The width is that of the longest string, so we have to load them all.
+    # The fixed-width dtype must fit the longest string, so we have to load all values.
     values = variable.values.astype(object)
     is_missing = xr.Variable(variable.dims, values).isnull().values
     present = values[~is_missing]
     kinds = set(map(type, present))
     if kinds <= {str, np.str_} or kinds <= {bytes, np.bytes_}:
         strings = np.array(present.tolist(), None if kinds else str)
-        # A string of fixed width loses its trailing NULs.
+        # NumPy's fixed-width strings drop trailing NULs, so check that the conversion lost nothing.
         if strings.tolist() == present.tolist():
             return "strings", _with_gaps(variable, strings, is_missing)
     raise TypeError(

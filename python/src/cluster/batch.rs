@@ -40,7 +40,8 @@ pub(super) fn run(
     results.into_iter().zip(items).map(to_python).collect()
 }
 
-/// Adds one operation to `batch`. If it reads into a Python buffer, `buffer` keeps that borrowed.
+/// Adds one operation to `batch`. If the operation reads into a Python buffer, we store the borrow
+/// in `buffer`, so that the memory stays valid until the batch has run.
 fn add<'a>(
     batch: &mut Batch<'a>,
     (operation, handle, place, operand): &'a BatchItem<'_>,

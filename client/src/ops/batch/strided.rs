@@ -1,4 +1,4 @@
-//! The operations of a batch that have many ranges, or strided ones.
+//! Batch operations that access many ranges or strided ranges.
 
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Request, Source};
 
@@ -34,7 +34,7 @@ impl<'a> Batch<'a> {
     ///
     /// Without replicas, up to 128 accumulations per server share one round trip.
     ///
-    /// If the batch contains only reads and accumulations, it waits for a server that was killed,
+    /// If the batch contains only reads and accumulations, it waits for a killed server to restart,
     /// and still applies each operand exactly once. Without replicas, any other modification that
     /// follows an accumulation on the same server costs an extra round trip.
     pub fn accumulate_strided(
@@ -49,7 +49,8 @@ impl<'a> Batch<'a> {
         self.add_planned(action, starts, pattern, operands.len(), &mut [])
     }
 
-    /// Adds an operation on `len` bytes in total, as one request for each frame of its plan.
+    /// Adds an operation on `len` bytes in total, by building a transfer plan and adding one
+    /// request to the batch for each frame of that plan.
     fn add_planned(
         &mut self,
         action: Action<'_>,

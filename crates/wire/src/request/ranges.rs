@@ -2,7 +2,7 @@
 //!
 //! The ranges can share a [`Pattern`], which makes them strided. The list can also end with the
 //! layout of a [`Source`], if the data that follows it is broadcast. `docs/protocol.md` specifies
-//! the bytes.
+//! the encoding.
 
 use super::FieldReader;
 use crate::{BLOCK_SIZE, InvalidPattern, Malformed, Pattern, Source, StridedRange, limits};
@@ -32,8 +32,8 @@ impl EntryForm {
 /// Invariant: the list is within the limits for the request's kind, and each entry is a valid
 /// [`StridedRange`]. The server still has to check that the ranges lie within its memory.
 ///
-/// We keep the patterns encoded here, because they would make every [`Request`](super::Request) ten
-/// times as large.
+/// We keep the patterns encoded here, because decoded patterns would make every
+/// [`Request`](super::Request) ten times as large.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Ranges<'a> {
     bytes: &'a [u8],
@@ -51,8 +51,9 @@ pub struct DecodedRanges<'a> {
     common_len: u64,
     entries: &'a [[u8; 8]],
     pattern: Pattern,
-    /// How the request's data is broadcast: the layout of the whole call's source, and the position
-    /// at which this request continues it.
+    /// How the request's data is broadcast: the layout of the source for the whole client call,
+    /// which can span several requests, and the position in that layout where this request's data
+    /// starts.
     source: (Pattern, u64),
 }
 
@@ -156,8 +157,8 @@ impl<'a> Ranges<'a> {
         self.total as usize
     }
 
-    /// Returns the amount of memory that the server works on for a strided or broadcast request,
-    /// whose size says little about that. Returns 0 for other requests.
+    /// Returns how many bytes of memory the server touches for a strided or broadcast request,
+    /// which can be far more than the request or its reply carries. Returns 0 for other requests.
     pub(crate) fn touched_len(&self) -> u64 {
         self.touched_len.into()
     }
@@ -213,7 +214,7 @@ impl<'a> DecodedRanges<'a> {
         })
     }
 
-    /// Checks that all entries are valid strided ranges, and returns the number of their blocks.
+    /// Checks that all entries are valid strided ranges, and returns how many blocks they touch.
     fn check_strided(&self) -> Result<u64, Malformed> {
         self.pattern.check_ascending()?;
         let mut blocks = 0;

@@ -3,7 +3,7 @@
 //! A [`Pattern`] describes equally long *runs* of bytes at regular distances, like the shape and
 //! strides of a NumPy array. We refer to a selected byte in two ways. Its *offset* is its distance
 //! in memory from the pattern's first byte. Its *position* is its index once the selected bytes are
-//! packed back to back, which is how they travel. For runs of 2 bytes at a stride of 5:
+//! packed back to back, as they are on the wire. For runs of 2 bytes at a stride of 5:
 //!
 //! ```text
 //! offset     0 1 2 3 4 5 6 7 8 9 10 11
@@ -15,8 +15,8 @@
 //! strided ranges again. The client cuts them between servers, and a server cuts them between
 //! blocks, so nobody ever has to list the individual runs.
 //!
-//! A [`Source`] uses a pattern in the opposite direction, to say where the bytes for a write come
-//! from. There, a stride of 0 repeats bytes, as in NumPy's broadcasting.
+//! A [`Source`] also has a pattern, its *layout*, which says where in a buffer the bytes for a
+//! write come from. In a layout, a stride of 0 repeats bytes, as in NumPy's broadcasting.
 
 use std::ops::Range;
 
@@ -241,11 +241,12 @@ impl Pattern {
         offset + first..offset + last + 1
     }
 
-    /// Divides `positions` into strips, whose offsets count from `origin`, or by default from the
-    /// first position.
+    /// Divides `positions` into strips. Their offsets are relative to the offset `origin`, which
+    /// defaults to the offset of the first position.
     #[inline]
     fn strips(&self, positions: Range<u64>, origin: Option<u64>) -> impl Iterator<Item = Strip> {
-        // An odometer: the step along each axis, the offset of that run, and a byte within the run.
+        // We advance like an odometer. `steps` holds the current index along each axis,
+        // `run_offset` the offset of the run at those indices, and `within` the byte in that run.
         let mut steps = [0; MAX_AXES];
         let mut run_offset = 0;
         let mut within = positions.start;
@@ -290,8 +291,10 @@ impl Pattern {
         })
     }
 
-    /// Returns the number of bytes that the innermost axes select, counting only axes whose gaps
-    /// are too small to contain a whole block.
+    /// Returns the number of selected bytes between two large gaps, meaning gaps that could contain
+    /// a whole block. Going outwards from the innermost axis, we stop at the first axis with such
+    /// gaps, and return the bytes in one step along it. Returns `u64::MAX` if there is no such
+    /// axis.
     #[inline]
     fn len_without_large_gaps(&self) -> u64 {
         let has_large_gaps = |axis: &&Axis| axis.stride - axis.inner_span >= BLOCK_SIZE;
@@ -317,8 +320,9 @@ impl std::fmt::Debug for Pattern {
     }
 }
 
-/// Calls `$function` with the length of a strip's runs as a constant if they are typical array
-/// elements. The compiler then copies each run with one instruction instead of calling `memcpy`.
+/// Calls `$function` with a strip's run length, passed as a constant if it is the size of a typical
+/// array element. The compiler then copies each run with one instruction instead of calling
+/// `memcpy`.
 macro_rules! with_constant_run {
     ($strip:ident.$function:ident($($argument:expr),*)) => {
         match $strip.run {
@@ -435,8 +439,10 @@ impl<'p> StridedRange<'p> {
     /// that are not empty.
     #[inline]
     pub fn per_block(mut self, block_size: u64) -> impl Iterator<Item = StridedRange<'p>> {
-        // This is `len_within` and `split_off`, but we keep the offset between blocks. Converting
-        // it takes divisions, which are much of the work for a selection with few bytes per block.
+        // This is equivalent to calling `len_within` and `split_off` for each block, except that we
+        // carry `offset` (the pattern offset of the next selected byte) over from one iteration to
+        // the next. Those methods would recompute it from `self.skip`, and the divisions in
+        // `offset_of` are much of the work for a selection with few bytes per block.
         let mut offset = self.pattern.offset_of(self.skip);
         std::iter::from_fn(move || {
             if self.len == 0 {
@@ -456,8 +462,8 @@ impl<'p> StridedRange<'p> {
         })
     }
 
-    /// Cuts the range at each gap that could contain a whole block. So every block within the span
-    /// of a piece contains some selected bytes.
+    /// Cuts the range at each gap that could contain a whole block. As a result, every block within
+    /// the span of a piece contains some selected bytes.
     #[inline]
     pub fn dense_pieces(mut self) -> impl Iterator<Item = StridedRange<'p>> {
         let dense_len = self.pattern.len_without_large_gaps();
@@ -542,7 +548,8 @@ impl<'p> StridedRange<'p> {
 /// A plain slice converts into a source that yields each of its bytes once.
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
-    /// The bytes at the [hull](Pattern::hull) of our positions in `layout`.
+    /// The section of the original buffer that the sequence uses: the [hull](Pattern::hull) of the
+    /// positions `skip..skip + len` in `layout`.
     bytes: &'a [u8],
     layout: &'a Pattern,
     /// The position in `layout` of the sequence's first byte.
@@ -563,7 +570,7 @@ impl<'a> From<&'a [u8]> for Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// Returns the sequence of bytes that `layout` selects from `bytes`. Its strides can be 0.
+    /// Returns the sequence of bytes that `layout` selects from `bytes`. The strides can be 0.
     /// Returns `None` unless `bytes` is exactly as long as the layout's span.
     ///
     /// ```
@@ -671,7 +678,7 @@ impl<'a> Source<'a> {
 
     /// Returns the concatenation of several slices, each given by its index and length, if that is
     /// itself a slice of this sequence. This holds if each slice starts where the previous one
-    /// ended, or where the sequence repeats that place.
+    /// ended, or at the same point in another repetition of a broadcast sequence.
     pub fn concat(self, slices: impl Iterator<Item = (u64, u64)>) -> Option<Source<'a>> {
         let period = self.layout.period();
         let mut start = None;
@@ -687,8 +694,8 @@ impl<'a> Source<'a> {
         (start + total <= self.len).then(|| self.slice(start, total))
     }
 
-    /// Returns the whole sequence. Unless it is simply the buffer, we expand it into `scratch`,
-    /// which must be long enough.
+    /// Returns the whole sequence. If the layout is contiguous, that is the buffer itself.
+    /// Otherwise we expand the sequence into `scratch`, which must be long enough.
     #[inline]
     pub fn expand<'s>(self, scratch: &'s mut [u8]) -> &'s [u8]
     where

@@ -4,9 +4,9 @@
     "attrs"         a JSON object, in which we also allow NaN and the infinities
     "fill_value"    the bytes of one element in hexadecimal, without trailing zero bytes
 
-An array without dimension names, without attributes, or with a fill value of zero lacks that
-label. They are separate from the label "array" (see `_label`), because they don't affect the
-layout, so a client that doesn't know them can safely ignore them.
+Each label is omitted if the array has no dimension names, no attributes, or a fill value of zero,
+respectively. These labels are separate from the label "array" (see `_label`), because they don't
+affect the layout, so a client that doesn't know them can safely ignore them.
 
 Any client can write a label, so the functions that read one treat it as untrusted input.
 """
@@ -58,8 +58,9 @@ def encode(
 def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
     """Convert a fill value to a 0-dimensional array.
 
-    Programs find unwritten elements by comparing with this value. So unlike an assignment, we raise
-    if the cast would wrap it around or cut it off, which could turn it into a plausible datum.
+    Programs find unwritten elements by comparing with this value. A cast that wraps or truncates
+    the value could make it look like real data, so we raise an error where an assignment would cast
+    silently.
     """
     element = np.zeros((), dtype)
     # The default of 0 means the same as in `numpy.zeros`. For a string dtype, that is "", not "0".

@@ -4,19 +4,20 @@ The allocation has room for `maxshape` from the start. After those rows comes on
 first 8 bytes hold the current length as a little-endian integer. Unlike a label, this word is
 ordinary memory, so a snapshot captures it at the same instant as the rows.
 
-An appender acquires a lock, reads the length, writes its rows beyond that length, and commits them
-by raising it. Readers take no lock. They never look beyond the length, so they see neither the rows
-of an append in progress nor the bytes that a failed one left behind.
+An appender acquires a lock, reads the length, writes its rows beyond that length, and commits the
+rows by increasing the length. Readers take no lock. They never look beyond the length, so they see
+neither the rows of an append in progress nor the bytes that a failed append left behind.
 
 An appender can be stopped at any point, lose the lock, and continue much later. All its requests
-carry the lock's fencing token, but a server might not know yet that the lock has passed on. The
+carry the lock's fencing token, but a server might not know yet that the lock has a new holder. The
 guarantee is only that a block rejects the old token once a request with a newer token has reached
 it. Two rules make that sufficient, whichever servers hold the rows and the length:
 
-- We read the length by adding 0 to it. Our predecessor has then either committed already, in which
-  case we see its length, or can never commit.
-- We write every row that we commit, even if it is all zeros. A late write of our predecessor then
-  either comes first and is overwritten, or is rejected, or lands beyond the length.
+- We read the length by adding 0 to it. That request makes the length's block start rejecting
+  older tokens. The previous lock holder has then either committed already, in which case we see
+  its length, or can never commit.
+- We write every row that we commit, even if it is all zeros. A late write by the previous holder
+  then either comes first and is overwritten, or is rejected, or lands beyond the length.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def length_offset(capacity: View) -> int:
 def with_length_block(
     capacity: View, parts: list[tuple[int, int]]
 ) -> tuple[int, list[tuple[int, int]]]:
-    """Return the size and the parts of a new allocation, given the parts that hold its rows."""
+    """Add the length block to the rows' `(server, size)` parts. Return total size and parts."""
     size = length_offset(capacity) + BLOCK
     if not parts:
         return size, parts
@@ -113,8 +114,8 @@ def new_rows(
     """Reserve rows at the end of an array, and commit them when the `with` block finishes.
 
     `new_length` computes the desired length from the current one. We yield a handle that carries
-    the fencing token, and the positions of the rows. The block must write all of them through that
-    handle.
+    the fencing token, and the positions of the rows. The `with` block must write all of the rows
+    through that handle.
     """
     offset = length_offset(capacity)
     with ExitStack() as cleanup:
@@ -126,9 +127,11 @@ def new_rows(
             assert fenced is not None
             start = _checked(fenced.add(offset, 0), capacity, name)
             if handle.fence is not None:
-                # The array was attached under a lock of the caller's, but a request can carry only
-                # one token. So we check the caller's token with this read. From then on ours stands
-                # in for it, because both locks belong to one session and expire together.
+                # Two locks are involved: the caller's own lock, under which the array was attached,
+                # and the append lock that we just acquired. A request can carry only one fencing
+                # token, so we check the caller's token once, with this read. After that, the append
+                # lock's token is enough, because both locks belong to one session and expire
+                # together.
                 read_length(handle, capacity, name)
             stop = new_length(start)
             _check_growth(start, stop, capacity)
@@ -151,7 +154,7 @@ def _check_growth(start: int, stop: int, capacity: View) -> None:
 
 
 def _commit(fenced: _core.Cluster, offset: int, start: int, stop: int, name: str) -> None:
-    """Raise the length from `start` to `stop`."""
+    """Increase the length from `start` to `stop`."""
     try:
         is_committed, found = fenced.compare_exchange(offset, start, stop)
     except Error as error:
@@ -174,8 +177,8 @@ def _not_added(cause: Error, name: str) -> Error:
 
 
 def _release(lock: _core.Lock) -> None:
-    # The commit alone decides the outcome. If we reported a lock that was lost afterwards, the
-    # caller would append the same rows again.
+    # The commit alone decides the outcome. If we raised an error because the lock was lost after
+    # the commit, the caller would retry and append the same rows again.
     with suppress(Error):
         lock.release()
 

@@ -2,10 +2,11 @@
 
 A source can be larger than this process's memory, so we never load it at once. A Dask array is
 computed chunk by chunk, and its tasks write to the cluster themselves. We read any other source in
-*slabs*, boxes of whole chunks of its file, so that each chunk is decompressed only once.
+*slabs*: rectangular regions made of whole chunks of the source's file, so that each chunk is
+decompressed only once.
 
-We never import these packages to recognize their types: a package that isn't loaded has no
-instances.
+We never import these packages to recognize their types. If the program hasn't imported a package,
+no value can be one of its arrays.
 """
 
 from __future__ import annotations
@@ -45,7 +46,11 @@ _TYPES = (
 )
 
 _MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": ""}
-"""What a masked element becomes, by `dtype.kind`. netCDF4 masks the NULs that pad a string."""
+"""What a masked element becomes, by `dtype.kind`.
+
+The string kinds are included because netCDF4 masks the NUL characters that pad a string. Replacing
+those with "" restores the padding.
+"""
 
 Box = tuple[slice, ...]
 """The position of a slab or chunk within its source, as one slice for each axis."""
@@ -98,7 +103,8 @@ class Source:
     def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
         """Return whether computing this source might read the array that we are assigning to.
 
-        `is_target` recognizes that array, and returns None for an object that is no array of ours.
+        `is_target` returns whether an object is that array, or None if the object is not an
+        `mcomp.Array` at all.
         """
         if not self.is_dask:
             return False
@@ -107,7 +113,9 @@ class Source:
         def judge(value: Any) -> bool | None:
             if isinstance(value, np.ndarray):
                 return not value.dtype.hasobject and _transfer._is_mapped(value)
-            # An open file cannot be pickled, and we don't have to look inside it.
+            # `might_contain` searches unknown objects by pickling them, and assumes a match if that
+            # fails. An open file cannot be pickled, but it cannot refer to the target array either,
+            # so we rule it out here.
             if _is_instance(value, "h5py", "Dataset") or _is_instance(value, "netCDF4", "Variable"):
                 return False
             return is_target(value)
@@ -123,7 +131,8 @@ class Source:
     def copy_to(self, target: Target, name: str, is_draft: bool) -> None:
         """Copy all elements to `target`. `name` labels errors and the progress bar.
 
-        Unless the target is a draft, others can see a partial copy, and an error must say so.
+        `is_draft` means that the target has not been published under a name yet. Otherwise, other
+        processes can see a partial copy, and an error must say so.
         """
         # We run a Dask graph in a single call, so that tasks which several chunks depend on run
         # only once.
@@ -138,7 +147,8 @@ class Source:
             return
         source = self
         if self.is_dask:
-            # Dask's workers cannot write for us, so they keep the result, and we fetch it in slabs.
+            # The fencing token must not leave this process, so Dask's workers cannot write to the
+            # target. They keep the result instead, and we fetch and write it in slabs.
             source = replace(self, data=self.data.persist(), chunks=self.data.chunksize)
         total = math.prod(self.shape) * self.dtype.itemsize
         with _display.progress(name, total, writes=not is_draft) as advance:
@@ -216,7 +226,7 @@ class _Checked:
 def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
     """Cast a Dask chunk to the dtype that its array declares, unless that would truncate it.
 
-    Dask doesn't check such declarations. We accept the rounding of floats, because it often
+    Dask doesn't check such declarations. We accept the rounding of floats, because Dask often
     declares float32 for a result in float64.
     """
     values = np.asanyarray(chunk)
@@ -229,7 +239,7 @@ def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
         if declared.kind not in "iuSUmM":
             return cast
         exact = values.astype(declared.kind) if declared.kind in "SU" else values
-        # NaT differs from itself.
+        # `exact != exact` accepts NaT, which never compares equal, even to itself.
         if np.ma.filled((cast == exact) | (exact != exact), True).all():
             return cast
     raise ValueError(
@@ -279,7 +289,8 @@ def source_of(value: Any) -> Source:
 def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
     """Prepare a value for an array of `dtype`: load a source, and replace masked elements.
 
-    NumPy would drop the mask and expose what is below it, which in a netCDF file is typically 1e20.
+    NumPy would drop the mask and expose the placeholder values underneath, which in a netCDF file
+    is typically 1e20.
     """
     if is_source(value):
         value = source_of(value).load()
@@ -296,7 +307,7 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
             "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
         )
     missing = np.full((), _MISSING[dtype.kind], dtype)
-    # This constant stands for a masked scalar of any dtype, but its own dtype is float64.
+    # `np.ma.masked` stands for a masked scalar of any dtype, but its own dtype is float64.
     if value is np.ma.masked:
         return missing
     return np.where(value.mask, missing, value.data)
@@ -305,7 +316,8 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
 def _might_hide_masks(items: Sequence[Any]) -> bool:
     """Return whether a nested list contains a masked array or a netCDF4 variable.
 
-    We compare the types of a whole level at once, because a list can hold millions of numbers.
+    We compare the types of a whole nesting level at once, because a list can hold millions of
+    numbers.
     """
     if "numpy.ma" not in sys.modules:
         return False

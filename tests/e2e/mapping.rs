@@ -141,18 +141,18 @@ fn accumulations_see_the_stores_of_all_machines() {
     }
 }
 
-/// The write reaches from the first to the last byte of each block, and must still keep the rest.
+/// The write changes the last word of each block. Its span covers whole blocks, whose first words
+/// it must still keep.
 #[test]
 fn strided_writes_keep_the_stores_of_all_machines_in_their_gaps() {
     let machines = Machines::named(setup().start_servers());
     let client = machines.cluster.client();
-    let ends = mcomp_client::Pattern::new(8, &[(4, BLOCK), (2, BLOCK - 8)]).expect("a pattern");
+    let ends = mcomp_client::Pattern::new(8, &[(4, BLOCK)]).expect("a pattern");
     let mut programs = [0, 1].map(|machine| machines.program(machine));
     for (value, writer) in [(1000u64, 0), (2000, 1)] {
         programs[writer].ok(&format!("fill 4 {value}"));
-        let same = value.to_le_bytes().repeat(8);
         client
-            .write_strided(&[0], &ends, same[..].into())
+            .write_strided(&[BLOCK - 8], &ends, [7; 32][..].into())
             .expect("a write");
         for program in programs.iter_mut() {
             program.ok(&format!("check 4 {value}"));

@@ -174,7 +174,7 @@ impl<'a> Ranges<'a> {
         }
     }
 
-    /// Checks that the list has no source layout, which a read can't use.
+    /// Checks that the list doesn't describe broadcast data, since a read carries no data.
     pub(crate) fn check_read(&self) -> Result<(), Malformed> {
         if self.decode().source.0.is_contiguous() {
             Ok(())

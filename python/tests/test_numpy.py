@@ -281,7 +281,7 @@ def test_a_label_cannot_lead_outside_the_allocation(name):
 @pytest.mark.parametrize("part", [8192, 64 << 20])
 def test_source_and_target_may_overlap(name, part, monkeypatch):
     monkeypatch.setattr(mcomp._display, "PART", part)
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_RUNS", 1000)
+    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 1000)
     local = np.arange(600_000)
     array = mcomp.put(name, local)
     early, late = slice(None, -1), slice(1, None)

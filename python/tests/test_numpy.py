@@ -8,7 +8,7 @@ import operator
 import signal
 import sys
 
-import mcomp
+import mcomp._array._transfer
 import ml_dtypes
 import numpy as np
 import pandas as pd

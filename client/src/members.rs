@@ -66,6 +66,57 @@ impl Cluster {
         self.list().records().last_address(server).to_owned()
     }
 
+    /// Returns the addresses of current servers that a new client with the same mcomp.cfg or seeds
+    /// might not know, for [`Cluster::suggest_addresses`]. This sends no message.
+    pub fn learned_addresses(&self) -> Vec<String> {
+        let options = self.list().options();
+        let initial = if options.seeds.is_empty() {
+            &options.servers
+        } else {
+            &options.seeds
+        };
+        let mut addresses = self.current_options().servers;
+        addresses.retain(|address| !initial.contains(address));
+        addresses
+    }
+
+    /// Tells this client where another program has last seen the cluster's servers. It asks there
+    /// for the server list if no server that it knows replies. Replaces earlier suggestions.
+    pub fn suggest_addresses(&self, addresses: Vec<String>) {
+        self.list().suggest(addresses);
+    }
+
+    /// Returns this client's options with the servers that it currently knows of, for creating
+    /// another client. This sends no message.
+    pub(crate) fn current_options(&self) -> Options {
+        let records = self.list().records();
+        let address = |server| records.last_address(server).to_owned();
+        Options {
+            space: Space::new(self.k(), records.n()).expect("each list was checked"),
+            servers: (0..records.n()).map(address).collect(),
+            ..self.list().options().clone()
+        }
+    }
+
+    /// Returns the cluster's unique ID, and asks the servers if we don't know it yet. It is `None`
+    /// while no server replies, or while a new cluster hasn't created its metadata log.
+    pub(crate) fn cluster_id(&self) -> Result<Option<u64>, Error> {
+        let list = self.list();
+        list.refresh(MAX_LIST_AGE, SeedOrder::Any, |records| {
+            records.cluster_id.is_some()
+        })?;
+        Ok(list.records().cluster_id)
+    }
+
+    /// Returns a copy of `config` that lists the cluster's current servers or, if no server
+    /// replies, the last known ones.
+    pub fn current_config(&self, config: &Config) -> Config {
+        if let Err(error) = self.renew_servers() {
+            tracing::debug!(%error, "no list of servers");
+        }
+        self.config_with_servers(config)
+    }
+
     /// Returns a copy of `config` that lists the servers this client currently knows of. This sends
     /// no message; call [`Cluster::renew_servers`] first for an up-to-date list.
     pub fn config_with_servers(&self, config: &Config) -> Config {

@@ -1,10 +1,10 @@
 //! Client options, which a program sets directly or reads from mcomp.cfg.
 
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 pub use mcomp_config::Checksum;
-use mcomp_config::Config;
+use mcomp_config::{Config, Search};
 use mcomp_net::Cancellation;
 use mcomp_wire::{BLOCK_SIZE, Role, Space, limits};
 
@@ -35,6 +35,10 @@ pub struct Options {
     /// Additional addresses to ask for the server list if none of the known servers replies.
     /// Default: none.
     pub seeds: Vec<String>,
+    /// The mcomp.cfg or bundle that these options came from. If no server replies at any known
+    /// address, we read it again for new addresses, because all servers might have moved while the
+    /// program was idle. Default: none.
+    pub config_file: Option<PathBuf>,
     /// Whether to use exactly the addresses in `servers` and never fetch the server list. This is
     /// for tools that inspect a process which might not be a member of the cluster. Default: false.
     pub has_fixed_servers: bool,
@@ -112,6 +116,7 @@ impl Options {
             space,
             servers: servers.into_iter().map(Into::into).collect(),
             seeds: Vec::new(),
+            config_file: None,
             has_fixed_servers: false,
             timeout: Duration::from_secs(5),
             connect_timeout: Duration::from_secs(2),
@@ -142,8 +147,14 @@ impl Options {
         let space = Space::new(config.k(), config.n())
             .expect("a checked configuration has a space that fits");
         let client = config.client();
+        let config_file = if config.seeds().is_empty() {
+            absolute(config.path()).ok()
+        } else {
+            None
+        };
         Options {
             seeds: config.seeds().iter().map(ToString::to_string).collect(),
+            config_file,
             timeout: client.timeout,
             connect_timeout: client.connect_timeout,
             max_connections: client.max_connections as usize,
@@ -166,6 +177,23 @@ impl Options {
                     .iter()
                     .map(|server| server.address.to_string()),
             )
+        }
+    }
+
+    /// Returns the server addresses that `config_file` lists now. The result is empty if the file
+    /// can't be read, or has come to describe a cluster with another name.
+    pub(crate) fn addresses_in_file(&self) -> Vec<String> {
+        // Reading a pipe such as /dev/stdin a second time could block, or steal the program's
+        // input.
+        let Some(path) = self.config_file.clone().filter(|path| path.is_file()) else {
+            return Vec::new();
+        };
+        match Config::load(&Search::of_process(Some(path))) {
+            Ok(config) if config.name() == self.cluster => {
+                let servers = config.servers().iter();
+                servers.map(|server| server.address.to_string()).collect()
+            }
+            _ => Vec::new(),
         }
     }
 

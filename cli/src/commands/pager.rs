@@ -6,13 +6,17 @@
 //! their memory. So the first signal only makes the pager write back its dirty blocks and exit
 //! after its last program. A second signal makes the service revoke the remaining mappings, whereas
 //! an on-demand pager ignores it.
+//!
+//! Programs look for the service under a name that depends on their cluster's ID. So the service
+//! waits until a server has told it that ID, and starts afresh when mcomp.cfg has come to describe
+//! a new cluster. Meanwhile, jobs start pagers of their own.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, MachinePager, Options, PagerRequest};
+use mcomp_client::{Cluster, MachinePager, PagerRequest};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
@@ -30,47 +34,168 @@ use crate::scratch_folder::ScratchFolder;
 const IDLE_TIME: Duration = Duration::from_secs(1);
 /// If the pager service is still running this long after the first stop signal, it logs why.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// How often the service refreshes its list of servers, and checks whether its cluster has been
+/// replaced.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the service looks for its cluster while no server replies.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag::default())?;
     signals.outlive_terminal();
     ignore_signals_of_programs(args)?;
-    let pager = if args.on_demand {
-        bind_for_job()?
-    } else {
-        Some(bind_service(globals)?)
-    };
-    let Some(pager) = pager else {
-        return Ok(Exit::DONE);
-    };
-    let waker = signals.waker();
-    let served = std::thread::scope(|scope| {
-        scope.spawn(|| handle_signals(&mut signals, &pager, args));
-        let served = pager.run(args.on_demand.then_some(IDLE_TIME));
-        waker.wake();
-        served
-    });
-    served.map_err(|error| CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string()))?;
+    if !args.on_demand {
+        return run_service(globals, &mut signals);
+    }
+    if let Some(pager) = bind_for_job()? {
+        serve(&pager, Some(IDLE_TIME), &mut signals, |signals| {
+            handle_job_signals(signals, &pager);
+        })?;
+    }
     Ok(Exit::DONE)
 }
 
-fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
-    let options = Options::from_config(&globals.config()?);
-    let cluster = options.cluster.clone();
-    let Some(pager) = unless_taken(Cluster::with_options(options)?.pager())? else {
-        let text = format!(
-            "this user already has a pager for cluster {cluster}: use that one, or stop it first"
+/// Runs the pager until it has finished, while `supervise` runs on another thread. That function
+/// must return when it receives [`Wakeup::Woken`].
+fn serve(
+    pager: &MachinePager,
+    idle: Option<Duration>,
+    signals: &mut StopSignals,
+    supervise: impl FnOnce(&mut StopSignals) + Send,
+) -> Result<(), CliError> {
+    let waker = signals.waker();
+    let served = std::thread::scope(|scope| {
+        scope.spawn(|| supervise(signals));
+        let served = pager.run(idle);
+        waker.wake();
+        served
+    });
+    served.map_err(|error| CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string()))
+}
+
+fn run_service(globals: &Globals, signals: &mut StopSignals) -> anyhow::Result<Exit> {
+    while let Some(service) = Service::wait_for_cluster(globals, signals)? {
+        let pager = service.bind(globals)?;
+        let mut is_replaced = false;
+        let served = serve(&pager, None, signals, |signals| {
+            is_replaced = service.supervise(globals, signals, &pager);
+        });
+        if !is_replaced {
+            served?;
+            break;
+        }
+        if let Err(error) = served {
+            tracing::warn!(%error, "the pager of the replaced cluster has failed");
+        }
+    }
+    Ok(Exit::DONE)
+}
+
+/// The pager service of one cluster.
+struct Service {
+    cluster: Cluster,
+    cluster_name: String,
+    socket_name: String,
+}
+
+impl Service {
+    /// Waits until a server has sent the cluster's ID. Returns `None` after a stop signal.
+    fn wait_for_cluster(
+        globals: &Globals,
+        signals: &mut StopSignals,
+    ) -> anyhow::Result<Option<Service>> {
+        let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
+        loop {
+            let config = globals.config()?;
+            let cluster = Cluster::connect(&config)?;
+            match cluster.service_pager_name() {
+                Ok(socket_name) => {
+                    return Ok(Some(Service {
+                        cluster,
+                        cluster_name: config.name().to_owned(),
+                        socket_name,
+                    }));
+                }
+                Err(error) if notice_at.is_some_and(|at| Instant::now() >= at) => {
+                    notice_at = None;
+                    tracing::warn!(%error, "the pager waits for its cluster");
+                    // A cluster that is down must not hold up this machine's boot.
+                    notify(&[NotifyState::Ready]);
+                }
+                Err(_) => {}
+            }
+            if let Some(Wakeup::Stop { .. }) = signals.next(Some(RETRY_INTERVAL)) {
+                return Ok(None);
+            }
+        }
+    }
+
+    fn bind(&self, globals: &Globals) -> Result<MachinePager, CliError> {
+        let cluster = &self.cluster_name;
+        let Some(pager) = unless_taken(self.cluster.pager_named(self.socket_name.clone()))? else {
+            let text = format!(
+                "this user already has a pager for cluster {cluster}: use that one, or stop it \
+                 first"
+            );
+            return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
+        };
+        let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
+        print_status(
+            globals,
+            &format!("mcomp pager ready for cluster {cluster}"),
+            &fields,
         );
-        return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
-    };
-    let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
-    print_status(
-        globals,
-        &format!("mcomp pager ready for cluster {cluster}"),
-        &fields,
-    );
-    notify(&[NotifyState::Ready]);
-    Ok(pager)
+        notify(&[NotifyState::Ready]);
+        Ok(pager)
+    }
+
+    /// Handles signals until the pager has finished or been told to stop. Returns true if it has
+    /// finished only because its cluster was replaced.
+    fn supervise(
+        &self,
+        globals: &Globals,
+        signals: &mut StopSignals,
+        pager: &MachinePager,
+    ) -> bool {
+        let mut is_replaced = false;
+        loop {
+            match signals.next(Some(CHECK_INTERVAL)) {
+                Some(Wakeup::Woken) => return is_replaced,
+                Some(Wakeup::Stop { .. }) => break,
+                Some(Wakeup::Reload) | None => {}
+            }
+            if !is_replaced && self.is_replaced(globals) {
+                tracing::warn!(
+                    "the cluster was replaced: the pager follows after its last program"
+                );
+                is_replaced = true;
+                pager.drain();
+            }
+        }
+        pager.drain();
+        if next_wakeup(signals, Some(Instant::now() + NOTICE_DELAY)).is_none() {
+            tracing::warn!(
+                "the pager serves until its last program has exited: a second signal revokes the \
+                 remaining mappings"
+            );
+            next_wakeup(signals, None);
+        }
+        pager.stop();
+        false
+    }
+
+    /// Whether new programs would look for the service under another name.
+    fn is_replaced(&self, globals: &Globals) -> bool {
+        let name_for_new_programs = || -> anyhow::Result<String> {
+            // While our own client reaches the cluster, we avoid creating a new one, which would
+            // connect to every server.
+            if self.cluster.renew_servers().is_ok() {
+                return Ok(self.cluster.service_pager_name()?);
+            }
+            Ok(Cluster::connect(&globals.config()?)?.service_pager_name()?)
+        };
+        name_for_new_programs().is_ok_and(|name| name != self.socket_name)
+    }
 }
 
 /// Ignores signals that are meant for the user's programs. A batch scheduler may send them to all
@@ -139,28 +264,15 @@ fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>,
     }
 }
 
-/// Handles stop signals. The first one makes the pager write back its dirty blocks and exit after
-/// its last program. A second one stops the pager service immediately. Returns once the pager has
-/// finished or been told to stop.
-fn handle_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
-    if next_wakeup(signals, None) == Some(Wakeup::Woken) {
-        return;
+/// Handles stop signals for an on-demand pager, until it has finished. The first signal makes it
+/// write back its dirty blocks and exit after its last program.
+///
+/// We ignore further signals. The job's programs might survive any number of them, and would still
+/// need their memory. Only SIGKILL is certain to end the job.
+fn handle_job_signals(signals: &mut StopSignals, pager: &MachinePager) {
+    while next_wakeup(signals, None) != Some(Wakeup::Woken) {
+        pager.drain();
     }
-    pager.drain();
-    if args.on_demand {
-        // An on-demand pager ignores further signals. The job's programs might survive any number
-        // of them, and would still need their memory. Only SIGKILL is certain to end the job.
-        while next_wakeup(signals, None) != Some(Wakeup::Woken) {}
-        return;
-    }
-    if next_wakeup(signals, Some(Instant::now() + NOTICE_DELAY)).is_none() {
-        tracing::warn!(
-            "the pager serves until its last program has exited: a second signal revokes the \
-             remaining mappings"
-        );
-        next_wakeup(signals, None);
-    }
-    pager.stop();
 }
 
 /// Waits for a stop signal or a wakeup, and returns `None` if the deadline passes first. SIGHUP is

@@ -20,7 +20,7 @@ use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::{BLOCK_SIZE, ServerRange};
 
 use crate::layout::Layout;
-use crate::mapping::pager::PagerStart;
+use crate::mapping::pager::{PagerNames, PagerStart};
 use crate::metadata::{Reference, Referent};
 use crate::{Cause, Cluster, Error, Place};
 
@@ -395,8 +395,7 @@ impl Cluster {
                 "an empty range cannot be mapped: map at least one byte".to_owned(),
             ));
         }
-        let job_pager = self.pool(0).options().job_pager_name();
-        let mut sources = Vec::new();
+        let mut pieces = Vec::new();
         for ServerRange {
             server, addr, len, ..
         } in range.pieces(self.k())
@@ -419,10 +418,14 @@ impl Cluster {
                 is_allocation,
                 tag,
             };
-            sources.push(Source {
-                backing: self.backing(id, welcome.incarnation, &job_pager),
-                spec,
-            });
+            pieces.push((id, welcome.incarnation, spec));
+        }
+        // The names depend on the cluster's ID, which the handshakes above have just confirmed.
+        let pagers = self.pager_names()?;
+        let mut sources = Vec::new();
+        for (id, incarnation, spec) in pieces {
+            let backing = self.backing(id, incarnation, &pagers);
+            sources.push(Source { backing, spec });
         }
         // Register a reference with the servers, which keeps them from reusing the memory while it
         // is mapped. Leased memory must expire on time, so we hold no reference to it. For a leased
@@ -450,10 +453,12 @@ impl Cluster {
             cancellation,
         };
         let attempt = |sources: &[Source]| {
-            self.with_pager(sources, &job_pager, |sources| map(sources, options.clone()))
+            self.with_pager(sources, &pagers.job, |sources| {
+                map(sources, options.clone())
+            })
         };
         let memory = match attempt(&sources) {
-            Err(_) if self.follow_moves(&mut sources, &job_pager) => attempt(&sources)?,
+            Err(_) if self.follow_moves(&mut sources, &pagers) => attempt(&sources)?,
             memory => memory?,
         };
         let memory = memory.with_address(layout.rank_of(addr), layout.is_split());
@@ -483,7 +488,7 @@ impl Cluster {
     /// Chooses how to map one server's memory. We map the server's shared memory segment in place
     /// if it is on this machine and this user has access to it. Otherwise we go through a pager's
     /// cache.
-    fn backing(&self, id: CacheId, incarnation: u64, job_pager: &str) -> Backing {
+    fn backing(&self, id: CacheId, incarnation: u64, pagers: &PagerNames) -> Backing {
         let pool = self.pool(id.server);
         let options = self.pool(id.server).options();
         let is_local = options.pager.is_none() && pool.has_local_address();
@@ -508,14 +513,14 @@ impl Cluster {
                 owner,
                 path: segment_path(&options.cluster, id.server),
             },
-            _ => Backing::Cache(vec![options.service_name(), job_pager.to_owned()], id),
+            _ => Backing::Cache(vec![pagers.service.clone(), pagers.job.clone()], id),
         }
     }
 
     /// Handles local servers that began moving to another machine after we chose to map their
     /// shared memory segments directly. We map their memory through a pager's cache instead.
     /// Returns whether any source was changed.
-    fn follow_moves(&self, sources: &mut [Source], job_pager: &str) -> bool {
+    fn follow_moves(&self, sources: &mut [Source], pagers: &PagerNames) -> bool {
         let mut has_changed = false;
         for Source { backing, .. } in sources {
             let Backing::Segment { id, .. } = *backing else {
@@ -523,7 +528,7 @@ impl Cluster {
             };
             let reader = SegmentReader::open(&self.pool(id.server).options().cluster, id.server);
             if reader.is_ok_and(|reader| reader.move_stage() != MoveStage::Open) {
-                *backing = self.backing(id, 0, job_pager);
+                *backing = self.backing(id, 0, pagers);
                 has_changed = true;
             }
         }
@@ -541,7 +546,7 @@ impl Cluster {
         let needs_pager = sources
             .iter()
             .any(|source| matches!(source.backing, Backing::Cache(..)));
-        let mut start = PagerStart::new(self.pool(0).options(), job_pager);
+        let mut start = PagerStart::new(self, job_pager);
         loop {
             match map(sources) {
                 Err(MapError::NoPager(_)) if needs_pager && start.has_time() => start.step()?,

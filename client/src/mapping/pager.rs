@@ -5,67 +5,96 @@
 //! job (a group of processes with the same user, control groups and namespaces) gets its own pager.
 //! That pager runs under the job's resource limits and is killed along with the job, so one job
 //! can't harm another.
+//!
+//! A pager's socket name depends on the cluster's unique ID, and not on the servers' addresses. So
+//! programs find the same pager after servers have moved. They also never find the pager of an
+//! earlier cluster with the same name, which can keep running for minutes while it tries to deliver
+//! dirty pages.
 
 mod job;
 mod request;
 mod start;
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_net::Connection;
 use mcomp_pager::{MachinePager, PagerSettings, host_name};
 use mcomp_wire::control;
 use uuid::Uuid;
 
-use crate::{Cluster, Error, Options};
+use crate::transport::server_list::MAX_LIST_AGE;
+use crate::{Cluster, Error};
 
 pub use request::PagerRequest;
 pub(crate) use start::PagerStart;
 
-impl Options {
-    /// Returns the name of the service pager, which an operator starts for all programs of a user.
-    /// Of the server addresses, only the first goes into the name. That tells apart clusters with
-    /// the same name, but doesn't change when servers are added to or removed from mcomp.cfg.
-    pub(crate) fn service_name(&self) -> String {
-        self.pager_name(&self.servers[..self.servers.len().min(1)])
+/// The names under which a program looks for a pager, in this order.
+pub(crate) struct PagerNames {
+    /// The service pager, which an operator starts for all programs of a user.
+    pub(crate) service: String,
+    /// The pager of this process's current job.
+    pub(crate) job: String,
+}
+
+impl Cluster {
+    /// Returns the socket name of this cluster's service pager, for [`Cluster::pager_named`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if no server has told us the cluster's ID, which is part of the name.
+    pub fn service_pager_name(&self) -> Result<String, Error> {
+        let cluster_id = self.cluster_id()?;
+        if cluster_id.is_none() {
+            let reason = "no server has sent the cluster's ID: see `mcomp health`";
+            return Err(self.list().label(0).unavailable(reason));
+        }
+        Ok(self.pager_name(cluster_id))
     }
 
-    /// Returns the name of the pager for this process's current job (the processes with the same
-    /// user, control groups and namespaces). Programs share the pager only if their options list
-    /// the same servers.
-    pub(crate) fn job_pager_name(&self) -> String {
-        format!("{}.{}", self.pager_name(&self.servers), job::id())
+    pub(crate) fn pager_names(&self) -> Result<PagerNames, Error> {
+        let cluster_id = self.cluster_id()?;
+        let service = self.pager_name(cluster_id);
+        let job = format!("{service}.{}", job::id(self.list().options(), cluster_id));
+        Ok(PagerNames { service, job })
     }
 
     /// The name depends on `encrypt`, so that a program that requires encryption never sends its
     /// data through another program's unencrypted pager.
-    fn pager_name(&self, servers: &[String]) -> String {
-        format!(
-            "{}.{:08x}",
-            self.cluster,
-            crc32fast::hash(&control::encode(&(servers, &self.pager, self.encrypt)))
-        )
+    fn pager_name(&self, cluster_id: Option<u64>) -> String {
+        let options = self.list().options();
+        let identity = (cluster_id, self.k(), &options.pager, options.encrypt);
+        let checksum = crc32fast::hash(&control::encode(&identity));
+        format!("{}.{checksum:08x}", options.cluster)
     }
-}
 
-impl Cluster {
     /// Creates the pager that serves all of this user's programs on this machine, as `mcomp pager`
     /// does. Ordinary programs don't need to call this, because [`Cluster::map`] starts a pager on
     /// demand.
     ///
     /// # Errors
     ///
-    /// `AddrInUse` if the pager is already running.
+    /// - `AddrInUse` if the pager is already running.
+    /// - The error of [`Cluster::service_pager_name`], if it lasts for
+    ///   [`Options::timeout`](crate::Options::timeout).
     pub fn pager(&self) -> io::Result<MachinePager> {
-        self.pager_named(self.pool(0).options().service_name())
+        let deadline = Instant::now() + self.list().options().timeout;
+        loop {
+            match self.service_pager_name() {
+                Err(Error::Unavailable(_)) if Instant::now() < deadline => {
+                    std::thread::sleep(MAX_LIST_AGE);
+                }
+                name => return self.pager_named(name?),
+            }
+        }
     }
 
-    /// Creates a pager under the name that a program sent in its [`PagerRequest`].
+    /// Creates a pager under the service's name, or the name that a program sent in its
+    /// [`PagerRequest`].
     ///
     /// # Errors
     ///
-    /// The same as for [`Cluster::pager`].
+    /// `AddrInUse` if the pager is already running.
     pub fn pager_named(&self, name: String) -> io::Result<MachinePager> {
         let options = self.pool(0).options();
         let cluster = self.clone();

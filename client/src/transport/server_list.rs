@@ -5,6 +5,9 @@
 //! the list if that checksum differs, if a server reports a move, can't be reached or has
 //! restarted, and if the program uses an unknown memory address or server ID.
 //!
+//! All servers might move while a program is idle, so that none is left at a known address. We then
+//! try the addresses that mcomp.cfg lists by now, and those that other programs have passed on.
+//!
 //! Two clusters can have the same name, and an mcomp.cfg might list servers of both by mistake. So
 //! until we know our cluster's ID, a refresh asks all servers, and fails if they belong to
 //! different clusters. Once a refresh or a matching checksum has told us the ID, we are *bound* to
@@ -49,6 +52,8 @@ pub(crate) struct ServerList {
     /// The current version of the list. Each `ServerLabel` shares it, so that error messages show
     /// up-to-date addresses.
     records: Arc<ArcSwap<Records>>,
+    /// The addresses from the latest call of [`ServerList::suggest`].
+    suggested: ArcSwap<Vec<String>>,
     /// The size of the address space in bytes. We use Release and Acquire, so that a thread that
     /// sees a size also sees the addresses of all servers within it.
     size: AtomicU64,
@@ -91,11 +96,13 @@ impl ServerList {
 
     /// Returns a copy of the list for a forked child.
     pub(crate) fn after_fork(&self) -> ServerList {
-        ServerList::with_records(
+        let list = ServerList::with_records(
             Arc::clone(&self.connector),
             self.records().after_fork(),
             self.is_bound.load(Relaxed),
-        )
+        );
+        list.suggested.store(self.suggested.load_full());
+        list
     }
 
     fn with_records(connector: Arc<Connector>, records: Records, is_bound: bool) -> ServerList {
@@ -103,6 +110,7 @@ impl ServerList {
             size: AtomicU64::new(u64::from(records.n()) * connector.options.space.k()),
             connector,
             records: Arc::new(ArcSwap::from_pointee(records)),
+            suggested: ArcSwap::default(),
             is_bound: AtomicBool::new(is_bound),
             is_refreshing: AtomicBool::new(false),
             refreshed_at_us: AtomicU64::new(0),
@@ -142,6 +150,11 @@ impl ServerList {
             .listed(server)
             .cloned()
             .ok_or_else(|| self.label(server).removed())
+    }
+
+    /// Remembers addresses to ask for the server list if no known server replies.
+    pub(crate) fn suggest(&self, addresses: Vec<String>) {
+        self.suggested.store(Arc::new(addresses));
     }
 
     /// Releases our commitment to the current cluster ID, so that the client can accept a cluster
@@ -296,6 +309,10 @@ impl ServerList {
                 break;
             }
         }
+        if lists == 0 {
+            let replies = self.ask_group(&self.new_seeds(), &mut failure)?;
+            lists = self.adopt(replies)?;
+        }
         let no_log = || {
             self.label(0)
                 .unavailable("no server has sent the list of servers: see `mcomp health`")
@@ -370,6 +387,26 @@ impl ServerList {
                 address: address.clone(),
             })
             .collect()
+    }
+
+    /// Returns the addresses that have been suggested, or written to mcomp.cfg, since this client
+    /// was created, and that it hasn't come across otherwise.
+    fn new_seeds(&self) -> Vec<Seed> {
+        let known = [self.listed_seeds(SeedOrder::Any), self.unlisted_seeds()].concat();
+        let in_file = self.options().addresses_in_file();
+        let suggested = self.suggested.load_full();
+        let mut seeds: Vec<Seed> = Vec::new();
+        for (server, address) in (0..).zip(&in_file).chain((0..).zip(&*suggested)) {
+            if known
+                .iter()
+                .chain(&seeds)
+                .all(|seed| seed.address != *address)
+            {
+                let address = address.clone();
+                seeds.push(Seed { server, address });
+            }
+        }
+        seeds
     }
 
     /// Asks all `seeds` for their server lists in parallel, and returns the successful replies. The

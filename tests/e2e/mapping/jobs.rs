@@ -218,6 +218,52 @@ fn the_service_saves_the_stores_of_a_killed_job() {
     machines.program(0).ok("check 512 5");
 }
 
+/// The old pager keeps running with its unsent store, and can't serve any of the new clusters.
+#[test]
+fn the_pager_of_a_dead_cluster_blocks_no_new_cluster() {
+    let secret = || Keyring::random().expect("keys");
+    let mut cluster = serving(Setup::new(1, "1MiB").secret(&secret()).with(PATIENT));
+    let mut old_programs = Vec::new();
+    for (n, k) in [(1, "2MiB"), (1, "2MiB"), (2, "2MiB")] {
+        let mut program = Program::start(&mut remote(&cluster));
+        program.ok("map-range 0 4096");
+        assert_eq!(program.ask("load 0"), "0");
+        program.ok("add 0 1 1");
+        old_programs.push(program);
+        cluster.reset(Setup::new(n, k).secret(&secret()).with(PATIENT));
+        cluster.start_all_servers();
+    }
+    let mut program = Program::start(&mut remote(&cluster));
+    program.ok("map-range 0 4096");
+    assert_eq!(program.ask("load 0"), "0");
+}
+
+#[test]
+fn the_service_waits_for_its_cluster_and_follows_a_replacement() {
+    let mut cluster = Setup::new(1, "1MiB").prepare();
+    let mut command = cluster.command(&["pager"]);
+    command.env("MCOMP_PAGER", "far").stdout(Stdio::piped());
+    let mut service = Process(command.spawn().expect("a pager"));
+    let lines = lines_of(service.0.stdout.take().expect("a pipe"));
+    for k in ["1MiB", "1MiB", "2MiB"] {
+        cluster.reset(Setup::new(1, k));
+        cluster.start_all_servers();
+        cluster.wait_until_serving();
+        wait_until("the service is ready for the new cluster", || {
+            let is_ready = lines.try_recv().is_ok();
+            // SIGHUP makes the service check at once. It must have set up its handler, though.
+            if !is_ready && count_pagers(&cluster) > 0 {
+                send_signal(service.0.id(), Signal::HUP);
+            }
+            is_ready
+        });
+        let mut program = Program::start(remote(&cluster).env("MCOMP_PROGRAM", "/nowhere"));
+        program.ok("map-range 0 4096");
+        assert_eq!(program.ask("load 0"), "0");
+        program.ok("unmap");
+    }
+}
+
 #[test]
 fn the_first_process_of_a_container_leaves_its_stores() {
     const CONTAINER: [&str; 4] = ["unshare", "--pid", "--fork", "--kill-child"];

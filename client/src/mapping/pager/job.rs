@@ -6,7 +6,10 @@
 //! treated as empty.
 
 use std::fs;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::absolute;
+
+use crate::Options;
 
 /// The number of hexadecimal digits in a job ID. The ID is part of a pager's socket name, which
 /// then uses at most 98 of the 107 bytes that are allowed.
@@ -14,8 +17,18 @@ const ID_DIGITS: usize = 24;
 
 /// Returns an ID for this process's job, by hashing its namespaces and control groups. The ID
 /// distinguishes the job from the user's other jobs.
-pub(super) fn id() -> String {
+///
+/// The pager gets its options from the first program, so the ID also covers what else decides
+/// whether a pager can serve us. That is the secret file, which the pager rereads when keys are
+/// rotated, and the servers' addresses, if the cluster has no ID yet.
+pub(super) fn id(options: &Options, cluster_id: Option<u64>) -> String {
     let mut hasher = blake3::Hasher::new();
+    let secret_file = options.secret_file.as_deref().map(absolute);
+    let secret_file = secret_file.and_then(Result::ok).unwrap_or_default();
+    hasher.update(secret_file.as_os_str().as_bytes());
+    if cluster_id.is_none() {
+        hasher.update(options.servers.join(",").as_bytes());
+    }
     for link in ["/proc/self/ns/pid", "/proc/self/ns/cgroup"] {
         // The link looks like `pid:[4026531836]`. The closing bracket delimits it, so the hash
         // input needs no separator.

@@ -20,8 +20,8 @@ pub(super) const CONFIRMATION: u8 = 0;
 /// A program's request to start a pager, as received by `mcomp pager --on-demand`.
 #[derive(Debug)]
 pub struct PagerRequest {
-    /// The program's options. They are sent along because they don't necessarily come from a file.
-    /// All paths are absolute.
+    /// The program's options, with its current list of servers. They are sent along because they
+    /// don't necessarily come from a file. All paths are absolute.
     pub options: Options,
     /// The name under which the program will look for the pager.
     pub name: String,
@@ -33,6 +33,7 @@ struct EncodedRequest {
     cluster: String,
     k: u64,
     servers: Vec<String>,
+    config_file: Option<PathBuf>,
     unix: bool,
     checksum: Option<bool>,
     secret_file: Option<PathBuf>,
@@ -62,6 +63,7 @@ impl PagerRequest {
             cluster,
             k,
             servers,
+            config_file,
             unix,
             checksum,
             secret_file,
@@ -81,6 +83,7 @@ impl PagerRequest {
         let secret_file = secret_file.map(|path| absolute(&path).unwrap_or(path));
         let defaults = Options::new(cluster, space, servers);
         let options = Options {
+            config_file,
             unix,
             checksum,
             secret_file,
@@ -108,6 +111,7 @@ impl PagerRequest {
             cluster,
             space,
             servers,
+            config_file,
             unix,
             checksum,
             secret_file,
@@ -128,6 +132,7 @@ impl PagerRequest {
             cluster,
             k,
             servers,
+            config_file,
             unix,
             checksum,
             secret_file,

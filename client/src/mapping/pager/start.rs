@@ -16,7 +16,7 @@ use mcomp_process::spawn_detached;
 use rustix::net::{SendFlags, send};
 
 use super::request::{CONFIRMATION, PagerRequest};
-use crate::Options;
+use crate::{Cluster, Options};
 
 /// Polling interval while another program is starting the pager.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -30,6 +30,7 @@ const MAX_REASON_BYTES: usize = 2048;
 
 /// Tracks one mapping call's attempts to start a pager.
 pub(crate) struct PagerStart<'a> {
+    cluster: &'a Cluster,
     options: &'a Options,
     name: &'a str,
     deadline: Instant,
@@ -42,9 +43,11 @@ pub(crate) struct PagerStart<'a> {
 
 impl<'a> PagerStart<'a> {
     /// Prepares to start the pager with this name. The attempts end after [`Options::timeout`].
-    pub(crate) fn new(options: &'a Options, name: &'a str) -> PagerStart<'a> {
+    pub(crate) fn new(cluster: &'a Cluster, name: &'a str) -> PagerStart<'a> {
         let now = Instant::now();
+        let options = cluster.list().options();
         PagerStart {
+            cluster,
             options,
             name,
             deadline: now + options.timeout,
@@ -93,7 +96,7 @@ impl<'a> PagerStart<'a> {
             _ => self.failure(&error.to_string()),
         })?;
         let request = PagerRequest {
-            options: self.options.clone(),
+            options: self.cluster.current_options(),
             name: self.name.to_owned(),
         };
         // Ignore errors here. If the request doesn't arrive in full, the pager exits with a more

@@ -328,6 +328,16 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns server addresses that a new client with the same configuration might not know.
+    fn learned_addresses(&self) -> Vec<String> {
+        self.client.learned_addresses()
+    }
+
+    /// Remembers addresses to ask for the list of servers if no known server replies.
+    fn suggest_addresses(&self, addresses: Vec<String>) {
+        self.client.suggest_addresses(addresses);
+    }
+
     /// Returns the IP address of a server's machine.
     fn host(&self, py: Python<'_>, server: u32) -> PyResult<String> {
         call(py, || self.client.host(server)).map(|address| address.to_string())

@@ -46,7 +46,8 @@ pub(crate) fn create_snapshot(
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        create_cancellable(&cluster.settings, false, &cancellation(), &mut |at| {
+        let config = cluster.client.current_config(&cluster.settings);
+        create_cancellable(&config, false, &cancellation(), &mut |at| {
             report(&progress, at.done, at.total)
         })
     })?;

@@ -257,7 +257,7 @@ def test_unpickled_clusters_share_the_client_that_they_close(name):
         copy_by_pickle(cluster).create(name, 3, lifetime="process")
         copy_by_pickle(cluster).close()
     assert mcomp.ls(name) == []
-    mcomp._cluster._unpickle("missing", "/missing/mcomp.cfg").close()
+    mcomp._cluster._unpickle(("missing", "/missing/mcomp.cfg")).close()
 
 
 def test_an_array_says_that_its_scratch_cluster_has_ended():

@@ -214,7 +214,8 @@ impl ShellState {
                 cluster.space().k(),
             )),
             ShellRequest::Snapshot { incremental } => {
-                let created = mcomp_snapshot::create(&self.config, incremental, &mut |_| ())?;
+                let config = cluster.current_config(&self.config);
+                let created = mcomp_snapshot::create(&config, incremental, &mut |_| ())?;
                 ShellReply::Snapshot(SnapshotReply::of(&created))
             }
             _ => unreachable!("`needs_session` selects the other requests"),

@@ -91,7 +91,7 @@ class Cluster:
         return f"<mcomp.Cluster {self.name!r} of {self.config}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, (*_pickles.identity_of_client(self._client), *_pickles.token_nonce())
+        return _unpickle, (_pickles.identity_of_client(self._client), *_pickles.token_nonce())
 
     def __dask_tokenize__(self) -> bytes:
         return _pickles.new_token()
@@ -1115,6 +1115,6 @@ default_cluster = Cluster._from_client(default_client)
 """The cluster whose methods are the module-level functions of `mcomp`."""
 
 
-def _unpickle(name: str, config: str, _nonce: object = None) -> Cluster:
+def _unpickle(identity: _pickles.Identity, _nonce: object = None) -> Cluster:
     """Load a pickled `Cluster`. Stored pickles refer to this function by module and name."""
-    return Cluster._from_client(_pickles.PickledClient((name, config)))
+    return Cluster._from_client(_pickles.PickledClient(identity))

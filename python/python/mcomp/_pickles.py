@@ -27,8 +27,15 @@ from mcomp._client import Client, open_core
 from mcomp._default_client import default_client
 from mcomp._errors import Error, NotFoundError, make
 
-Identity = tuple[str, str]
-"""How a pickle refers to a cluster: by its name and its `Cluster.config`."""
+Identity = tuple[str, ...]
+"""How a pickle refers to a cluster: by its name, its `Cluster.config`, and optional addresses.
+
+The addresses belong to servers that the sender has learned of since it started. They let the
+receiver find the cluster after all servers have left the addresses in the configuration.
+"""
+
+_MAX_ADDRESSES = 3
+"""One live server is enough to learn of all others, and a pickle should stay small."""
 
 _SEEDS = "seeds:"
 
@@ -112,7 +119,7 @@ def identity_of_client(client: Client) -> Identity:
 
 
 def identity_of(core: _core.Cluster) -> Identity:
-    """Return the name and configuration by which a pickle refers to a cluster.
+    """Return the identity by which a pickle refers to a cluster.
 
     Raises if the client carries a lock's fencing token, which must not leave this process.
     """
@@ -121,11 +128,19 @@ def identity_of(core: _core.Cluster) -> Identity:
             "cannot pickle an object that carries a lock's fencing token: "
             "send the lock's name, and acquire it in the other process"
         )
-    return core.name, str(core.config)
+    return core.name, str(core.config), *core.learned_addresses()[:_MAX_ADDRESSES]
 
 
-def client_of(name: str, config: str) -> Client:
-    """Return a client for the cluster that a pickle refers to.
+def client_of(name: str, config: str, *addresses: str) -> Client:
+    """Return a client for the cluster that a pickle refers to."""
+    client = _find_client(name, config, addresses)
+    if addresses:
+        client.core.suggest_addresses(list(addresses))
+    return client
+
+
+def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
+    """Choose between the default client and a client for the sender's configuration.
 
     We prefer the sender's configuration. Another machine might keep mcomp.cfg at a different path,
     though, so we fall back to the default cluster if its name matches.
@@ -136,7 +151,7 @@ def client_of(name: str, config: str) -> Client:
     if default_name == name and str(default_client.core.config) == config:
         return default_client
     try:
-        return _shared_client(name, config)
+        return _shared_client(name, config, addresses)
     except Error as error:
         if default_name == name:
             return default_client
@@ -153,11 +168,27 @@ def client_of(name: str, config: str) -> Client:
         raise make("usage", text) from error
 
 
+def _shared_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
+    """Return the client that all pickles from one cluster share, and with it their connections."""
+    client = _client_slot(name, config)
+    if client.opened is None:
+        client.opened = _open(name, config, addresses)
+    return client
+
+
 @functools.lru_cache(16)
-def _shared_client(name: str, config: str) -> Client:
-    """Open a client. The cache lets all pickles from one cluster share their connections."""
+def _client_slot(_name: str, _config: str) -> Client:
+    return Client()
+
+
+def _open(name: str, config: str, addresses: tuple[str, ...]) -> _core.Cluster:
     if config.startswith(_SEEDS):
-        core = open_core(seeds=config.removeprefix(_SEEDS))
+        try:
+            core = open_core(seeds=config.removeprefix(_SEEDS))
+        except Error:
+            if not addresses:
+                raise
+            core = open_core(seeds=addresses)
     elif not os.path.exists(config):
         raise make("usage", f"{config} is missing or inaccessible")
     elif _is_planted(Path(config)):
@@ -166,7 +197,7 @@ def _shared_client(name: str, config: str) -> Client:
         core = open_core(config)
     if core.name != name:
         raise make("usage", f"{config} describes cluster {core.name!r}")
-    return Client(core)
+    return core
 
 
 def _is_planted(path: Path) -> bool:

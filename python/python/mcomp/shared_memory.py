@@ -33,12 +33,12 @@ def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocatio
                 raise
 
 
-def _attach(kind: Any, name: str, cluster_name: str, config: str, _nonce: object = None) -> Any:
+def _attach(kind: Any, name: str, identity: _pickles.Identity, _nonce: object = None) -> Any:
     """Load a pickled `SharedMemory` or `ShareableList`. Stored pickles refer to this function.
 
     Unlike our other loaders, this one attaches immediately and can fail, as in CPython.
     """
-    return kind(name=name, cluster=_unpickle(cluster_name, config))
+    return kind(name=name, cluster=_unpickle(identity))
 
 
 class SharedMemory:
@@ -117,7 +117,7 @@ class SharedMemory:
 
     def __reduce__(self) -> tuple[Any, ...]:
         identity = _pickles.identity_of(self._core)
-        return _attach, (self.__class__, self._name, *identity, *_pickles.token_nonce())
+        return _attach, (self.__class__, self._name, identity, *_pickles.token_nonce())
 
     def __repr__(self) -> str:
         return f"{self.__class__.__name__}({self._name!r}, size={self._size})"
@@ -305,7 +305,7 @@ class ShareableList(Sequence[Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         identity = _pickles.identity_of(self.shm._core)
-        return _attach, (self.__class__, self.shm.name, *identity, *_pickles.token_nonce())
+        return _attach, (self.__class__, self.shm.name, identity, *_pickles.token_nonce())
 
     def __repr__(self) -> str:
         try:

@@ -1454,7 +1454,7 @@ def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:
 
 
 def _unpickle(
-    identity: tuple[str, str],
+    identity: _pickles.Identity,
     name: str,
     addr: int,
     generation: int,

@@ -57,6 +57,9 @@ class Call:
         pickle.dump(arguments, self._process.stdin)
         self._process.stdin.flush()
 
+    def has_ended(self):
+        return self._process.poll() is not None
+
     def result(self):
         """Waits for the result. Raises `ChildProcessError` after a failure, whose details are on
         stderr.
@@ -84,16 +87,23 @@ def _serve_call(path, name):
         pickle.dump(function(*pickle.load(sys.stdin.buffer)), results)
 
 
-def run(function, *arguments, machines=3, round_trip_us=200):
-    """Calls a function in a new lab, and returns its result."""
+def start(function, *arguments, machines=3, round_trip_us=200):
+    """Starts a function in a new lab. The lab is killed if the calling thread ends first."""
     prefix = [
+        "setpriv",
+        "--pdeathsig=KILL",
         "mcomp-bench",
         "lab",
         f"--machines={machines}",
         f"--round-trip-us={round_trip_us}",
         "--",
     ]
-    return Call(prefix, function, arguments).result()
+    return Call(prefix, function, arguments)
+
+
+def run(function, *arguments, **options):
+    """Calls a function in a new lab, and returns its result. The options are those of `start`."""
+    return start(function, *arguments, **options).result()
 
 
 def command_on(machine, *words):

@@ -31,7 +31,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::file::{Dir, FileError, Receipts};
-use crate::s3::{Store, is_in_object_store};
+use crate::s3::{SnapshotPath, Store};
 use crate::stats::MAX_WAITING;
 use copier::Copier;
 
@@ -55,7 +55,8 @@ const FUTURE_US: i64 = 600 * 1_000_000;
 #[derive(Debug)]
 pub(crate) struct Backups {
     config: Config,
-    store: Arc<Store>,
+    /// Where the copies go, or `None` if no backup is configured.
+    location: Option<SnapshotPath>,
     /// Held only briefly, and never together with another lock.
     state: Mutex<BackupState>,
     /// Signalled when there is new work, a waiting request has its result, or the process is
@@ -108,17 +109,16 @@ enum CopyError {
 }
 
 impl Backups {
-    /// Installs the configured object store for the whole process, and starts the copier thread if
-    /// a backup is configured.
+    /// Starts the copier thread if a backup is configured.
     pub(crate) fn start(config: Config, id: u32) -> io::Result<Arc<Backups>> {
-        let store = Store::install(config.snapshot());
+        let location = SnapshotPath::of_backup(&config);
         let backups = Arc::new(Backups {
             config,
-            store,
+            location,
             state: Mutex::default(),
             changed: Condvar::new(),
         });
-        if let Some(backup) = &backups.config.snapshot().backup {
+        if let Some(backup) = &backups.location {
             let copier = Copier::new(
                 Arc::clone(&backups),
                 backup.clone(),
@@ -132,10 +132,25 @@ impl Backups {
         Ok(backups)
     }
 
+    pub(crate) fn location(&self) -> Option<&SnapshotPath> {
+        self.location.as_ref()
+    }
+
+    fn store(&self) -> Option<&Store> {
+        Some(self.location()?.store()?)
+    }
+
+    /// Returns the error of an object store request that is still being retried, if any.
+    fn ongoing_failure(&self) -> Option<String> {
+        self.store()?.ongoing_failure()
+    }
+
     /// Aborts the copy in progress and all retries against the object store. If the copier thread
     /// is stuck, for example on an unresponsive file server, we abandon it after a timeout.
     pub(crate) fn stop(&self) {
-        self.store.stop();
+        if let Some(store) = self.store() {
+            store.stop();
+        }
         let mut state = self.state.lock();
         state.is_stopped = true;
         self.changed.notify_all();
@@ -221,7 +236,7 @@ impl Backups {
             let error = state.error.clone();
             drop(state);
             if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
-                return Err(match self.store.ongoing_failure().or(error) {
+                return Err(match self.ongoing_failure().or(error) {
                     Some(message) => CopyError::Failed { message },
                     None => CopyError::TooSlow,
                 });
@@ -249,7 +264,7 @@ impl Backups {
             verified_us = verified_us.max(newest(&saved));
         }
         let error = if is_unusable || !missing.is_empty() {
-            self.store.ongoing_failure().or(error)
+            self.ongoing_failure().or(error)
         } else {
             None
         };
@@ -273,12 +288,10 @@ impl Backups {
     /// Identifies the backup location in the receipts file, so that we ignore receipts that were
     /// written for a different backup.
     fn place(&self) -> String {
-        match &self.config.snapshot().backup {
-            Some(path) if is_in_object_store(path) => {
-                format!("{} {}", path.display(), self.store.url())
-            }
-            Some(path) => path.display().to_string(),
-            None => String::new(),
+        match (self.location(), self.store()) {
+            (Some(path), Some(store)) => format!("{} {}", path.display(), store.url()),
+            (Some(path), None) => path.display().to_string(),
+            (None, _) => String::new(),
         }
     }
 }
@@ -335,13 +348,13 @@ pub fn had_copies(config: &Config, backup: &Path) -> bool {
 ///
 /// [`FileError::Io`], naming the step that failed.
 pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
-    let store = Store::install(config.snapshot());
+    let path = SnapshotPath::new(config, backup);
+    let store = path.store().cloned();
     let failed = |source| FileError::Io {
         doing: "use",
         path: backup.to_owned(),
         source,
     };
-    let path = backup.to_owned();
     let (sender, receiver) = channel();
     let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
     std::thread::Builder::new()
@@ -349,10 +362,11 @@ pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileErr
         .spawn(probe)
         .map_err(failed)?;
     receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {
-        let why = store
-            .ongoing_failure()
-            .unwrap_or_else(|| format!("it does not reply within {PROBE_TIMEOUT:?}"));
-        store.stop();
+        let mut why = format!("it does not reply within {PROBE_TIMEOUT:?}");
+        if let Some(store) = store {
+            why = store.ongoing_failure().unwrap_or(why);
+            store.stop();
+        }
         Err(failed(io::Error::new(io::ErrorKind::TimedOut, why)))
     })
 }

@@ -10,7 +10,7 @@ mod placement;
 mod resume;
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
@@ -26,7 +26,7 @@ use crate::members::current_config;
 use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
 use crate::peer_folder::{folder_of_peer, local_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
-use crate::s3::{is_in_object_store, use_object_store};
+use crate::s3::{SnapshotPath, is_in_object_store};
 
 pub use resume::Resume;
 
@@ -67,7 +67,7 @@ impl Latest {
         skips_unavailable: bool,
         progress: ProgressFn<'_>,
     ) -> Result<Latest, SnapshotError> {
-        use_object_store(config);
+        let backup = SnapshotPath::of_backup(config);
         let config = &current_config(config);
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
@@ -81,7 +81,7 @@ impl Latest {
         let mut searches = 1;
         loop {
             let mut search = Search::begin(config, &cluster, options, trigger)?;
-            for location in Location::all(config) {
+            for location in Location::all(config, backup.as_ref()) {
                 search.list(location);
             }
             match search.choose(progress) {
@@ -104,21 +104,20 @@ pub(crate) enum Location<'a> {
     Local,
     /// The folder of the snapshot process with this ID, read over the network.
     Process(u32),
-    Backup(&'a Path),
+    Backup(&'a SnapshotPath),
 }
 
 impl<'a> Location<'a> {
     /// Returns all of a cluster's snapshot locations, nearest first.
-    pub(crate) fn all(config: &'a Config) -> Vec<Location<'a>> {
+    pub(crate) fn all(config: &Config, backup: Option<&'a SnapshotPath>) -> Vec<Location<'a>> {
         let with_process = (0..)
             .zip(config.servers())
             .filter(|(_, server)| server.snapshot.is_some());
         let processes = with_process.map(|(id, _)| Location::Process(id));
-        let backup = config.snapshot().backup.as_deref().map(Location::Backup);
         [Location::Local]
             .into_iter()
             .chain(processes)
-            .chain(backup)
+            .chain(backup.map(Location::Backup))
             .collect()
     }
 
@@ -139,7 +138,7 @@ impl<'a> Location<'a> {
             Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
             // A missing backup folder is an error rather than an empty one, because its disk may
             // just be unmounted.
-            Location::Backup(path) => Ok(Some(Folder::open(path)?.into_backup())),
+            Location::Backup(path) => Ok(Some(Folder::open(path.clone())?.into_backup())),
         }
     }
 }

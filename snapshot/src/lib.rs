@@ -79,7 +79,7 @@
 //! | `SnapshotStats::counts` | counters and the last result | a string copy |
 //! | `Schedule::state` | the cached folder listing and timestamps | a copy |
 //! | `Backups::state` | missing and verified copies, and the requests waiting for them | a copy of file names |
-//! | `CURRENT`, `Store::retries` | the process's object store; its stop flag and ongoing failure | a string copy |
+//! | `Store::retries` | an object store client's stop flag and ongoing failure | a string copy |
 //! | `RecoveryReport::status` | what blocks the automatic restore, and the last rollback | a copy |
 //! | `Peer::idle` | idle connections to another snapshot process | a push or a pop |
 //! | `Object::ahead` | bytes read ahead from an object store | a copy of at most 64 KiB |
@@ -127,5 +127,5 @@ pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
 pub use requests::{create, create_cancellable, create_exit_snapshot, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use s3::{has_store_credentials, is_in_object_store, use_object_store, wait_for_object_store};
+pub use s3::{SnapshotPath, has_store_credentials, is_in_object_store, wait_for_object_store};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

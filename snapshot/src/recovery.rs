@@ -25,6 +25,7 @@ use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
 use crate::newest::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
+use crate::s3::SnapshotPath;
 
 /// Time between checks for lost memory. Servers exchange their state at least this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,6 +55,9 @@ impl RecoveryReport {
 #[derive(Debug)]
 pub(crate) struct Recovery<'a> {
     report: &'a RecoveryReport,
+    /// The backup. We share its object store client with the copier thread, so that shutdown
+    /// cancels our retries too.
+    backup: Option<&'a SnapshotPath>,
     cluster: Option<Cluster>,
     /// Whether the previous check found lost memory.
     was_lost: bool,
@@ -70,9 +74,13 @@ pub(crate) struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    pub(crate) fn new(report: &'a RecoveryReport) -> Recovery<'a> {
+    pub(crate) fn new(
+        report: &'a RecoveryReport,
+        backup: Option<&'a SnapshotPath>,
+    ) -> Recovery<'a> {
         Recovery {
             report,
+            backup,
             cluster: None,
             was_lost: false,
             is_recovering: false,
@@ -271,7 +279,7 @@ impl<'a> Recovery<'a> {
             RestoreOptions::STRICT,
             RestoreTrigger::Automatic,
         )?;
-        for location in Location::all(config) {
+        for location in Location::all(config, self.backup) {
             self.list(&mut search, location);
         }
         let chosen = search.choose(&mut |_, _| {});

@@ -39,6 +39,7 @@ use crate::file::{
     Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, SavedAllocation, Unsigned,
 };
 use crate::members::current_config;
+use crate::s3::SnapshotPath;
 
 /// How many ranges of memory, of up to 1 MiB each, we read ahead of the one being sent.
 const AHEAD: usize = 2;
@@ -157,7 +158,7 @@ impl Restore {
         options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restore, SnapshotError> {
-        let chain = Chain::open(path)?;
+        let chain = Chain::open(SnapshotPath::new(config, path))?;
         chain.authenticate(keys_for_file(config, path)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // The snapshot without poisoned blocks is only a suggestion for the operator, so ignore

@@ -20,10 +20,12 @@ mod upload;
 mod xml;
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_config::Config;
 use parking_lot::Mutex;
 use ureq::http::Method;
 
@@ -49,9 +51,69 @@ pub fn is_in_object_store(path: &Path) -> bool {
     path.to_str().is_some_and(|path| path.starts_with(SCHEME))
 }
 
-/// Makes all `s3://` paths in this process refer to the object store configured in mcomp.cfg.
-pub fn use_object_store(config: &mcomp_config::Config) {
-    Store::install(config.snapshot());
+/// The path of a snapshot file or folder. An `s3://` path names only a bucket and a key, so it also
+/// carries its object store: the endpoint, the region and the credentials.
+///
+/// Everything that is opened through this path keeps using that store. Work that outlives a
+/// configuration reload therefore can't send its requests to the store of the new configuration.
+#[derive(Clone, Debug)]
+pub struct SnapshotPath {
+    path: PathBuf,
+    /// `None` for a path in the file system.
+    store: Option<Arc<Store>>,
+}
+
+impl SnapshotPath {
+    /// Binds `path` to the object store that `config` describes, if it is an `s3://` path.
+    pub fn new(config: &Config, path: impl Into<PathBuf>) -> SnapshotPath {
+        let path = path.into();
+        let snapshot = config.snapshot();
+        let store = is_in_object_store(&path)
+            .then(|| Store::new(snapshot.s3_endpoint.clone(), snapshot.s3_region.clone()));
+        SnapshotPath { path, store }
+    }
+
+    /// Returns the location of `snapshot.backup`, if one is configured.
+    pub fn of_backup(config: &Config) -> Option<SnapshotPath> {
+        let backup = config.snapshot().backup.as_ref()?;
+        Some(SnapshotPath::new(config, backup))
+    }
+
+    /// Returns the path of the file `name` in this folder.
+    #[must_use]
+    pub fn join(&self, name: &str) -> SnapshotPath {
+        self.in_same_store(self.path.join(name))
+    }
+
+    /// Returns another path in the same object store or file system.
+    pub(crate) fn in_same_store(&self, path: PathBuf) -> SnapshotPath {
+        SnapshotPath {
+            path,
+            store: self.store.clone(),
+        }
+    }
+
+    pub(crate) fn store(&self) -> Option<&Arc<Store>> {
+        self.store.as_ref()
+    }
+}
+
+/// For callers that have no mcomp.cfg. An `s3://` path then refers to the object store that the
+/// `AWS_*` environment variables describe.
+impl<P: AsRef<Path>> From<P> for SnapshotPath {
+    fn from(path: P) -> SnapshotPath {
+        let path = path.as_ref().to_owned();
+        let store = is_in_object_store(&path).then(|| Store::new(None, None));
+        SnapshotPath { path, store }
+    }
+}
+
+impl Deref for SnapshotPath {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.path
+    }
 }
 
 /// The bucket and key of an object, or of a key prefix that we treat as a folder.
@@ -64,11 +126,11 @@ pub(crate) struct Location {
 
 impl Location {
     /// Parses `s3://BUCKET/KEY`, without contacting the store.
-    pub(crate) fn of(path: &Path) -> io::Result<Location> {
-        let rest = path
-            .to_str()
-            .and_then(|path| path.strip_prefix(SCHEME))
-            .ok_or(ErrorKind::InvalidFilename)?;
+    pub(crate) fn of(path: &SnapshotPath) -> io::Result<Location> {
+        let rest = path.to_str().and_then(|path| path.strip_prefix(SCHEME));
+        let (Some(rest), Some(store)) = (rest, path.store()) else {
+            return Err(ErrorKind::InvalidFilename.into());
+        };
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         if !mcomp_config::is_bucket_name(bucket) {
             return Err(io::Error::other(
@@ -76,7 +138,7 @@ impl Location {
             ));
         }
         Ok(Location {
-            store: Store::current(),
+            store: Arc::clone(store),
             bucket: bucket.to_owned(),
             key: key.trim_end_matches('/').to_owned(),
         })

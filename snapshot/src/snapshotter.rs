@@ -367,7 +367,7 @@ impl SnapshotterContext {
     /// Watches for lost memory and restores it, until shutdown. Shutdown waits for a running
     /// restore to finish.
     fn restore_on_loss(&self) {
-        let mut recovery = Recovery::new(&self.service.recovery);
+        let mut recovery = Recovery::new(&self.service.recovery, self.service.backups.location());
         while !self.is_stopping() {
             self.pause(recovery.check(&self.service.master.current_config()));
         }

@@ -7,13 +7,14 @@
 
 mod prefix;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_client::{Error, Status};
 use mcomp_config::{Config, format_size};
 use mcomp_snapshot::file::Chain;
-use mcomp_snapshot::{Dataset, Latest, Restore, RestoreOptions, RestorePlan, Restored};
+use mcomp_snapshot::{
+    Dataset, Latest, Restore, RestoreOptions, RestorePlan, Restored, SnapshotPath,
+};
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
@@ -107,7 +108,7 @@ fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Resul
 }
 
 /// Returns the path of the snapshot that the user named, or `None` if the user asked for `latest`.
-fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<PathBuf>> {
+fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<SnapshotPath>> {
     if args.file.as_os_str() == LATEST {
         return Ok(None);
     }

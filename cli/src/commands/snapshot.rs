@@ -18,7 +18,7 @@ use mcomp_snapshot::file::{
     Chain, FileError, FileKeys, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
 };
 use mcomp_snapshot::{
-    create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store,
+    SnapshotPath, create as create_snapshot, is_in_object_store, snapshotter_status,
     wait_for_object_store,
 };
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
@@ -43,7 +43,11 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
     match &args.command {
         SnapshotCommand::Create(args) => create(globals, which, args),
         SnapshotCommand::Ls(args) => match &args.other {
-            Some(path) => print_list(globals, path, &Folder::open(path)?.list()?, None),
+            Some(path) => {
+                let path = with_store(globals, path)?;
+                let entries = Folder::open(path.clone())?.list()?;
+                print_list(globals, &path, &entries, None)
+            }
             None => list(globals, which),
         },
         SnapshotCommand::Show(args) => show(globals, which, args),
@@ -55,7 +59,11 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
 
 /// Resolves a snapshot argument to a path. An argument that contains a `/` is used as a path, and a
 /// bare name is looked up in the snapshot folder (or in the backup, with `--backup`).
-pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn locate(
+    globals: &Globals,
+    which: FolderFlag,
+    file: &Path,
+) -> anyhow::Result<SnapshotPath> {
     // The user asked for this particular file, so we have nothing to fall back on. If the object
     // store is down, keep retrying instead of failing fast.
     wait_for_object_store();
@@ -67,29 +75,37 @@ pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyho
     };
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
-        _ if is_in_object_store(file) => match globals.config() {
-            Ok(config) => Ok(in_store_of(&config, file).to_owned()),
-            Err(ConfigError::NotFound { .. }) => Ok(file.to_owned()),
-            Err(error) => Err(error.into()),
-        },
-        _ if file.exists() => Ok(file.to_owned()),
+        _ if is_in_object_store(file) || file.exists() => with_store(globals, file),
         _ => Err(not_found(file).into()),
     }
 }
 
-fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Result<PathBuf> {
+/// Binds an `s3://` path that the user gave to the object store of mcomp.cfg, if there is such a
+/// file.
+fn with_store(globals: &Globals, path: &Path) -> anyhow::Result<SnapshotPath> {
+    if !is_in_object_store(path) {
+        return Ok(path.into());
+    }
+    match globals.config() {
+        Ok(config) => Ok(SnapshotPath::new(&config, path)),
+        Err(ConfigError::NotFound { .. }) => Ok(path.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Result<SnapshotPath> {
     let here = Path::new(name);
     match globals.config() {
         Ok(config) => match folder(&config, which)? {
-            Some(folder) => Ok(folder.resolve(name)?),
-            None if here.exists() => Ok(here.to_owned()),
+            Some(folder) => Ok(SnapshotPath::new(&config, folder.resolve(name)?)),
+            None if here.exists() => Ok(here.into()),
             None => Err(FileError::NotFound {
                 name: name.to_owned(),
-                folder: folder_path(&config, which)?.into(),
+                folder: folder_path(&config, which)?.to_path_buf(),
             }
             .into()),
         },
-        Err(ConfigError::NotFound { .. }) if here.exists() => Ok(here.to_owned()),
+        Err(ConfigError::NotFound { .. }) if here.exists() => Ok(here.into()),
         Err(error) => Err(error.into()),
     }
 }
@@ -105,7 +121,7 @@ fn not_found(path: &Path) -> CliError {
 }
 
 /// Returns the configured path of the snapshot folder, or of the backup if `--backup` was given.
-fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
+fn folder_path(config: &Config, which: FolderFlag) -> Result<SnapshotPath, CliError> {
     let missing = || {
         let text = format!(
             "--backup needs a backup: set backup in [snapshot] of {}",
@@ -114,20 +130,10 @@ fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
         CliError::new(Exit::CONFIG, "config", text)
     };
     if which.backup {
-        Ok(in_store_of(
-            config,
-            config.snapshot().backup.as_deref().ok_or_else(missing)?,
-        ))
+        SnapshotPath::of_backup(config).ok_or_else(missing)
     } else {
-        Ok(&config.snapshot().dir)
+        Ok(SnapshotPath::from(&config.snapshot().dir))
     }
-}
-
-/// Points this process's `s3://` paths at the object store configured in `config`, and returns
-/// `path` unchanged.
-fn in_store_of<'a>(config: &Config, path: &'a Path) -> &'a Path {
-    use_object_store(config);
-    path
 }
 
 /// Opens the snapshot folder, or the backup if `--backup` was given. Returns `None` if it doesn't
@@ -278,12 +284,12 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals, None);
-    print_list(globals, path, &entries, keys.as_ref())
+    print_list(globals, &path, &entries, keys.as_ref())
 }
 
 fn print_list(
     globals: &Globals,
-    path: &Path,
+    path: &SnapshotPath,
     entries: &[SnapshotEntry],
     keys: Option<&FileKeys>,
 ) -> anyhow::Result<Exit> {
@@ -292,15 +298,15 @@ fn print_list(
     } else if entries.is_empty() {
         globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
     } else {
-        output::line(describe::list_table(entries, keys))?;
+        output::line(describe::list_table(path, entries, keys))?;
     }
     Ok(Exit::DONE)
 }
 
 fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result<Exit> {
     let path = locate(globals, which, &args.file)?;
-    let snapshot = SnapshotFile::open(&path)?;
-    let chain = Chain::open(&path);
+    let snapshot = SnapshotFile::open(path.clone())?;
+    let chain = Chain::open(path.clone());
     let keys = origin::keys_if_any(globals, Some(&path));
     let names = describe::names(&snapshot)?;
     if globals.json {
@@ -323,7 +329,7 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
 
 fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Result<Exit> {
     let path = locate(globals, which, &args.file)?;
-    let chain = Chain::open(&path)?;
+    let chain = Chain::open(path.clone())?;
     let mac = origin::weakest(&origin::authenticate(globals, &chain, args.unsigned)?);
     let mut bar = progress::bar("Verifying", globals);
     let verified = chain.verify(&mut bar);
@@ -335,7 +341,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
         output::json(&json!({
             "outcome": "ok",
             "valid": true,
-            "path": path,
+            "path": &*path,
             "cut": chain.meta().cut,
             "files": files,
             "file_bytes": file_bytes,
@@ -444,7 +450,7 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     let to_stdout = output::is_stdout(&args.out);
     check_target(to_stdout, globals)?;
     let path = locate(globals, which, &args.file)?;
-    let mut chain = Chain::open(&path)?;
+    let mut chain = Chain::open(path)?;
     origin::authenticate(globals, &chain, args.unsigned)?;
     if args.poison.accept_loss {
         chain.accept_loss();

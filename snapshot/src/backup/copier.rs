@@ -25,7 +25,7 @@ use super::{BackupState, Backups, CopyError};
 use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
 };
-use crate::s3::{Backoff, is_in_object_store, is_outage};
+use crate::s3::{Backoff, SnapshotPath, is_in_object_store, is_outage};
 
 /// Time between rounds when nothing is failing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ const CATCHING_UP: &str = "missed copies are being made";
 /// The private state of the copier thread.
 pub(super) struct Copier {
     shared: Arc<Backups>,
-    backup: PathBuf,
+    backup: SnapshotPath,
     is_master: bool,
     /// Whether the last write of the receipts file failed, so that the receipts in memory are newer
     /// than the file.
@@ -68,7 +68,7 @@ struct Original {
 impl Copier {
     /// Creates the copier and scans for missing copies right away, so that even the first status
     /// reply reports them.
-    pub(super) fn new(shared: Arc<Backups>, backup: PathBuf, is_master: bool) -> Copier {
+    pub(super) fn new(shared: Arc<Backups>, backup: SnapshotPath, is_master: bool) -> Copier {
         let copier = Copier {
             shared,
             backup,
@@ -206,7 +206,7 @@ impl Copier {
         let mount = mount_point(&self.backup);
         self.check_disk(mount.as_deref())?;
         self.check_folder()?;
-        let folder = Folder::open_or_create(&self.backup)?.into_backup();
+        let folder = Folder::open_or_create(self.backup.clone())?.into_backup();
         if !folder.dir().is_remote() {
             folder.sweep()?;
         }
@@ -247,7 +247,7 @@ impl Copier {
         );
         Err(FileError::Io {
             doing: "use",
-            path: self.backup.clone(),
+            path: self.backup.to_path_buf(),
             source: io::Error::other(why),
         })
     }
@@ -264,7 +264,7 @@ impl Copier {
                    new copies";
         Err(FileError::Io {
             doing: "use",
-            path: self.backup.clone(),
+            path: self.backup.to_path_buf(),
             source: io::Error::other(why),
         })
     }

@@ -21,7 +21,7 @@ use super::reader::peek;
 use super::{
     Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn, SnapshotFile, Unsigned,
 };
-use crate::s3::is_in_object_store;
+use crate::s3::{SnapshotPath, is_in_object_store};
 
 /// Maximum number of files in a chain of incremental snapshots. Reading a chain takes a file
 /// descriptor and a 1 MiB buffer for each file, so writers should start over with a full snapshot
@@ -48,7 +48,7 @@ impl Chain {
     ///
     /// Returns [`FileError::Chain`] if one of those older snapshots is missing, is damaged, or
     /// doesn't match its child. See [`SnapshotFile::open`] for other errors.
-    pub fn open(path: impl AsRef<Path>) -> Result<Chain, FileError> {
+    pub fn open(path: impl Into<SnapshotPath>) -> Result<Chain, FileError> {
         Chain::of(SnapshotFile::open(path)?)
     }
 
@@ -65,12 +65,15 @@ impl Chain {
                 poison,
             });
         }
-        // If the path is a symlink, look for the parent snapshots next to its target.
-        let path = match snapshot.path() {
-            path if is_in_object_store(path) => path.to_owned(),
-            path => path.canonicalize().map_err(io_error("resolve", path))?,
+        let path = snapshot.path();
+        let folder = if is_in_object_store(path) {
+            snapshot.source.folder()
+        } else {
+            // If the path is a symlink, look for the parent snapshots next to its target.
+            let target = path.canonicalize().map_err(io_error("resolve", path))?;
+            parent_of(&target).into()
         };
-        let mut index = FolderIndex::scan(&Dir::open(parent_of(&path))?)?;
+        let mut index = FolderIndex::scan(&Dir::open(folder)?)?;
         let mut files = vec![snapshot];
         while let Some(parent) = index.parent_of(&files)? {
             files.push(parent);

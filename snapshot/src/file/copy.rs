@@ -132,7 +132,7 @@ impl SnapshotFile {
 impl Dir {
     /// Aborts an unfinished multipart upload, so that the object store deletes its parts.
     pub(crate) fn abort_upload(&self, name: &str, id: &str) -> Result<(), FileError> {
-        let path = self.path_of(name);
+        let path = self.locate(name);
         Location::of(&path)
             .and_then(|object| object.abort(id))
             .map_err(io_error("abort the upload of", &path))
@@ -191,7 +191,7 @@ impl Dir {
         read_at: impl Fn(&mut [u8], u64) -> io::Result<()>,
         on_upload: impl FnOnce(&str),
     ) -> Result<(), FileError> {
-        let path = self.path_of(name);
+        let path = self.locate(name);
         if self.is_remote() {
             let stored =
                 Location::of(&path).and_then(|object| object.put(size, read_at, on_upload));

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 
 use super::error::io_error;
 use super::{FileError, FilePart, calls};
-use crate::s3::{Location, is_in_object_store};
+use crate::s3::{Location, SnapshotPath, is_in_object_store};
 
 /// Read-only network access to the snapshot folder of another snapshot process.
 pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
@@ -40,7 +40,7 @@ pub struct Dir {
     fd: Option<Arc<OwnedFd>>,
     /// Set if the folder belongs to another snapshot process, which we access over the network.
     peer: Option<Arc<dyn PeerFolder>>,
-    path: PathBuf,
+    path: SnapshotPath,
 }
 
 impl Dir {
@@ -50,21 +50,21 @@ impl Dir {
     /// # Errors
     ///
     /// Returns [`FileError::Io`] if the path doesn't exist, isn't a folder, or can't be read.
-    pub fn open(path: impl AsRef<Path>) -> Result<Dir, FileError> {
-        let path = path.as_ref();
-        if is_in_object_store(path) {
+    pub fn open(path: impl Into<SnapshotPath>) -> Result<Dir, FileError> {
+        let path = path.into();
+        if is_in_object_store(&path) {
             return Ok(Dir {
                 fd: None,
                 peer: None,
-                path: path.to_owned(),
+                path,
             });
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-        let fd = calls::open(CWD, path, flags).map_err(io_error("open the folder", path))?;
+        let fd = calls::open(CWD, &*path, flags).map_err(io_error("open the folder", &path))?;
         Ok(Dir {
             fd: Some(Arc::new(fd)),
             peer: None,
-            path: path.to_owned(),
+            path,
         })
     }
 
@@ -73,11 +73,11 @@ impl Dir {
     /// # Errors
     ///
     /// Returns [`FileError::Io`] if the folder can't be created or opened.
-    pub fn open_or_create(path: impl AsRef<Path>) -> Result<Dir, FileError> {
-        let path = path.as_ref();
-        if !is_in_object_store(path) && !path.is_dir() {
-            calls::create_folders(path).map_err(io_error("create the folder", path))?;
-            Dir::open(parent_of(path))?.sync()?;
+    pub fn open_or_create(path: impl Into<SnapshotPath>) -> Result<Dir, FileError> {
+        let path = path.into();
+        if !is_in_object_store(&path) && !path.is_dir() {
+            calls::create_folders(&path).map_err(io_error("create the folder", &path))?;
+            Dir::open(parent_of(&path))?.sync()?;
         }
         Dir::open(path)
     }
@@ -88,7 +88,7 @@ impl Dir {
         Dir {
             fd: None,
             peer: Some(peer),
-            path,
+            path: path.into(),
         }
     }
 
@@ -104,6 +104,11 @@ impl Dir {
     /// Returns the full path of the file `name` in this folder. Local files are accessed through
     /// the folder's descriptor instead, so this is mainly for messages.
     pub(super) fn path_of(&self, name: &str) -> PathBuf {
+        self.locate(name).to_path_buf()
+    }
+
+    /// Like [`Dir::path_of`], but the result also identifies the folder's object store.
+    pub(super) fn locate(&self, name: &str) -> SnapshotPath {
         self.path.join(name)
     }
 
@@ -119,7 +124,7 @@ impl Dir {
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), FileError> {
-        let path = self.path_of(name);
+        let path = self.locate(name);
         match &self.fd {
             Some(fd) => calls::remove(fd.as_fd(), name).map_err(io_error("remove", &path)),
             None => Location::of(&path)

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
-use super::dir::{IS_SYMLINK, not_a_file, parent_of};
+use super::dir::{IS_SYMLINK, not_a_file};
 use super::entry::sort_and_inherit;
 use super::reader::peek;
 use super::source::SnapshotSource;
@@ -21,6 +21,7 @@ use super::{
     Dir, FileError, FileKeys, FilePart, Meta, ProgressFn, PruneScope, Retention, SnapshotEntry,
     SnapshotFile, SnapshotState, Unsigned, temp,
 };
+use crate::s3::SnapshotPath;
 
 /// Maximum number of times that one scan lists the folder. We list it again whenever a file
 /// disappears before we can open it.
@@ -52,7 +53,7 @@ impl Folder {
     /// # Errors
     ///
     /// See [`Dir::open`].
-    pub fn open(path: impl AsRef<Path>) -> Result<Folder, FileError> {
+    pub fn open(path: impl Into<SnapshotPath>) -> Result<Folder, FileError> {
         Ok(Folder::of(Dir::open(path)?))
     }
 
@@ -61,7 +62,7 @@ impl Folder {
     /// # Errors
     ///
     /// See [`Dir::open_or_create`].
-    pub fn open_or_create(path: impl AsRef<Path>) -> Result<Folder, FileError> {
+    pub fn open_or_create(path: impl Into<SnapshotPath>) -> Result<Folder, FileError> {
         Ok(Folder::of(Dir::open_or_create(path)?))
     }
 
@@ -389,7 +390,7 @@ impl SnapshotFile {
         let is_ours = |meta: &Meta| {
             meta.cluster == self.meta().cluster && !meta.is_foreign_to(self.meta().cluster_id)
         };
-        let mut newest_first = Folder::open(parent_of(self.path()))?
+        let mut newest_first = Folder::open(self.source.folder())?
             .list()?
             .into_iter()
             .rev();

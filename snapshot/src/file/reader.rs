@@ -24,6 +24,7 @@ use super::format::mac::Signature;
 use super::format::pieces::Pieces;
 use super::source::SnapshotSource;
 use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn};
+use crate::s3::SnapshotPath;
 
 /// Number of footer entries that we read at a time. For the chunk table, that is 1 MiB, or 2 MiB in
 /// a signed file.
@@ -61,8 +62,8 @@ impl SnapshotFile {
     ///
     /// Returns [`FileError::Io`] if the file can't be read, and [`FileError::Bad`] if it isn't a
     /// snapshot or fails validation.
-    pub fn open(path: impl AsRef<Path>) -> Result<SnapshotFile, FileError> {
-        SnapshotFile::load(SnapshotSource::open(path.as_ref())?)
+    pub fn open(path: impl Into<SnapshotPath>) -> Result<SnapshotFile, FileError> {
+        SnapshotFile::load(SnapshotSource::open(&path.into())?)
     }
 
     /// Like [`SnapshotFile::open`], but opens the file `name` in the folder `dir`, without

@@ -3,18 +3,18 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
-use super::dir::{IS_SOCKET_OR_DEVICE, PeerFolder, not_a_file};
+use super::dir::{IS_SOCKET_OR_DEVICE, PeerFolder, not_a_file, parent_of};
 use super::error::{FilePart, FormatError, ensure, io_error};
 use super::format::bytes::HEADER_BYTES;
 use super::{Dir, FileError, calls};
-use crate::s3::{Location, Object, is_in_object_store};
+use crate::s3::{Location, Object, SnapshotPath, is_in_object_store};
 
 const NOT_REGULAR: &str = "it is not a regular file";
 
@@ -22,7 +22,8 @@ const NOT_REGULAR: &str = "it is not a regular file";
 enum Contents {
     File(Descriptor<File>),
     Peer(Arc<dyn PeerFolder>, String),
-    Object(Box<Object>),
+    /// An object, and the folder that contains it.
+    Object(Box<Object>, SnapshotPath),
 }
 
 /// An open snapshot file that we can read raw bytes from, wherever it is stored. `file_bytes` is
@@ -35,19 +36,20 @@ pub(super) struct SnapshotSource {
 }
 
 impl SnapshotSource {
-    pub(super) fn open(path: &Path) -> Result<SnapshotSource, FileError> {
+    pub(super) fn open(path: &SnapshotPath) -> Result<SnapshotSource, FileError> {
         if is_in_object_store(path) {
             let (object, file_bytes) = Location::of(path)
                 .and_then(Location::open)
                 .map_err(io_error("open", path))?;
+            let folder = path.in_same_store(parent_of(path).to_owned());
             return Ok(SnapshotSource {
-                contents: Contents::Object(object.into()),
-                path: path.to_owned(),
+                contents: Contents::Object(object.into(), folder),
+                path: path.to_path_buf(),
                 file_bytes,
             });
         }
-        match calls::open(CWD, path, OFlags::RDONLY | OFlags::NONBLOCK) {
-            Ok(file) => SnapshotSource::of(File::from(file), path.to_owned()),
+        match calls::open(CWD, &**path, OFlags::RDONLY | OFlags::NONBLOCK) {
+            Ok(file) => SnapshotSource::of(File::from(file), path.to_path_buf()),
             Err(Errno::NXIO) => Err(not_a_file(path, IS_SOCKET_OR_DEVICE)),
             Err(errno) => Err(io_error("open", path)(errno)),
         }
@@ -58,7 +60,7 @@ impl SnapshotSource {
             return SnapshotSource::at_peer(peer, name, dir.path_of(name));
         }
         if dir.is_remote() {
-            return SnapshotSource::open(&dir.path_of(name));
+            return SnapshotSource::open(&dir.locate(name));
         }
         SnapshotSource::of(dir.open_file(name)?, dir.path_of(name))
     }
@@ -105,10 +107,13 @@ impl SnapshotSource {
                 // Our descriptor is gone, typically because we are in a forked child that closed
                 // its descriptors, so reopen the file. If the path now refers to a different file,
                 // the caller's checksums will catch that.
-                None => return SnapshotSource::open(&self.path)?.read(part, offset, buffer),
+                None => {
+                    let reopened = SnapshotSource::open(&SnapshotPath::from(&self.path))?;
+                    return reopened.read(part, offset, buffer);
+                }
             },
             Contents::Peer(peer, name) => peer.read(name, buffer, offset).map(drop),
-            Contents::Object(object) => object.read(buffer, offset),
+            Contents::Object(object, _) => object.read(buffer, offset),
         };
         match read {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
@@ -119,6 +124,14 @@ impl SnapshotSource {
                 Err(FormatError::new(part, why).read_from(&self.path))
             }
             result => result.map_err(io_error("read", &self.path)),
+        }
+    }
+
+    /// Returns the folder that contains the file. For an object, it is in the same object store.
+    pub(super) fn folder(&self) -> SnapshotPath {
+        match &self.contents {
+            Contents::Object(_, folder) => folder.clone(),
+            Contents::File(_) | Contents::Peer(..) => parent_of(&self.path).into(),
         }
     }
 

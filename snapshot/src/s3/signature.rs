@@ -5,6 +5,7 @@
 //! `$AWS_SESSION_TOKEN`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use hmac::{Hmac, KeyInit, Mac};
 use jiff::Timestamp;
@@ -26,7 +27,7 @@ pub fn has_store_credentials() -> bool {
     Credentials::of_process().is_some()
 }
 
-/// An AWS access key. It deliberately doesn't implement `Debug`, so that it can't leak into logs.
+/// An AWS access key. Its `Debug` output omits all fields, so that it can't leak into logs.
 pub(super) struct Credentials {
     id: String,
     secret: String,
@@ -68,6 +69,12 @@ impl RequestHead {
             ]
             .into(),
         }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 

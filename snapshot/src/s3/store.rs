@@ -1,9 +1,7 @@
-//! The process-wide object store: its endpoint, its connection pool, and request retries.
+//! A client for one object store: its endpoint, region and credentials, and request retries.
 //!
-//! A process uses only one store, just as it has only one set of credentials. That lets us open an
-//! `s3://` path anywhere we can open a file, without passing a client around. The endpoint and
-//! region come from mcomp.cfg, or else from `$AWS_ENDPOINT_URL` and `$AWS_REGION`, as with other
-//! tools.
+//! The endpoint and region come from mcomp.cfg, or else from `$AWS_ENDPOINT_URL` and `$AWS_REGION`,
+//! as with other tools. They never change afterwards. A configuration reload creates a new client.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -16,7 +14,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use mcomp_config::{SnapshotConfig, StoreEndpoint};
+use mcomp_config::StoreEndpoint;
 use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
 use ureq::Agent;
@@ -37,9 +35,6 @@ const STOPPED_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSIENT_FAILURE_TIME: Duration = Duration::from_secs(5);
 /// Maximum size of a reply body, which is a page of a listing or a part of a snapshot.
 const MAX_REPLY_BYTES: u64 = 16 << 20;
-
-/// The object store that this process uses. The lock is held only to clone or replace the `Arc`.
-static CURRENT: LazyLock<Mutex<Arc<Store>>> = LazyLock::new(|| Mutex::new(Store::new(None, None)));
 
 /// Whether all requests use [`RetryPolicy::Transfer`], even those that would normally fail fast.
 static WAITS_OUT_OUTAGES: AtomicBool = AtomicBool::new(false);
@@ -64,6 +59,8 @@ pub(crate) struct Store {
     /// when the store is actually used.
     endpoint: Result<StoreEndpoint, <StoreEndpoint as FromStr>::Err>,
     region: String,
+    /// `None` if we send anonymous requests.
+    credentials: Option<Credentials>,
     /// Held only briefly, and never together with another lock.
     retries: Mutex<RetryState>,
     stopped: Condvar,
@@ -116,18 +113,7 @@ pub fn wait_for_object_store() {
 }
 
 impl Store {
-    /// Makes the store configured in mcomp.cfg the process-wide object store, and returns it.
-    pub(crate) fn install(config: &SnapshotConfig) -> Arc<Store> {
-        let store = Store::new(config.s3_endpoint.clone(), config.s3_region.clone());
-        *CURRENT.lock() = Arc::clone(&store);
-        store
-    }
-
-    pub(super) fn current() -> Arc<Store> {
-        Arc::clone(&CURRENT.lock())
-    }
-
-    fn new(endpoint: Option<StoreEndpoint>, region: Option<String>) -> Arc<Store> {
+    pub(super) fn new(endpoint: Option<StoreEndpoint>, region: Option<String>) -> Arc<Store> {
         let region = region
             .or_else(|| variable("AWS_REGION"))
             .unwrap_or_else(|| "us-east-1".to_owned());
@@ -140,6 +126,7 @@ impl Store {
         Arc::new(Store {
             endpoint,
             region,
+            credentials: Credentials::of_process(),
             retries: Mutex::default(),
             stopped: Condvar::new(),
         })
@@ -227,7 +214,7 @@ impl Store {
         mut head: RequestHead,
         body: &Arc<Vec<u8>>,
     ) -> Result<Reply, StoreError> {
-        if let Some(credentials) = Credentials::of_process() {
+        if let Some(credentials) = &self.credentials {
             credentials.sign(&mut head, &self.region, Timestamp::now());
         }
         let no_reply = |cause, why: String| StoreError {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use indicatif::BinaryBytes;
 use mcomp_config::format_size;
+use mcomp_snapshot::SnapshotPath;
 use mcomp_snapshot::file::{
     Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState,
 };
@@ -16,7 +17,11 @@ use crate::output::{count, table};
 
 /// Formats the table for `mcomp snapshot ls`. The newest snapshot comes last, so that it ends up
 /// next to the prompt.
-pub(super) fn list_table(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> String {
+pub(super) fn list_table(
+    folder: &SnapshotPath,
+    entries: &[SnapshotEntry],
+    keys: Option<&FileKeys>,
+) -> String {
     let headers = [
         "NAME",
         "KIND",
@@ -30,18 +35,22 @@ pub(super) fn list_table(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> 
         "SIGNED",
         "STATE",
     ];
-    table(&headers, entries.iter().map(|entry| row(entry, keys)))
+    table(
+        &headers,
+        entries.iter().map(|entry| row(folder, entry, keys)),
+    )
 }
 
 pub(super) fn list_json(
-    folder: &Path,
+    folder: &SnapshotPath,
     entries: &[SnapshotEntry],
     keys: Option<&FileKeys>,
 ) -> Value {
+    let snapshots = entries.iter().map(|entry| entry_json(folder, entry, keys));
     json!({
         "outcome": "ok",
-        "folder": folder,
-        "snapshots": entries.iter().map(|entry| entry_json(entry, keys)).collect::<Vec<_>>(),
+        "folder": &**folder,
+        "snapshots": snapshots.collect::<Vec<_>>(),
     })
 }
 
@@ -192,10 +201,10 @@ fn allocations(snapshot: &SnapshotFile) -> String {
     }
 }
 
-fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
+fn row(folder: &SnapshotPath, entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
     let unknown = || "?".to_owned();
     let of_meta = |fact: fn(&Meta) -> String| entry.meta.as_ref().map_or_else(unknown, fact);
-    let snapshot = SnapshotFile::open(&entry.path).ok();
+    let snapshot = SnapshotFile::open(folder.join(&entry.name)).ok();
     vec![
         entry.name.clone(),
         of_meta(|meta| kind(meta).to_owned()),
@@ -219,14 +228,14 @@ fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
     ]
 }
 
-fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
+fn entry_json(folder: &SnapshotPath, entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
     let mut value = entry.meta.as_ref().map_or_else(|| json!({}), meta_json);
     let (state, reason) = match &entry.state {
         SnapshotState::Complete => ("complete", None),
         SnapshotState::Broken(why) => ("broken", Some(why)),
     };
     // The folder listing doesn't include a snapshot's memory size or MAC, so we open the file.
-    let snapshot = SnapshotFile::open(&entry.path).ok();
+    let snapshot = SnapshotFile::open(folder.join(&entry.name)).ok();
     let mac = snapshot.as_ref().map(|snapshot| snapshot.mac(keys));
     let rest = json!({
         "name": entry.name,
@@ -419,7 +428,8 @@ mod tests {
 
     #[test]
     fn unreadable_file_has_a_row() {
-        let path = Path::new("/nowhere/demo.mcs").to_path_buf();
+        let folder = SnapshotPath::from("/nowhere");
+        let path = folder.join("demo.mcs").to_path_buf();
         let state = SnapshotState::Broken("its header is damaged".into());
         let entry = SnapshotEntry {
             name: "demo.mcs".into(),
@@ -431,7 +441,7 @@ mod tests {
             has_memory: false,
             poisoned_blocks: None,
         };
-        let text = list_table(std::slice::from_ref(&entry), None);
+        let text = list_table(&folder, std::slice::from_ref(&entry), None);
         assert!(
             text.lines()
                 .nth(1)
@@ -439,7 +449,7 @@ mod tests {
             "{text}"
         );
         assert!(text.ends_with("broken: its header is damaged"), "{text}");
-        let json = entry_json(&entry, None);
+        let json = entry_json(&folder, &entry, None);
         assert_eq!(
             (&json["state"], &json["file_bytes"]),
             (&json!("broken"), &json!(3))

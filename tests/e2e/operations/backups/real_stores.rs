@@ -5,10 +5,14 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use mcomp_snapshot::file::{Chain, Folder, PruneScope};
+use mcomp_snapshot::{SnapshotPath, Snapshotter};
 use serde_json::json;
 
-use super::{doctor, setup, survives_the_loss_of_the_master};
-use crate::harness::{Cluster, Setup, TIMEOUT, skip};
+use super::faulty_store::FaultyStore;
+use super::{copies, doctor, setup, survives_the_loss_of_the_master};
+use crate::harness::{Cluster, Setup, TIMEOUT, skip, wait_until};
+use crate::operations::signals::edit;
 use crate::operations::text;
 
 const REGION: &str = "eu-west-1";
@@ -218,4 +222,57 @@ fn a_locked_and_encrypted_bucket_is_a_backup() {
         .start();
     survives_the_loss_of_the_master(&cluster);
     assert_eq!(doctor(&cluster).0, "ok");
+}
+
+/// A reload starts a new `Snapshotter` in the same process, while threads of the old one may still
+/// be reading or pruning. We do the same inside the test, so that the order of events is certain.
+#[test]
+fn an_open_backup_stays_in_its_store_after_a_reload() {
+    if Command::new("minio").arg("--version").output().is_err() {
+        return skip("MinIO (minio) is not installed");
+    }
+    let machine = Setup::new(1, "4KiB").prepare();
+    let (_store, url) = ObjectStore::minio(&machine);
+    put(&format!("{url}/bucket"), &[]);
+    // The bucket is public, because the test's own process has no credentials.
+    let policy = json!({"Version": "2012-10-17", "Statement": [{
+        "Effect": "Allow", "Principal": "*", "Action": "s3:*",
+        "Resource": ["arn:aws:s3:::bucket", "arn:aws:s3:::bucket/*"],
+    }]});
+    put(
+        &format!("{url}/bucket?policy="),
+        &["-d", &policy.to_string()],
+    );
+    let mut cluster = setup("s3://bucket")
+        .with(&format!("s3_endpoint = '{url}'\ns3_region = '{REGION}'"))
+        .start();
+    for flags in [&[][..], &[], &["--incremental"]] {
+        cluster.ok(&["write", "0", "bytes"]);
+        cluster.ok(&[&["snapshot", "create"], flags].concat());
+    }
+    let names = copies(&cluster);
+    let listed = text(cluster.ok(&["snapshot", "ls", "s3://bucket"]));
+    assert!(names.len() == 3 && listed.contains(&names[2]), "{listed}");
+    let config = cluster.config();
+    let backup = SnapshotPath::of_backup(&config).expect("a backup");
+    let folder = Folder::open(backup.clone())
+        .expect("a folder")
+        .into_backup();
+
+    let other_store = FaultyStore::start();
+    cluster.stop_snapshotter(0);
+    edit(&cluster, &url, &other_store.url);
+    let _reloaded = Snapshotter::start(&cluster.config(), 0).expect("it starts");
+    wait_until("the new store has all copies", || {
+        other_store.bucket().objects.len() == 3
+    });
+
+    let chain = Chain::open(backup.join(&names[2])).expect("a chain");
+    chain.verify(&mut |_, _| {}).expect("valid copies");
+    folder
+        .prune_verified(config.name(), 1, PruneScope::All, None, &mut |_, _| {})
+        .expect("it is pruned");
+    assert_eq!(other_store.bucket().objects.len(), 3);
+    edit(&cluster, &other_store.url, &url);
+    assert_eq!(copies(&cluster), names[1..]);
 }

@@ -19,6 +19,7 @@ use crate::members::MemberSummary;
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::recovery::{blockers, recent_rollback};
+use crate::settings;
 use crate::topology::Topology;
 
 /// Problem kind: a server didn't return its status.
@@ -37,6 +38,8 @@ const POISONED_SNAPSHOT: &str = "poisoned_snapshot";
 const UNREADABLE_SNAPSHOT: &str = "unreadable_snapshot";
 /// Problem kind: a scheduled snapshot is overdue.
 const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
+/// Problem kind: a process runs with other cluster-wide settings than it should.
+const SETTINGS_DIFFER: &str = "settings_differ";
 
 /// The overall health of a cluster, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -244,6 +247,25 @@ impl ClusterHealth {
                 missing_status: None,
             };
             self.problems.extend(blockers.into_iter().map(problem));
+        }
+    }
+
+    /// Adds a problem for each process whose settings differ from those of the other processes, or
+    /// from the `operator`'s mcomp.cfg if we have it.
+    pub(crate) fn compare_settings(
+        &mut self,
+        operator: Option<&Config>,
+        servers: &[ProcessStatus<ServerStatus>],
+        snapshotters: &[ProcessStatus<SnapshotterStatus>],
+    ) {
+        for (id, text) in settings::differences(operator, servers, snapshotters) {
+            let remedy = Remedy::Plain(
+                "install the current mcomp.cfg on its machine (\"mcomp bundle\", then \"mcomp \
+                 join\" there), and reload the process; a new snapshot.master needs a restart",
+            );
+            self.problems
+                .push(ClusterProblem::new(id, SETTINGS_DIFFER, text, remedy));
+            self.health = self.health.max(Level::Degraded);
         }
     }
 

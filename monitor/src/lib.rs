@@ -11,7 +11,8 @@
 //! # Guarantees
 //!
 //! - All tools agree on whether a cluster is OK, DEGRADED or DOWN, because they all use
-//!   [`ClusterHealth::of`].
+//!   [`ClusterHealth::of`]. Only a single request also compares the processes' settings with the
+//!   operator's mcomp.cfg, since a [`Monitor`]'s copy of that file can become outdated.
 //! - The health covers the cluster's current members ([`CurrentMembers`]), even if mcomp.cfg is out
 //!   of date.
 //! - Nothing in this crate modifies the cluster.
@@ -40,6 +41,7 @@ mod process;
 mod recovery;
 mod results;
 mod server;
+mod settings;
 pub mod sockets;
 mod status;
 mod topology;

@@ -126,6 +126,7 @@ impl LiveState {
             config.snapshot().needs_processes(),
         );
         health.add_blockers(config, &snapshotters);
+        health.compare_settings(None, &statuses, &snapshotters);
         let server =
             |id| LiveServer::of(results, id, Replicas::of(config.replicas(), &statuses, id));
         let servers: Vec<_> = (0..config.n()).map(server).collect();

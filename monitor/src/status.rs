@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::current_members::CurrentMembers;
 use crate::health::ClusterHealth;
-use crate::installation::Installation;
+use crate::installation::{Installation, is_operator_config};
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
@@ -117,6 +117,8 @@ impl ClusterStatus {
             config.snapshot().needs_processes(),
         );
         health.add_blockers(config, &snapshotters);
+        let operator = is_operator_config(config).then_some(config);
+        health.compare_settings(operator, &servers, &snapshotters);
         health.adapt_remedies(&Installation::new(config, &servers));
         ClusterStatus {
             cluster: config.name().to_owned(),

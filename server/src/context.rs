@@ -10,7 +10,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, HandshakeLimiter, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
-use mcomp_wire::control::{Hello, Introduction, Launch, features};
+use mcomp_wire::control::{Hello, Introduction, Launch, RunningSettings, features};
 use mcomp_wire::error_texts::{Mismatch, Sides};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::versions::VersionRange;
@@ -84,6 +84,8 @@ pub(crate) struct ServerContext {
     /// The number of servers, including one that is still being added.
     servers: u32,
     pub(crate) launch: Launch,
+    /// The cluster-wide settings, as our status reports them.
+    pub(crate) settings: RunningSettings,
     /// The cluster versions that this server supports.
     pub(crate) versions: VersionRange,
     /// Whether this server has caught up with the committed metadata log since it started, or since
@@ -260,6 +262,10 @@ impl ServerContext {
             replica_count: config.replicas(),
             servers: members.shape.servers(),
             launch: launch::describe(config),
+            settings: RunningSettings {
+                values: config.server_settings(),
+                overridden: config.overridden_keys(),
+            },
             versions: options.versions,
             has_caught_up: AtomicBool::new(false),
             has_rejected_reload: AtomicBool::new(false),

@@ -473,6 +473,10 @@ impl Service {
             backup: self.backups.status(),
             recovery: self.recovery.status(),
             unreadable: mcomp_wire::limits::truncate_message(&unreadable).to_owned(),
+            settings: control::RunningSettings {
+                values: self.config.snapshotter_settings(),
+                overridden: self.config.overridden_keys(),
+            },
         }
     }
 

@@ -10,6 +10,7 @@ use std::process::{Command, Output, Stdio};
 use mcomp_config::{Config, Search};
 use mcomp_net::bundle::Bundle;
 use mcomp_test_support::scratch::ScratchCluster;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::harness::{Process, TIMEOUT, mcomp, wait_at_most, wait_until};
@@ -174,6 +175,18 @@ impl Site {
         let found = self.exits(code, &["join", bundle, "--dir", "host"]);
         assert!(found.contains(reason), "{reason:?} in {found}");
         assert_eq!(self.files("host"), before);
+    }
+
+    /// Replaces text in a file.
+    fn edit(&self, path: &str, from: &str, to: &str) {
+        let text = self.read(path);
+        assert!(text.contains(from), "{from:?} in {text}");
+        fs::write(self.path(path), text.replace(from, to)).expect(path);
+    }
+
+    /// Runs `mcomp bundle` in the folder `operator`.
+    fn renew_bundles(&self) {
+        self.exits(0, &["bundle", "--config", "operator/mcomp.cfg"]);
     }
 
     /// Writes the file `forged`: the bundle of the host after a change, with a valid sum.
@@ -508,4 +521,212 @@ fn a_later_bundle_replaces_the_files_and_an_older_does_not() {
     site.rejects(&bundle, 78, "move only that file away");
     fs::remove_file(site.path("host/mcomp.secret")).expect("a secret");
     site.join(&bundle, "host");
+}
+
+#[test]
+fn only_force_rolls_the_settings_back() {
+    for is_host in [true, false] {
+        let site = Site::with_servers("1");
+        let bundle = if is_host {
+            site.bundle("operator")
+        } else {
+            "operator/client.bundle".to_owned()
+        };
+        fs::copy(site.path(&bundle), site.path("old")).expect("a copy");
+        site.edit(
+            "operator/mcomp.cfg",
+            "[snapshot]",
+            "[snapshot]\nbackup = 'copies'",
+        );
+        site.renew_bundles();
+        site.join(&bundle, "host");
+        site.rejects(
+            "old",
+            78,
+            "version 1, not 2. It would change snapshot.backup,",
+        );
+
+        // Writing the bundles again without an edit doesn't make a new version.
+        site.renew_bundles();
+        assert_eq!(site.join(&bundle, "host")["changed"], serde_json::json!([]));
+
+        site.edit("host/mcomp.cfg", "60s", "5min");
+        site.rejects(&bundle, 78, "was edited after this bundle was installed");
+        let forced = site.exits(0, &["join", "old", "--dir", "host", "--force"]);
+        assert!(
+            forced.contains("snapshot.every, snapshot.backup"),
+            "{forced}"
+        );
+        site.join(&bundle, "host");
+        assert!(site.read("host/mcomp.cfg").contains("copies"));
+    }
+}
+
+#[test]
+fn a_restored_operator_folder_does_not_overtake_the_hosts() {
+    let site = Site::with_servers("1");
+    let bundle = site.bundle("operator");
+    let saved =
+        ["operator/mcomp.cfg", "operator/mcomp.history"].map(|path| (path, site.read(path)));
+    site.edit(
+        "operator/mcomp.cfg",
+        "[snapshot]",
+        "[snapshot]\nbackup = 'copies'",
+    );
+    site.renew_bundles();
+    site.join(&bundle, "host");
+
+    for (path, text) in saved {
+        fs::write(site.path(path), text).expect(path);
+    }
+    for (from, to) in [("60s", "70s"), ("70s", "80s")] {
+        site.edit("operator/mcomp.cfg", from, to);
+        site.renew_bundles();
+        site.rejects(&bundle, 78, "never had version 2");
+    }
+    fs::write(site.path("operator/mcomp.history"), "damaged").expect("a file");
+    site.exits(65, &["bundle", "--config", "operator/mcomp.cfg"]);
+}
+
+#[test]
+fn an_old_bundle_does_not_bring_retired_keys_back() {
+    let site = Site::with_servers("1");
+    let bundle = site.bundle("operator");
+    site.exits(0, &["secret", "rotate", "--config", "operator/mcomp.cfg"]);
+    site.renew_bundles();
+    fs::copy(site.path(&bundle), site.path("old")).expect("a copy");
+    site.exits(0, &["secret", "retire", "--config", "operator/mcomp.cfg"]);
+    site.renew_bundles();
+    site.join(&bundle, "host");
+    site.rejects("old", 78, "the bundle is older");
+}
+
+#[test]
+fn health_reports_settings_until_every_process_has_reloaded_them() {
+    let mut site = Site::new();
+    site.init("operator", &["--servers", "3", "--replicas", "3"]);
+    // Neither a relative backup folder nor the keys of clients may count as a difference.
+    let keys = "[limits]\nretry_window = '70s'\n[snapshot]\nbackup = 'copies'\nkeep = 20";
+    site.edit("operator/mcomp.cfg", "[snapshot]", keys);
+    site.renew_bundles();
+    let joined = site.join(&site.bundle("operator"), "host");
+    site.start(&joined);
+    site.edit(
+        "operator/mcomp.cfg",
+        "[limits]",
+        "[client]\ntimeout = '20s'\n[limits]",
+    );
+    site.await_health("operator/mcomp.cfg");
+
+    site.edit("operator/mcomp.cfg", "70s", "80s");
+    site.edit("operator/mcomp.cfg", "keep = 20", "keep = 30");
+    site.renew_bundles();
+    site.join(&site.bundle("operator"), "host");
+    let health = site.exits(1, &["health", "--config", "operator/mcomp.cfg"]);
+    assert_eq!(health.matches("settings_differ").count(), 6, "{health}");
+    assert!(
+        health.contains("snapshot.keep = 20, but the operator's mcomp.cfg has 30"),
+        "{health}"
+    );
+    site.await_health("operator/client.bundle");
+
+    let reload = |process: &Process| {
+        kill_process(Pid::from_child(&process.0), Signal::HUP).expect("it runs");
+    };
+    // These are server 0 and snapshot process 0.
+    reload(&site.processes[0]);
+    reload(&site.processes[3]);
+    let ip = site.scratch.ip;
+    let expected = [
+        format!("server 0 at {ip}:7401 runs with limits.retry_window"),
+        format!(
+            "process 0 at {ip}:7501 runs with snapshot.keep = 30, but snapshot process 1 has 20"
+        ),
+    ];
+    let run = |args: &[&str]| {
+        let mut command = site.command(args);
+        command
+            .args(["--config", "operator/client.bundle"])
+            .output()
+            .expect("it runs")
+    };
+    wait_until("a client sees the difference", || {
+        let health = String::from_utf8(run(&["health"]).stdout).expect("text");
+        expected.iter().all(|part| health.contains(part))
+    });
+    wait_until("the next server may be stopped", || {
+        run(&["ok-to-stop", "1"]).status.success()
+    });
+    for process in &site.processes {
+        reload(process);
+    }
+    site.await_health("operator/mcomp.cfg");
+}
+
+#[test]
+fn hosts_that_share_a_home_folder_join_at_the_same_time() {
+    let mut site = Site::new();
+    let other = ScratchCluster::create().expect("an address");
+    let hosts = [site.scratch.ip, other.ip];
+    let list = format!("{},{}", hosts[0], hosts[1]);
+    let name = site.scratch.name.clone();
+    site.exits(
+        0,
+        &[
+            "init", "--hosts", &list, "--name", &name, "-k", "64KiB", "--dir", "operator",
+        ],
+    );
+    let joined = std::thread::scope(|scope| {
+        let site = &site;
+        let joins = hosts.map(|host| {
+            scope.spawn(move || site.join(&format!("operator/{host}.bundle"), "home/mcomp"))
+        });
+        joins.map(|join| join.join().expect("the host has joined"))
+    });
+    for joined in &joined {
+        site.start(joined);
+    }
+    site.await_health("operator/mcomp.cfg");
+}
+
+#[test]
+fn a_host_leaves_the_logs_of_other_hosts_in_a_shared_folder_alone() {
+    let site = Site::new();
+    let name = &site.scratch.name;
+    let hosts = "203.0.113.1,203.0.113.2";
+    site.exits(
+        0,
+        &[
+            "init", "--hosts", hosts, "--name", name, "--dir", "operator",
+        ],
+    );
+    site.join("operator/client.bundle", "host");
+    fs::create_dir(site.path("host/metadata")).expect("a folder");
+    let log = site.path(&format!("host/metadata/{name}.1.redb"));
+    fs::write(&log, "").expect("a file");
+    let purged = site.exits(0, &["purge", "--yes", "--config", "host/mcomp.cfg"]);
+    assert!(
+        log.exists() && purged.contains("`mcomp purge 1`"),
+        "{purged}"
+    );
+
+    // Server 1 moves to this machine.
+    site.edit(
+        "operator/mcomp.cfg",
+        "203.0.113.2",
+        &site.scratch.ip.to_string(),
+    );
+    site.exits(
+        0,
+        &[
+            "bundle",
+            "--config",
+            "operator/mcomp.cfg",
+            "--timeout",
+            "100ms",
+        ],
+    );
+    site.rejects(&site.bundle("operator"), 78, "its own with --dir");
+    site.exits(0, &["purge", "1", "--yes", "--config", "host/mcomp.cfg"]);
+    site.join(&site.bundle("operator"), "host");
 }

@@ -178,7 +178,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/config",
         "ownership quantity search store suggest | duration keys size | origin | error | endpoint \
-         | scalar | config | draft identity raw reload | consistency file | check | load | seeds",
+         | scalar | config | draft identity raw reload shared | consistency file | check | load | \
+         seeds",
     ),
     (
         "crates/meta",
@@ -239,7 +240,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "monitor",
         "age catalog history mapped process sockets units | backup installation pagers recovery \
-         topology | members | health server | current_members | status | results | live | monitor",
+         settings topology | members | health server | current_members | status | results | live | \
+         monitor",
     ),
     (
         "gateway",

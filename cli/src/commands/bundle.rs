@@ -6,6 +6,8 @@
 //! bundle contains the whole secret. The client bundle contains only the keys for the client role,
 //! and the servers' public keys.
 
+pub(super) mod history;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -25,6 +27,8 @@ use crate::flags::BundleArgs;
 use crate::globals::Globals;
 use crate::output::{self, shell_quoted};
 use crate::secret_file;
+
+use history::{HISTORY_FILE, History};
 
 /// The name of the bundle that all client machines share. Other bundles are named after their host.
 const CLIENT: &str = "client";
@@ -140,10 +144,33 @@ impl BundleMaker {
         let bundle = Bundle {
             host: is_host.then(|| name.to_owned()),
             config: draft.to_string(),
+            history: self.record(&draft)?.to_string(),
             secret: keyring.to_text(),
         };
         self.folder
             .write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
+    }
+
+    /// Records `draft` and the secret as the newest version in the folder's history, and returns
+    /// that history. We save it before any bundle, so that a crash can't reuse a version number.
+    fn record(&self, draft: &Draft) -> Result<History, CliError> {
+        let damaged = || {
+            let text = format!(
+                "{} is damaged: put a copy back, or remove it and install the new bundles with \
+                 `mcomp join --force`",
+                self.folder.path().join(HISTORY_FILE).display()
+            );
+            CliError::new(Exit::BAD_DATA, "bad_data", text)
+        };
+        let mut history = match self.folder.read(HISTORY_FILE)? {
+            Some(file) => History::parse(&file.text).ok_or_else(damaged)?,
+            None => History::default(),
+        };
+        if history.record(draft, &self.keyring) {
+            self.folder
+                .write(HISTORY_FILE, &history.to_string(), Access::PUBLIC)?;
+        }
+        Ok(history)
     }
 
     /// Updates the server list in the client bundle, keeping its keys. Does nothing if the folder
@@ -161,6 +188,7 @@ impl BundleMaker {
         check(&draft, &path)?;
         let updated = Bundle {
             config: draft.to_string(),
+            history: self.record(&draft)?.to_string(),
             ..bundle
         };
         self.folder

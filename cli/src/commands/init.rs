@@ -19,6 +19,7 @@ use mcomp_server::segment_spec;
 use mcomp_wire::zones::spread;
 use serde_json::json;
 
+use super::bundle::history::HISTORY_FILE;
 use super::bundle::{self, BundleMaker};
 use super::config::{new_name, zone_warning};
 use super::join::CONFIG_FILE;
@@ -45,6 +46,7 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         path.clone(),
         path.with_file_name(secret_file::NAME),
         path.with_file_name(OPERATOR_MARKER),
+        path.with_file_name(HISTORY_FILE),
     ];
     files.extend(bundles.iter().map(|(_, path)| path.clone()));
     let maker = claim_folder(&path, &files)?;

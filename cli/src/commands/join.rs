@@ -4,6 +4,8 @@
 //! - A bundle is untrusted input. We validate it completely before writing any file, and it has no
 //!   say in which paths we write.
 //! - We never overwrite another cluster's files, or keys that are newer than the bundle's.
+//! - We don't roll the settings back, or undo a manual edit, unless `--force` is given.
+//! - Hosts can share the folder, because all host bundles of a version install the same files.
 //! - The command is idempotent: running it again with the same bundle changes nothing, except that
 //!   it completes an interrupted run. A newer bundle for the same cluster replaces the files, and
 //!   reloads or restarts the systemd units. Without systemd, we ask the user to send SIGHUP.
@@ -46,6 +48,12 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     machine::check_host(&contents)?;
     let folder = destination.open()?;
     let installed = machine::check_files(&folder, &contents)?;
+    if let Some(installed) = &installed
+        && !args.force
+    {
+        machine::check_version(&folder, &contents, installed)?;
+        machine::check_move(&contents, installed)?;
+    }
     machine::check_addresses(&contents, installed.as_ref())?;
     let units = if destination.is_system() {
         Units::find(&contents, installed.as_ref())
@@ -62,12 +70,18 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     }
 
     let changed = install_files(globals, &folder, &contents, &destination)?;
+    if let Some(keys) = installed
+        .as_ref()
+        .and_then(|old| contents.changed_keys(old))
+    {
+        globals.note(format_args!("changed settings: {keys}"));
+    }
     if !contents.ids.is_empty() {
         destination.create_data_folder()?;
     }
     let units = if args.no_start { None } else { units };
     if let Some(units) = &units {
-        units.start(!changed.is_empty())?;
+        units.start()?;
     }
     print(globals, &contents, &destination, &changed, units.as_ref())?;
     if units.is_none() && installed.is_some() && !contents.ids.is_empty() {

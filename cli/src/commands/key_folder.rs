@@ -5,10 +5,11 @@
 //! - We never follow a symlink inside the folder. All operations are relative to the open folder,
 //!   so renaming or replacing its path can't redirect them.
 
-use std::fs::{DirBuilder, File, Permissions};
+use std::fs::{DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use mcomp_net::bundle::MAX_BYTES;
 use mcomp_net::own_user;
@@ -17,6 +18,11 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use crate::exit::{CliError, Exit};
+
+/// How long we wait for another command to unlock a folder. Hosts that share a home folder often
+/// run `mcomp join` at the same time, through a parallel shell or a batch job.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An open folder that contains keys and configuration files.
 pub(super) struct KeyFolder {
@@ -109,15 +115,16 @@ impl KeyFolder {
                 "can be changed by other users: run `chmod go-w` on it",
             ));
         }
-        if matches!(
-            opened.folder.try_lock(),
-            Err(std::fs::TryLockError::WouldBlock)
-        ) {
-            let text = format!(
-                "another command is writing to {}: try again",
-                path.display()
-            );
-            return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        while matches!(opened.folder.try_lock(), Err(TryLockError::WouldBlock)) {
+            if Instant::now() >= deadline {
+                let text = format!(
+                    "another command is writing to {}: try again",
+                    path.display()
+                );
+                return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
+            }
+            std::thread::sleep(LOCK_POLL_INTERVAL);
         }
         Ok(opened)
     }

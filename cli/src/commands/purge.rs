@@ -4,6 +4,9 @@
 //! because the live cluster may still need the stopped servers' data. On a terminal, we ask for
 //! confirmation first. The command also deletes the Python package's unused cached copies of
 //! objects.
+//!
+//! Machines can share the metadata folder, for example in a home folder on NFS. We therefore delete
+//! the files of another machine's server only if its ID is given.
 
 mod copies;
 mod metadata;
@@ -13,7 +16,8 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use mcomp_config::{Config, format_size};
-use mcomp_shm::{PurgeOutcome, PurgeResult, SegmentInfo, ShmError};
+use mcomp_net::is_local;
+use mcomp_shm::{PurgeOutcome, PurgeResult, SegmentInfo, ShmError, segment_owner};
 use serde_json::{Value, json};
 
 use super::confirmation;
@@ -40,7 +44,12 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
             ..PurgeSummary::default()
         },
         ids => {
-            let is_chosen = |id| ids.is_empty() || ids.contains(&id);
+            let kept = if ids.is_empty() {
+                find_remote_servers(globals, &config)?
+            } else {
+                BTreeSet::new()
+            };
+            let is_chosen = |id| ids.contains(&id) || (ids.is_empty() && !kept.contains(&id));
             if !args.yes && io::stdin().is_terminal() {
                 confirm(&config, &idle, is_chosen)?;
             }
@@ -82,6 +91,31 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
     Ok(rejections
         .first()
         .map_or(Exit::DONE, |rejection| rejection.error.exit))
+}
+
+/// Whether server `id` belongs to another machine: `config` lists it with an address that isn't
+/// ours, and it has no segment here.
+pub(super) fn runs_elsewhere(config: &Config, id: u32) -> bool {
+    let Ok(server) = config.server(id) else {
+        return false;
+    };
+    let addresses = server.address.resolve().unwrap_or_default();
+    !addresses.into_iter().any(is_local) && segment_owner(config.name(), id).is_none()
+}
+
+/// Returns the IDs of other machines' servers that have files in the metadata folder, and tells the
+/// user that we keep those files.
+fn find_remote_servers(globals: &Globals, config: &Config) -> Result<BTreeSet<u32>, CliError> {
+    let mut ids: BTreeSet<u32> = metadata::list(config)?.iter().map(|file| file.id).collect();
+    ids.retain(|id| runs_elsewhere(config, *id));
+    for id in &ids {
+        globals.note(format_args!(
+            "the metadata of server {id} is kept, because its address is that of another machine, \
+             which may share {}: `mcomp purge {id}` deletes it",
+            config.metadata().dir.display()
+        ));
+    }
+    Ok(ids)
 }
 
 /// Deletes the segment and metadata files of a server that was removed from the cluster. The server

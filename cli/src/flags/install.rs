@@ -75,8 +75,8 @@ commands that start the servers. The client bundle starts nothing.
 
 It is safe to run the command again. A newer bundle of the same cluster replaces the files and \
 reloads the units, or restarts them if their [[server]] or the snapshot master has changed. Exits \
-with 65 if the bundle is damaged, with 78 if it is for another host or cluster, and with 75 if \
-another process is using its ports.
+with 65 if the bundle is damaged, with 78 if it is for another host or cluster or would roll the \
+settings back, and with 75 if another process is using its ports.
 
 Examples:
   sudo mcomp join 10.0.0.1.bundle
@@ -91,6 +91,9 @@ pub(crate) struct JoinArgs {
     /// Install the files without starting anything
     #[arg(long)]
     pub(crate) no_start: bool,
+    /// Install the bundle even if it is older than the installed settings, or undoes manual edits
+    #[arg(long)]
+    pub(crate) force: bool,
 }
 
 /// Arguments of `mcomp bundle`.

@@ -5,6 +5,7 @@
 //! # mcomp bundle 2: …
 //! [cluster]                      the contents of mcomp.cfg
 //! #:host 10.0.0.1                omitted in the bundle for clients
+//! #:history 9c41e07b 5d20a3f1    one fingerprint per version of the settings, oldest first
 //! #:secret client 3f5c…          one per line of the secret file
 //! #:sum 91aa…                    BLAKE3 hash of all bytes before this line
 //! ```
@@ -38,6 +39,8 @@ pub struct Bundle {
     pub host: Option<String>,
     /// The contents of `mcomp.cfg`.
     pub config: String,
+    /// The versions that the cluster's settings have gone through, up to the one in `config`.
+    pub history: String,
     /// The contents of the secret file.
     pub secret: String,
 }
@@ -65,6 +68,7 @@ pub enum BadBundle {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Part {
     Host,
+    History,
     Secret,
     Sum,
 }
@@ -91,6 +95,7 @@ impl Bundle {
         Ok(Bundle {
             host: Part::Host.of(body).lines().next().map(str::to_owned),
             config: config.collect(),
+            history: Part::History.of(body),
             secret: Part::Secret.of(body),
         })
     }
@@ -101,13 +106,18 @@ impl fmt::Display for Bundle {
         let Bundle {
             host,
             config,
+            history,
             secret,
         } = self;
         let mut text =
             format!("{HEAD} it has keys, so keep it private. `mcomp join` installs it.\n");
         text.extend(config.lines().map(|line| format!("{line}\n")));
         let host = host.as_deref().unwrap_or_default();
-        let parts = [(Part::Host, host), (Part::Secret, secret)];
+        let parts = [
+            (Part::Host, host),
+            (Part::History, history),
+            (Part::Secret, secret),
+        ];
         for (part, contents) in parts {
             text.extend(
                 contents
@@ -140,6 +150,7 @@ impl Part {
     fn prefix(self) -> String {
         let word = match self {
             Part::Host => "host",
+            Part::History => "history",
             Part::Secret => "secret",
             Part::Sum => "sum",
         };
@@ -167,6 +178,7 @@ mod tests {
         Bundle {
             host: host.map(str::to_owned),
             config: "[a]\n\nb = 1\n".to_owned(),
+            history: "1 2\n".to_owned(),
             secret: "s\n\nt\n".to_owned(),
         }
     }

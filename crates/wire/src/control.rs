@@ -243,6 +243,18 @@ pub struct ServerStatus {
     /// Whether the server has a secret and `security.encrypt = false`, so that it stops encrypting
     /// TCP connections for peers that ask for it.
     pub allows_plaintext: bool,
+    /// The cluster-wide settings that the server runs with.
+    pub settings: RunningSettings,
+}
+
+/// The settings of a running process that should be the same on all machines. They can differ from
+/// its mcomp.cfg, because that file may have changed since the last reload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningSettings {
+    /// The values in effect, by key of mcomp.cfg.
+    pub values: BTreeMap<String, String>,
+    /// The keys that are set by an environment variable or a flag, rather than by the file.
+    pub overridden: Vec<String>,
 }
 
 /// How a server was started. Monitoring tools use this to suggest commands that work on this
@@ -723,6 +735,8 @@ pub struct SnapshotterStatus {
     /// The error from a snapshot file that can't be read, in this process's folder or in the
     /// backup. It is an empty string if there is no such file.
     pub unreadable: String,
+    /// The cluster-wide settings that the snapshot process runs with.
+    pub settings: RunningSettings,
 }
 
 /// The state of the automatic restore that the snapshot master performs when memory is lost, if

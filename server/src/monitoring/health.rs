@@ -426,6 +426,7 @@ impl ServerContext {
             moving: self.move_progress(),
             versions: self.versions,
             allows_plaintext: self.tls.as_ref().is_some_and(|tls| !tls.encrypts()),
+            settings: self.settings.clone(),
         }
     }
 

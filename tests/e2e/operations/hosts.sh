@@ -141,9 +141,14 @@ check_join() {
     if ssh 10.0.0.1 mcomp join <10.0.0.2.bundle; then false; fi
     # A new limit needs only a reload.
     printf '[limits]\nmax_connections = 500\n' >>mcomp.cfg
-    mcomp bundle 10.0.0.1
+    mcomp bundle
     ssh 10.0.0.1 'mcomp join; until journalctl -u mcomp-server | grep "applied: limits.max_connections"; do sleep 0.2; done' <10.0.0.1.bundle
     test "$before" = "$(ssh 10.0.0.1 "$pids")"
+    until { mcomp health || true; } | grep 'settings_differ: server 1 .*limits.max_connections'; do sleep 0.2; done
+    # A repeated join reloads the units, in case the first one was killed before it could.
+    ssh 10.0.0.2 'mcomp join --no-start' <10.0.0.2.bundle
+    ssh 10.0.0.2 'mcomp join | grep unchanged' <10.0.0.2.bundle
+    ssh 10.0.0.3 'mcomp join' <10.0.0.3.bundle
     until mcomp health; do sleep 0.2; done
     # A new entry needs a restart.
     sed -i '/^address = "10.0.0.3:/a zone = "rack3"\nsnapshot_http = "127.0.0.1:9501"' mcomp.cfg

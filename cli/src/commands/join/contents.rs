@@ -15,6 +15,7 @@ use mcomp_wire::{ClusterProcess, Role};
 
 use super::CONFIG_FILE;
 use super::destination::Destination;
+use crate::commands::bundle::history::History;
 use crate::commands::key_folder::failed;
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
@@ -27,6 +28,7 @@ use crate::secret_file;
 pub(super) struct Contents {
     pub(super) bundle: Bundle,
     pub(super) keyring: Keyring,
+    pub(super) history: History,
     /// The mcomp.cfg to install, both parsed and as text. It refers to the secret file in
     /// the destination folder.
     pub(super) config: Config,
@@ -73,6 +75,14 @@ impl Contents {
         has_new_entry || (is_snapshotter && has_new_master)
     }
 
+    /// Describes which keys of the `installed` configuration this bundle changes. Returns `None` if
+    /// it changes none.
+    pub(super) fn changed_keys(&self, installed: &Config) -> Option<String> {
+        let reloaded = installed.reloaded(self.config.clone());
+        let keys = [reloaded.changed, reloaded.needs_restart].concat();
+        (!keys.is_empty()).then(|| keys.join(", "))
+    }
+
     /// Returns the addresses of all processes on the bundle's host.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &HostPort> {
         self.processes().filter_map(|process| self.address(process))
@@ -90,10 +100,13 @@ impl Contents {
         let bundle = Bundle::parse(bytes).map_err(bad)?;
         let keyring = Keyring::parse(&bundle.secret)
             .map_err(|error| bad(format!("its secret is wrong: {error}")))?;
+        let history = History::parse(&bundle.history).ok_or_else(|| {
+            bad("its settings have no version: make it again with `mcomp bundle`")
+        })?;
         let mut draft = Config::parse(&bundle.config, name, &Overrides::default())?.draft();
         draft.set_text(SECRET_FILE_KEY, secret_file::NAME);
         destination.adapt(&mut draft);
-        let config_text = draft.to_string();
+        let config_text = format!("{}{draft}", history.newest().stamp());
         let config = Config::parse(
             &config_text,
             &destination.path().join(CONFIG_FILE),
@@ -105,6 +118,7 @@ impl Contents {
         let contents = Contents {
             bundle,
             keyring,
+            history,
             config,
             config_text,
             ids,

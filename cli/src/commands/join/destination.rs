@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, lchown};
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{Draft, SYSTEM_FILE, Search};
+use mcomp_config::{DATA_FOLDER, Draft, SYSTEM_FILE, Search};
 use rustix::process::geteuid;
 
 use super::CONFIG_FILE;
@@ -21,9 +21,6 @@ use crate::output::shell_quoted;
 
 /// The user and group that our systemd units run as.
 const SERVICE_USER: &str = "mcomp";
-/// Where a system-wide installation keeps its data. The systemd units are sandboxed, and this is
-/// the only data folder that all of them can write to.
-const DATA_FOLDER: &str = "/var/lib/mcomp";
 /// The keys of mcomp.cfg that name a path that our processes write to, each with its default value.
 const DATA_PATHS: [(&str, Option<&str>); 4] = [
     ("snapshot.dir", Some("snapshots")),

@@ -12,7 +12,9 @@ use mcomp_wire::Role;
 
 use super::CONFIG_FILE;
 use super::contents::Contents;
+use crate::commands::bundle::history::Version;
 use crate::commands::key_folder::KeyFolder;
+use crate::commands::purge::runs_elsewhere;
 use crate::exit::{CliError, Exit};
 use crate::secret_file;
 
@@ -68,6 +70,79 @@ pub(super) fn check_files(
         }
     }
     Ok(installed)
+}
+
+/// Fails if the bundle would undo settings of the `installed` configuration, because it is older,
+/// comes from another history, or predates a manual edit of the installed file.
+pub(super) fn check_version(
+    folder: &KeyFolder,
+    contents: &Contents,
+    installed: &Config,
+) -> Result<(), CliError> {
+    let file = folder.read(CONFIG_FILE)?;
+    let Some(old) = file.and_then(|file| Version::of_installed(&file.text)) else {
+        return Ok(());
+    };
+    let new = contents.history.newest();
+    let changed_keys = contents.changed_keys(installed);
+    let path = installed.path().display();
+    let (problem, advice) = if new == old && changed_keys.is_some() {
+        (
+            format!("{path} was edited after this bundle was installed"),
+            "make that edit in the folder of `mcomp init`, and run `mcomp bundle` there",
+        )
+    } else if contents.history.contains(old) {
+        return Ok(());
+    } else if new.number < old.number {
+        (
+            format!(
+                "the bundle is older than {path}: its settings have version {}, not {}",
+                new.number, old.number
+            ),
+            "run `mcomp bundle` in the current folder of `mcomp init`, and use the new bundle",
+        )
+    } else {
+        (
+            format!(
+                "the bundle comes from a folder that never had version {} of the settings, which \
+                 is in {path}",
+                old.number
+            ),
+            "if that folder was restored or created again, compare its mcomp.cfg with this one",
+        )
+    };
+    let text = format!(
+        "{problem}. It would change {}, so it was not installed: {advice}. To install it anyway, \
+         add --force",
+        changed_keys
+            .as_deref()
+            .unwrap_or("only the version, and perhaps the secret")
+    );
+    Err(CliError::new(Exit::CONFIG, "config", text))
+}
+
+/// Fails if the bundle moves a server here from another machine, and that server's metadata log is
+/// already in our folder. The machines then probably share the folder, and both processes of the
+/// move would use the same log and the same mcomp.cfg.
+pub(super) fn check_move(contents: &Contents, installed: &Config) -> Result<(), CliError> {
+    for &id in &contents.ids {
+        let Ok(old) = installed.server(id) else {
+            continue;
+        };
+        let log = installed.metadata_file(id);
+        let has_moved = old.address != contents.config.servers()[id as usize].address;
+        if has_moved && log.exists() && runs_elsewhere(installed, id) {
+            let text = format!(
+                "server {id} moves here from {}, but its log {} already exists, and nothing was \
+                 changed: if both machines share that folder, give this one its own with --dir. \
+                 Otherwise add --force",
+                old.address,
+                log.display()
+            );
+            return Err(CliError::new(Exit::CONFIG, "config", text));
+        }
+    }
+    Ok(())
 }
 
 /// Parses the installed mcomp.cfg. We skip the `tls_*` keys that an earlier version of `mcomp join`

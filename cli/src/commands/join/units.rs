@@ -82,16 +82,14 @@ impl Units {
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
 
-    /// Enables and starts the wanted units, and disables the obsolete ones. If `has_new_files` is
-    /// set, units that are already running are reloaded or restarted to pick up the new
-    /// configuration.
-    pub(super) fn start(&self, has_new_files: bool) -> Result<(), CliError> {
+    /// Enables and starts the wanted units, and disables the obsolete ones. Units that are already
+    /// running are reloaded or restarted.
+    ///
+    /// We reload even if no file has changed, because an earlier run may have been killed right
+    /// after it wrote the files. A reload without changes doesn't disturb a process.
+    pub(super) fn start(&self) -> Result<(), CliError> {
         let gateway = GATEWAY.to_owned();
-        let stale = if has_new_files {
-            running(self.wanted.iter().chain([&gateway]))?
-        } else {
-            Vec::new()
-        };
+        let stale = running(self.wanted.iter().chain([&gateway]))?;
         let (to_restart, to_reload): (Vec<_>, Vec<_>) = stale
             .into_iter()
             .partition(|unit| self.changed.contains(unit));

@@ -1,0 +1,96 @@
+//! Numbers the versions of a cluster's settings, so that `mcomp join` can tell an update from a
+//! rollback without trusting any clock.
+//!
+//! The operator's folder keeps a *history* with one fingerprint for each version of mcomp.cfg and
+//! the secret that went into a bundle. Every bundle carries that history, and an installed
+//! mcomp.cfg records its own version in a comment. As with a fast-forward in Git, a bundle is an
+//! update only if its history contains the installed version. A counter alone wouldn't do: a folder
+//! that was restored from an old copy would overtake it after a few edits.
+
+use std::fmt;
+
+use mcomp_config::Draft;
+use mcomp_net::auth::Keyring;
+use mcomp_wire::Role;
+
+/// The file in the operator's folder that stores the history.
+pub(in crate::commands) const HISTORY_FILE: &str = "mcomp.history";
+/// The start of the comment that records the version of an installed mcomp.cfg.
+const STAMP: &str = "# Installed by `mcomp join`. Settings version: ";
+
+/// The fingerprints of all versions of the settings, oldest first. They only guard against
+/// accidents, so a CRC is enough.
+#[derive(Debug, Default)]
+pub(in crate::commands) struct History(Vec<u32>);
+
+/// One version of the settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::commands) struct Version {
+    /// The position in the history, counted from 1.
+    pub(in crate::commands) number: usize,
+    fingerprint: u32,
+}
+
+impl History {
+    /// Parses the output of `Display`. Returns `None` if the text is damaged or has no version.
+    pub(in crate::commands) fn parse(text: &str) -> Option<History> {
+        let mut fingerprints = Vec::new();
+        for word in text.split_whitespace() {
+            fingerprints.push(u32::from_str_radix(word, 16).ok()?);
+        }
+        (!fingerprints.is_empty()).then_some(History(fingerprints))
+    }
+
+    /// Makes these settings the newest version. Returns false if they already are.
+    pub(super) fn record(&mut self, draft: &Draft, keyring: &Keyring) -> bool {
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(draft.to_string().as_bytes());
+        // The result ends up in world-readable files, so we hash only the keys' fingerprints.
+        for key in Role::ALL.iter().flat_map(|role| keyring.of(*role)) {
+            hasher.update(key.fingerprint().as_bytes());
+        }
+        let fingerprint = hasher.finalize();
+        if self.0.last() == Some(&fingerprint) {
+            return false;
+        }
+        self.0.push(fingerprint);
+        true
+    }
+
+    pub(in crate::commands) fn newest(&self) -> Version {
+        Version {
+            number: self.0.len(),
+            fingerprint: *self.0.last().expect("a parsed history has a version"),
+        }
+    }
+
+    pub(in crate::commands) fn contains(&self, version: Version) -> bool {
+        let index = version.number.checked_sub(1);
+        index.and_then(|index| self.0.get(index)) == Some(&version.fingerprint)
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let words: Vec<String> = self.0.iter().map(|crc| format!("{crc:08x}")).collect();
+        writeln!(f, "{}", words.join(" "))
+    }
+}
+
+impl Version {
+    /// Returns the comment line that records this version in an installed mcomp.cfg. Keeping the
+    /// version in that file means that a single rename installs both.
+    pub(in crate::commands) fn stamp(self) -> String {
+        format!("{STAMP}{} {:08x}\n", self.number, self.fingerprint)
+    }
+
+    /// Finds the version in the text of an mcomp.cfg. A file that was written by hand has none.
+    pub(in crate::commands) fn of_installed(text: &str) -> Option<Version> {
+        let stamp = text.lines().find_map(|line| line.strip_prefix(STAMP))?;
+        let (number, fingerprint) = stamp.trim().split_once(' ')?;
+        Some(Version {
+            number: number.parse().ok()?,
+            fingerprint: u32::from_str_radix(fingerprint, 16).ok()?,
+        })
+    }
+}

@@ -90,8 +90,9 @@ def follow_moves(kind):
     with counts.map() as mapped:
         assert (mapped == TOTAL).all()
     if kind == "seed":
-        # Some examples create a second client, which needs a live seed like any new program.
-        os.environ["MCOMP_SEEDS"] = f"m{SERVERS}:7401"
+        # Some examples create a second client, which needs current addresses like any new program.
+        del os.environ["MCOMP_SEEDS"], os.environ["MCOMP_SECURITY_SECRET_FILE"]
+        os.environ["MCOMP_CONFIG"] = str(lab.FOLDER / "updated.cfg")
     use_everything(kind)
 
 

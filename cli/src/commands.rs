@@ -22,6 +22,7 @@ pub(crate) mod man;
 pub(crate) mod map;
 pub(crate) mod member;
 pub(crate) mod modify;
+mod own_names;
 pub(crate) mod pager;
 mod process;
 pub(crate) mod purge;

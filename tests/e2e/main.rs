@@ -121,6 +121,7 @@ mod security;
 mod addresses;
 
 /// Replaced files keep their owners, and the files of other users are not trusted.
+mod own_names;
 mod owners;
 
 /// The command `mcomp secret`.

@@ -118,6 +118,11 @@ impl StopSignals {
         self.stops_with_terminal = false;
     }
 
+    /// Whether a parent such as `mcomp up` supervises this process.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.is_supervised
+    }
+
     pub(crate) fn waker(&self) -> Arc<Waker> {
         Arc::clone(&self.waker)
     }

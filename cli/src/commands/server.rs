@@ -22,6 +22,7 @@ use serde_json::json;
 
 use super::daemon::{Daemon, Service, keep_alive};
 use super::health::linger;
+use super::own_names::start_when_resolved;
 use super::process::{StopSignals, Wakeup, own_id, print_status, raise_open_files};
 use super::purge;
 use crate::exit::{CliError, Exit};
@@ -52,9 +53,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
     let id = own_id(daemon.config(), args.id)?;
-    if args.listen.is_none() {
-        check_reachable(daemon.config(), &daemon.config().server(id)?.address)?;
-    }
     daemon.address = Some(daemon.config().server(id)?.address.clone());
     raise_open_files();
     let mut process = ServerProcess {
@@ -100,7 +98,9 @@ impl ServerProcess<'_> {
         let id = self.id;
         let moved_to = Arc::new(OnceLock::new());
         let removed = Arc::new(OnceLock::new());
-        let mut server = self.start_server(&moved_to, &removed)?;
+        let Some(mut server) = self.start_server(&moved_to, &removed)? else {
+            return Ok(AfterStop::Exit);
+        };
         let announcer = self.spawn_announcer(&server)?;
 
         let wakeup = self.daemon.wait(&server);
@@ -151,11 +151,12 @@ impl ServerProcess<'_> {
     }
 
     /// Starts a server, whose callbacks record a move in `moved_to` and a removal in `removed`.
+    /// Returns `None` if a stop signal arrives while we wait for the DNS.
     fn start_server(
         &mut self,
         moved_to: &Arc<OnceLock<String>>,
         removed: &Arc<OnceLock<bool>>,
-    ) -> anyhow::Result<Server> {
+    ) -> anyhow::Result<Option<Server>> {
         let daemon = &mut self.daemon;
         let options = ServerOptions {
             id: self.id,
@@ -172,9 +173,19 @@ impl ServerProcess<'_> {
         };
         // Discard any wakeup left over from the previous server instance in this process.
         daemon.signals.waker().reset();
-        let server = daemon.start(move |config| start(config, &options))?;
+        if self.has_started {
+            return daemon.start(|config| start(config, &options)).map(Some);
+        }
         self.has_started = true;
-        Ok(server)
+        let entry = daemon.config().server(self.id)?.clone();
+        // With `--listen`, the address in mcomp.cfg doesn't have to belong to this machine.
+        let address = options.listen.is_none().then_some(entry.address);
+        start_when_resolved(daemon, [address.clone(), entry.http], |config| {
+            if let Some(address) = &address {
+                check_reachable(config, address)?;
+            }
+            start(config, &options)
+        })
     }
 
     /// Spawns a thread that prints the ready line, unless we have printed it before. The thread

@@ -6,6 +6,7 @@ use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
 use super::daemon::{Daemon, Service};
+use super::own_names::start_when_resolved;
 use super::process::{Wakeup, own_id, print_status};
 use crate::exit::Exit;
 use crate::exposed::check_reachable;
@@ -17,15 +18,21 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let mut daemon = Daemon::new(globals, args.parent)?;
     daemon.check_whole_secret()?;
     let id = own_id(daemon.config(), args.id)?;
-    daemon.address = daemon.config().server(id)?.snapshot.clone();
-    let config = daemon.config();
-    if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
-        check_reachable(config, address)?;
-    }
-    let mut snapshotter =
-        Snapshotter::start_on(config, id, args.listen, &KeptListeners::default())?;
-    let address = config
-        .server(id)?
+    let entry = daemon.config().server(id)?.clone();
+    daemon.address = entry.snapshot.clone();
+    // With `--listen`, the address in mcomp.cfg doesn't have to belong to this machine.
+    let own = entry.snapshot.clone().filter(|_| args.listen.is_none());
+    let started = start_when_resolved(&mut daemon, [own.clone(), entry.snapshot_http], |config| {
+        if let Some(address) = &own {
+            check_reachable(config, address)?;
+        }
+        let kept = KeptListeners::default();
+        Ok(Snapshotter::start_on(config, id, args.listen, &kept)?)
+    })?;
+    let Some(mut snapshotter) = started else {
+        return Ok(Exit::DONE);
+    };
+    let address = entry
         .snapshot
         .as_ref()
         .map(ToString::to_string)

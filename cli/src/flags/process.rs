@@ -126,6 +126,9 @@ reopens the operation log.
 
 If a server with the same ID is already running, the new process reports it and exits with 75.
 
+If the server's host name does not lead to this machine yet, as in a new Kubernetes pod, the \
+server says so and waits for up to 2 minutes. Under `mcomp up` or systemd, it fails at once.
+
 --op-log, or op_log in [trace] of mcomp.cfg, logs one line for each data request, including \
 rejected ones:
   1700000000.123456 conn=7 op=write addr=4096 len=5 status=ok us=12
@@ -154,7 +157,8 @@ pub(crate) struct ServerArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Must run on the same machine as the server with this ID. Prints one line on stdout when it is \
-ready. Exits with 0 once that server has been removed or moved and its process has exited.
+ready. Exits with 0 once that server has been removed or moved and its process has exited. It \
+waits for its host name as `mcomp server` does.
 
 Examples:
   mcomp snapshotter --id 0")]

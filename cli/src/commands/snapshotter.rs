@@ -58,7 +58,12 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
                 &json!({"orphaned": id}),
             );
         }
-        if wakeup == (Wakeup::Stop { may_linger: true }) {
+        // `mcomp up` stops all snapshot processes at once, so under it only a single one can take a
+        // last snapshot. A container needs that snapshot, because its /dev/shm ends with it.
+        let is_only_child = daemon.signals.is_supervised() && daemon.config().n() == 1;
+        if let Wakeup::Stop { may_linger } = wakeup
+            && (may_linger || is_only_child)
+        {
             snapshotter.save_for_reboot();
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());

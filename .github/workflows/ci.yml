@@ -35,3 +35,13 @@ jobs:
       - run: cargo build --locked
       - run: scripts/check-deploy target/debug/mcomp
       - run: docker build -f deploy/container/Dockerfile -t mcomp . && docker run --shm-size 1g mcomp demo
+
+  containers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update
+      - run: sudo env "PATH=$PATH" scripts/test-image
+      - run: sudo env "PATH=$PATH" scripts/test-kubernetes

@@ -8,6 +8,8 @@
 #
 # A new pod has new memory, which the others rebuild. /readyz fails on all pods until that is done, so rolling updates and
 # evictions wait.
+#
+# scripts/test-kubernetes runs this file on one node. docs/operations.md says what that leaves untested.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -120,6 +122,12 @@ spec:
           ports:
             - {name: memory, containerPort: 7401}
             - {name: http, containerPort: 9401}
+          # A new pod waits for up to 2 minutes for its own name in the DNS, and listens on no port meanwhile. The other
+          # probes begin once this one has succeeded.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 1
+            failureThreshold: 180
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
@@ -151,6 +159,10 @@ spec:
           ports:
             - {name: snapshot, containerPort: 7501}
             - {name: snapshot-http, containerPort: 9501}
+          startupProbe:
+            httpGet: {path: /healthz, port: snapshot-http}
+            periodSeconds: 1
+            failureThreshold: 180
           livenessProbe:
             httpGet: {path: /healthz, port: snapshot-http}
             timeoutSeconds: 5

@@ -127,10 +127,11 @@ pub(crate) struct Location {
 impl Location {
     /// Parses `s3://BUCKET/KEY`, without contacting the store.
     pub(crate) fn of(path: &SnapshotPath) -> io::Result<Location> {
-        let rest = path.to_str().and_then(|path| path.strip_prefix(SCHEME));
-        let (Some(rest), Some(store)) = (rest, path.store()) else {
-            return Err(ErrorKind::InvalidFilename.into());
-        };
+        let store = path.store().ok_or(ErrorKind::InvalidFilename)?;
+        let rest = path
+            .to_str()
+            .and_then(|path| path.strip_prefix(SCHEME))
+            .ok_or(ErrorKind::InvalidFilename)?;
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         if !mcomp_config::is_bucket_name(bucket) {
             return Err(io::Error::other(

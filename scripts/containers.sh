@@ -53,7 +53,10 @@ install_conda() {
 # Usage: sandbox TIME_LIMIT FUNCTION [--net]
 sandbox() {
     hierarchy=$(findmnt -fn -t cgroup2 -o TARGET) || fail "this machine has no cgroup2 mount"
-    group=$(mktemp -d -p "$hierarchy" mcomp-test.XXXXXX)
+    group=$hierarchy/mcomp-containers.$(stat --format %d.%i "$work")
+    # A run that got SIGKILL has left its group. We hold the lock, so no other run is using it.
+    [ ! -d "$group" ] || remove_group "$group"
+    mkdir "$group"
     trap 'remove_group "$group"' EXIT
     (
         echo "$BASHPID" >"$group/cgroup.procs"

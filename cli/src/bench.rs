@@ -19,15 +19,14 @@ mod plan;
 mod report;
 mod worker;
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use fastrand::Rng;
 use mcomp_client::Options;
 use mcomp_config::format_size;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag;
 
 use self::load::MeasuredRun;
 use self::plan::{BenchPlan, RunShape, check_flags};
@@ -35,8 +34,12 @@ use self::report::BenchReport;
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::flags::BenchArgs;
 use crate::globals::Globals;
+use crate::interrupt::{self, Response};
 use crate::output::{self, progress};
 use crate::report::message;
+
+/// How long a signal waits for the outstanding requests, so that we can print the results so far.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     check_flags(args)?;
@@ -49,7 +52,13 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     if args.local {
         conditions::check_local(&config, &options, &paths)?;
     }
-    let stop = stop_on_signal().map_err(|error| CliError::io("catch signals", &error))?;
+    let stop = Arc::new(AtomicBool::new(false));
+    let stopping = Arc::clone(&stop);
+    let _guard = interrupt::catch(&[SIGINT, SIGTERM], move |_| {
+        stopping.store(true, Ordering::Relaxed);
+        Response::Deferred(STOP_TIMEOUT)
+    })
+    .map_err(|error| CliError::io("catch signals", &error))?;
     let runs = measure(globals, &plan, &options, &stop)?;
     let interrupted = stop.load(Ordering::Relaxed);
     finish(
@@ -62,17 +71,6 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
             interrupted,
         },
     )
-}
-
-/// Returns a flag that is set by the first SIGINT or SIGTERM. A second signal has its default
-/// effect and terminates the process.
-fn stop_on_signal() -> io::Result<Arc<AtomicBool>> {
-    let stop = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        flag::register_conditional_default(signal, Arc::clone(&stop))?;
-        flag::register(signal, Arc::clone(&stop))?;
-    }
-    Ok(stop)
 }
 
 /// Executes the planned runs in order. If `stop` is set, returns the results measured so far.

@@ -13,7 +13,7 @@ mod daemon;
 pub(crate) mod gateway;
 pub(crate) mod health;
 pub(crate) mod init;
-mod interrupted;
+pub(crate) mod interrupted;
 pub(crate) mod join;
 mod key_folder;
 pub(crate) mod lease;

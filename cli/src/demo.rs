@@ -18,19 +18,24 @@ mod steps;
 mod writers;
 
 use std::io::Write;
+use std::time::Duration;
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::low_level::emulate_default_handler;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::DemoArgs;
 use crate::globals::Globals;
+use crate::interrupt;
 use crate::up::{Events, exit_with_parent, signal_name};
 use cluster::DemoContext;
 use leftovers::RemovedLeftovers;
 use report::DemoReport;
 use scratch::DemoFolder;
 use steps::DemoSteps;
+
+/// How long a signal waits for the current step to finish, so that we can remove everything. If it
+/// terminates us earlier, the next demo removes what is left.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the demo or, with `--program`, one of the child programs that the demo starts.
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
@@ -40,7 +45,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
         }
         return programs::run_one(&globals.config()?, program.into());
     }
-    let events = Events::listen(&[SIGINT, SIGTERM, SIGHUP])
+    let events = Events::listen_with_timeout(&[SIGINT, SIGTERM, SIGHUP], STEP_TIMEOUT)
         .map_err(|error| CliError::io("listen for signals", &error))?;
     let result = run_steps(globals, &events);
     let signal = events.stop_signal();
@@ -51,9 +56,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
                 "mcomp demo: stopped by {}; everything was removed",
                 signal_name(signal)
             ));
-            // Re-raise the signal, so that our parent can see that we were terminated by it.
-            let _ = emulate_default_handler(signal);
-            Ok(Exit::TRY_AGAIN)
+            interrupt::die_of(signal)
         }
         (result, _) => result.map(|()| Exit::DONE),
     }

@@ -1,69 +1,69 @@
-//! Forwards signals to a child program that we run on the user's behalf, as `mcomp run` and
-//! `mcomp scratch` do.
+//! Forwards signals to a child program that we run on the user's behalf, as `mcomp run`,
+//! `mcomp lock` and `mcomp scratch` do.
 //!
 //! The child shares our terminal and process group, so it already receives Ctrl-C directly. We take
 //! care not to deliver such signals twice.
 
 use std::io;
-use std::thread;
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
 use signal_hook::consts::{
-    SIGABRT, SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU,
+    SIGABRT, SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU,
 };
-use signal_hook::iterator::SignalsInfo;
-use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
-use crate::up::is_ignored;
+use crate::exit::CliError;
+use crate::interrupt::{self, Caught, Guard, Response};
+use crate::up::wait_for_exit;
 
-/// The `si_code` of a signal sent by the kernel rather than by a process; see sigaction(2).
-const SI_KERNEL: i32 = 0x80;
-
-/// A signal that this process has caught.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Caught {
-    pub(crate) signal: i32,
-    is_from_terminal: bool,
-}
-
-/// Catches the signals that users commonly send, and calls `handle` for each one on a background
-/// thread.
-///
-/// Signals that are currently ignored (by `nohup`, say) are left alone. Installing a handler would
-/// stop the child from inheriting the ignored state.
-pub(crate) fn catch(handle: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
-    let caught = [
+/// Catches the signals that users commonly send, except for those that we inherited as ignored.
+pub(crate) fn catch(handler: impl FnMut(Caught) -> Response + Send + 'static) -> io::Result<Guard> {
+    let signals = interrupt::unless_ignored(&[
         SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU,
-    ];
-    let mut signals = SignalsInfo::<WithRawSiginfo>::new(
-        caught.into_iter().filter(|signal| !is_ignored(*signal)),
-    )?;
-    let forward = move || {
-        for info in signals.forever() {
-            let is_from_terminal =
-                info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&info.si_signo);
-            handle(Caught {
-                signal: info.si_signo,
-                is_from_terminal,
-            });
-        }
-    };
-    thread::Builder::new()
-        .name("signals".into())
-        .spawn(forward)
-        .map(drop)
+    ]);
+    interrupt::catch(&signals, handler)
 }
 
-impl Caught {
-    /// Forwards the signal to `child`, unless the terminal has already delivered it there. The
-    /// child must not have been reaped yet, or its PID might belong to another process.
-    pub(crate) fn pass_to(self, child: Pid) {
-        // The terminal signals our whole process group. That normally includes the child, but
-        // programs such as timeout(1) move to a group of their own.
-        let child_has_it = self.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
-        if !child_has_it && let Some(signal) = Signal::from_named_raw(self.signal) {
-            // This can only fail if the child has switched to another user.
-            let _ = kill_process(child, signal);
-        }
+/// Forwards a signal to `child`, unless the terminal has already delivered it there. The child must
+/// not have been reaped yet, or its PID might belong to another process.
+pub(crate) fn pass(caught: Caught, child: Pid) {
+    // The terminal signals our whole process group. That normally includes the child, but programs
+    // such as timeout(1) move to a group of their own.
+    let child_has_it = caught.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
+    if !child_has_it && let Some(signal) = Signal::from_named_raw(caught.signal) {
+        // This can only fail if the child has switched to another user.
+        let _ = kill_process(child, signal);
     }
+}
+
+/// Runs a program and waits for it to exit. In the meantime, signals go to the program instead of
+/// terminating this process, so that it keeps its lock or its memory while it cleans up.
+pub(crate) fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
+    let running = Arc::new(Mutex::new(None));
+    // A signal that arrives while the child is starting waits for this lock, and so for the PID.
+    let mut starting = running.lock();
+    let receiver = Arc::clone(&running);
+    let handler = move |caught| match *receiver.lock() {
+        Some(child) => {
+            pass(caught, child);
+            Response::Handled
+        }
+        None => Response::Terminate,
+    };
+    let forwarding = catch(handler).map_err(|error| CliError::io("listen for signals", &error))?;
+    // Install a handler in case we inherited SIGCHLD as ignored, which would make the kernel
+    // discard the child's exit status.
+    let _ = signal_hook::flag::register(SIGCHLD, Arc::default());
+    let spawned = command.spawn();
+    *starting = spawned.as_ref().ok().map(Pid::from_child);
+    drop(starting);
+    let mut child = spawned.map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
+    let exited = wait_for_exit(Pid::from_child(&child));
+    // Stop forwarding before `wait` reaps the child, because its PID can be reused after that.
+    drop(forwarding);
+    exited
+        .and_then(|()| child.wait())
+        .map_err(|error| CliError::io("wait for the program", &error))
 }

@@ -17,6 +17,7 @@
 //! - Data goes to stdout, and messages go to stderr. With `--json`, an error is also printed to
 //!   stdout as one JSON object.
 //! - Exit codes are stable; see `exit.rs`. A panic is reported as a bug, with exit code 70.
+//! - Ctrl-C and SIGTERM end every wait; see `interrupt.rs`.
 //! - If the reader closes stdout, the command exits without an error.
 //! - Text that others can choose, such as an allocation's name, is escaped before it is printed, so
 //!   that it cannot inject terminal control sequences. Only explicitly raw output is exempt.
@@ -32,6 +33,7 @@ mod flags;
 mod forward;
 mod globals;
 mod hint;
+mod interrupt;
 mod operations;
 mod output;
 mod position;
@@ -104,7 +106,10 @@ fn parse_and_run() -> Exit {
                     the flag";
         return report::finish(&globals, Err(exit::CliError::usage(text).into()));
     }
-    report::finish(&globals, execute(&globals, command))
+    let guard = commands::interrupted::guard(&globals, &command);
+    let result = execute(&globals, command);
+    drop(guard);
+    report::finish(&globals, result)
 }
 
 /// Parses the command line. An empty `$MCOMP_FENCE` is treated as unset, just like the environment

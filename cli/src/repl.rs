@@ -52,6 +52,9 @@ pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<
         globals: &globals,
         run_command,
     };
+    // Close the session even after a signal, or its allocations would be left behind as orphans.
+    let closing = Arc::clone(&session);
+    let _guard = crate::interrupt::on_termination(move |_| drop(closing.close()))?;
     let result = if io::stdin().is_terminal() && io::stdout().is_terminal() {
         repl.run_on_terminal(&session)
     } else {
@@ -83,7 +86,7 @@ enum LineOutcome {
 impl Repl<'_> {
     fn run_on_terminal(&self, session: &Arc<RenewedSession>) -> anyhow::Result<Exit> {
         let mut editor = Editor::new(session.cluster())?;
-        let interrupts = Interrupts::catch(session)?;
+        let interrupts = Interrupts::catch()?;
         let n = session.cluster().space().n();
         let size = format_size(session.cluster().size());
         self.globals.note_on_terminal(format_args!(

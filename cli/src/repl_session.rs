@@ -8,13 +8,8 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
-use std::time::Duration;
 
-use mcomp_client::{Error, RenewedSession, Session};
-
-/// How long we wait for a session to close when the process is about to exit.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+use mcomp_client::{Error, Session};
 
 /// The session that a command uses, which is either its own or borrowed from the REPL.
 #[derive(Debug)]
@@ -43,27 +38,5 @@ impl Deref for CommandSession {
             CommandSession::Own(session) => session,
             CommandSession::Repl(session) => session,
         }
-    }
-}
-
-/// Closes the REPL's session just before the process exits, waiting at most [`CLOSE_TIMEOUT`].
-pub(crate) fn close_before_exit(session: Arc<RenewedSession>) {
-    run_before_exit(move || drop(session.close()));
-}
-
-/// Runs `close`, which tells the servers that a session is over, and waits at most
-/// [`CLOSE_TIMEOUT`] for it. It runs on a separate thread, so that an unreachable server cannot
-/// delay our exit. If the message doesn't get through, the session simply expires.
-pub(crate) fn run_before_exit(close: impl FnOnce() + Send + 'static) {
-    let (done, closed) = channel();
-    let work = move || {
-        close();
-        let _ = done.send(());
-    };
-    let thread = std::thread::Builder::new()
-        .name("close-session".into())
-        .spawn(work);
-    if thread.is_ok() {
-        let _ = closed.recv_timeout(CLOSE_TIMEOUT);
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit>
     let machines = launcher::machines(args)?;
     let plan = ScratchPlan::new(args, machines.len(), Snapshots::find(args)?)?;
     let (sender, events) = channel();
-    job::catch_signals(sender.clone())
+    let _signals = job::catch_signals(sender.clone())
         .map_err(|error| CliError::io("listen for signals", &error))?;
     let mut controller = Controller::new(plan, machines, sender, events)?;
     match args.owner {

@@ -35,7 +35,7 @@ mod wait_ready;
 pub(crate) use child::{LaunchError, Messages, Role, exit_with_parent, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
 pub(crate) use embedded::run_servers;
-pub(crate) use events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent, is_ignored, stop_signals};
+pub(crate) use events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent, stop_signals};
 pub(crate) use local_processes::LocalProcesses;
 pub(crate) use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};

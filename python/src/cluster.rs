@@ -733,9 +733,9 @@ impl Cluster {
     }
 
     /// Closes this process's session, which releases its locks.
-    fn close(&self, py: Python<'_>) {
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
         // We can ignore an error, because the session then simply expires.
-        py.detach(|| drop(self.session.close()));
+        call(py, || self.session.close().or(Ok(())))
     }
 }
 

@@ -5,7 +5,7 @@
 //! get the same code from a server that reports an internal error.
 
 /// What commands print and where; flags, numbers, help and completion.
-mod output;
+pub(crate) mod output;
 
 /// Exit codes for errors that are found on the local machine.
 mod rejected;

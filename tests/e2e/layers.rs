@@ -250,9 +250,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "position | arguments flags hint operations repl_session | globals | output | exit | \
-         exposed report | secret_file | scratch_folder up | forward | bench commands demo doctor \
-         scratch | shell | repl",
+        "interrupt position | arguments flags hint operations repl_session | globals | output | \
+         exit | exposed report | secret_file | scratch_folder up | forward | bench commands demo \
+         doctor scratch | shell | repl",
     ),
     (
         "run/keeper",
@@ -865,7 +865,7 @@ fn every_source_file_starts_with_a_description() {
     }
 }
 
-fn sources(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder)
         .expect("a folder")
         .map(|entry| entry.expect("an entry").path());

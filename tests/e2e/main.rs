@@ -145,6 +145,9 @@ mod readme;
 /// Exit codes, output and flags of all commands.
 mod contract;
 
+/// Ctrl-C and SIGTERM end every wait of every command.
+mod interrupts;
+
 /// Text of clients drives no terminal, in any output.
 mod foreign_text;
 

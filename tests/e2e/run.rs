@@ -13,7 +13,7 @@ mod refusals;
 /// Objects and locks between machines.
 mod share;
 /// Machines, and the runs on them.
-mod site;
+pub(crate) mod site;
 
 use crate::harness::Setup;
 

@@ -1,65 +1,87 @@
-//! Handles a signal that interrupts a command while it is modifying the cluster's memory. We can't
-//! know how much of the change took effect, so the message and the exit code report an unknown
-//! outcome.
+//! Tells the user what a command has left behind if a signal terminates it, and how to go on.
 
-use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde_json::json;
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::iterator::{Handle, Signals};
-
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
+use crate::flags::{Command, LeaseCommand, MemberCommand, SessionCommand, SnapshotCommand};
 use crate::globals::Globals;
-use crate::output;
-use crate::repl_session::close_before_exit;
+use crate::interrupt::{self, Guard};
+use crate::report;
 
-/// While this guard exists, SIGINT or SIGTERM makes the process print a message and exit with code
-/// 2 (outcome unknown).
-#[derive(Debug)]
-pub(crate) struct InterruptGuard(Handle);
+/// Whether the interruption has been reported. Only the innermost guard reports, because its
+/// message is the most specific. Relaxed ordering is enough, because one thread runs all cleanup.
+static IS_REPORTED: AtomicBool = AtomicBool::new(false);
 
-impl InterruptGuard {
-    /// Installs the signal handler. If a signal arrives, `message` is called on another thread to
-    /// describe what was interrupted.
-    pub(crate) fn new(
-        globals: &Globals,
-        message: impl Fn() -> String + Send + 'static,
-    ) -> Result<InterruptGuard, CliError> {
-        let failed = |error: io::Error| CliError::io("listen for signals", &error);
-        let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(failed)?;
-        let handle = signals.handle();
-        let json = globals.json;
-        let repl = globals.repl.clone();
-        let end = move || {
-            if signals.forever().next().is_some() {
-                report(json, &message());
-                // If the command runs inside the REPL, exiting ends the REPL too. Close its session
-                // first, so that its allocations aren't left behind as orphans.
-                if let Some(repl) = repl {
-                    close_before_exit(repl);
-                }
-                std::process::exit(i32::from(Exit::UNKNOWN.code()));
+/// Prints `message` if a signal terminates the process while the returned guard exists. The
+/// function runs on another thread, and gets the signal's number.
+pub(super) fn explain(
+    globals: &Globals,
+    message: impl FnOnce(i32) -> String + Send + 'static,
+) -> Result<Guard, CliError> {
+    let json = globals.json;
+    let print = move |signal| {
+        let message = message(signal);
+        if IS_REPORTED.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        // The leading newline moves past the progress bar, or the `^C` that the terminal echoed.
+        report::line(&format!("\nmcomp: {message}"));
+        if json {
+            report::json_error("unknown", "interrupted", &message);
+        }
+    };
+    interrupt::on_termination(print).map_err(|error| CliError::io("listen for signals", &error))
+}
+
+/// Returns the guard that covers the whole of `command`, if it needs one. If we can't listen for
+/// signals, the command runs anyway, and they terminate it without a message.
+pub(crate) fn guard(globals: &Globals, command: &Command) -> Option<Guard> {
+    match state_after(command) {
+        Some(state) => explain(globals, move |_| format!("interrupted: {state}")).ok(),
+        None if interrupt::is_init() => interrupt::on_termination(|_| {}).ok(),
+        None => None,
+    }
+}
+
+/// Describes the state after `command` was interrupted at an unknown point. Returns `None` if it
+/// changes nothing, or if it reports the interruption itself.
+fn state_after(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::Write(_) | Command::Cas(_) | Command::Add(_) | Command::Swap(_) => {
+            "the memory may have changed: check it with `mcomp read` before you repeat the command"
+        }
+        Command::Fill(_) | Command::Copy(_) => {
+            "all, some or none of the bytes have changed: check them with `mcomp read`"
+        }
+        Command::Alloc(_) | Command::Free(_) | Command::Realloc(_) | Command::Gc(_) => {
+            "the allocations may have changed: see `mcomp ls`"
+        }
+        Command::Lease(args) => match args.command {
+            Some(LeaseCommand::Get { .. } | LeaseCommand::Ls) => return None,
+            _ => "the command may have taken effect: see `mcomp lease ls`",
+        },
+        Command::Session(args) if matches!(args.command, SessionCommand::End { .. }) => {
+            "the sessions may have ended: see `mcomp session ls`"
+        }
+        Command::Snapshot(args) if matches!(args.command, SnapshotCommand::Create(_)) => {
+            "a snapshot that has started may still complete: see `mcomp snapshot ls`"
+        }
+        Command::Member(args) => match args.command {
+            MemberCommand::Ls => return None,
+            MemberCommand::Recover { .. } => {
+                "the recovery may be incomplete: run the command again to finish it"
             }
-        };
-        std::thread::Builder::new()
-            .name("signals".into())
-            .spawn(end)
-            .map_err(failed)?;
-        Ok(InterruptGuard(handle))
-    }
-}
-
-impl Drop for InterruptGuard {
-    fn drop(&mut self) {
-        self.0.close();
-    }
-}
-
-fn report(json: bool, message: &str) {
-    // The leading newline moves past the progress bar, or the `^C` that the terminal echoed.
-    let _ = writeln!(io::stderr(), "\nmcomp: {message}");
-    if json {
-        let _ =
-            output::json(&json!({ "outcome": "unknown", "kind": "interrupted", "error": message }));
-    }
+            _ => {
+                "the servers complete any change that has started: see `mcomp member ls`, or run \
+                 the command again to continue"
+            }
+        },
+        Command::Kill(_) | Command::Freeze(_) | Command::Thaw(_) | Command::Start(_) => {
+            "`mcomp up` may still carry out the request: see `mcomp status`"
+        }
+        Command::Join(_) | Command::Purge(_) => {
+            "only some of the files may have changed: run the command again to finish"
+        }
+        _ => return None,
+    })
 }

@@ -1,20 +1,15 @@
 //! `mcomp lock`: runs a command while holding a cluster-wide lock, and passes it the fencing token
 //! in `$MCOMP_FENCE`.
 
-use std::process::{Command, ExitStatus};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-use signal_hook::iterator::Signals;
-
-use crate::exit::{CliError, Exit};
+use crate::exit::Exit;
 use crate::flags::LockArgs;
 use crate::globals::Globals;
-use crate::output::SignalCleanup;
-use crate::repl_session::{CommandSession, run_before_exit};
-use crate::up::wait_for_exit;
+use crate::repl_session::CommandSession;
+use crate::{forward, interrupt};
 
 /// How long we wait for the lock if `--timeout` isn't given. One day is the most that the servers
 /// accept.
@@ -41,35 +36,27 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     .with_seeds()?;
     let session = Arc::new(for_requests.session(&for_requests.cluster()?)?);
     let wait = globals.timeout.unwrap_or(LOCK_TIMEOUT_MAX);
-    let waiting = Arc::downgrade(&session);
-    // If a signal arrives while we wait for the lock, close the session so that the servers remove
-    // us from the lock's queue right away. Inside the REPL this isn't needed, because the REPL
-    // closes its own session.
-    let abandon = move || {
-        let waiting = waiting.clone();
-        run_before_exit(move || {
-            if let Some(session) = waiting.upgrade() {
-                let _ = session.abandon();
-            }
-        });
-    };
-    let signals = match *session {
-        CommandSession::Own(_) => Some(SignalCleanup::new(abandon)?),
-        CommandSession::Repl(_) => None,
-    };
+    // If a signal terminates us, close the session so that the servers release the lock, or remove
+    // us from its queue, right away. In the REPL, we leave a shared session to the REPL's cleanup.
+    let closing = Arc::clone(&session);
+    let guard = interrupt::on_termination(move |_| {
+        if let CommandSession::Own(session) = &*closing {
+            let _ = session.abandon();
+        }
+    })?;
     let lock = session.acquire(&args.name, args.permits, wait)?;
-    drop(signals);
     let fence = lock.fence();
     let (program, rest) = args.command.split_first().expect("a command is required");
     let mut command = Command::new(program);
     command
         .args(rest)
         .env("MCOMP_FENCE", format!("{}:{}", fence.id, fence.number));
-    let status = run_until_exit(&mut command);
+    let status = forward::run_until_exit(&mut command);
     // If unlocking fails, closing the session releases the lock anyway. `is_lost` tells us whether
     // we had already lost it while the command ran.
     let _ = lock.unlock();
     let is_lost = session.is_lost();
+    drop(guard);
     if let Some(session) = Arc::into_inner(session) {
         session.close()?;
     }
@@ -87,40 +74,4 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         }
     }
     Ok(Exit::of_command(status))
-}
-
-/// Runs a command and waits for it to exit. In the meantime, signals go to the command instead of
-/// terminating this process, so that the lock stays held while the command cleans up.
-fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
-    let signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM]);
-    let mut signals = signals.map_err(|error| CliError::io("listen for signals", &error))?;
-    let mut child = command
-        .spawn()
-        .map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
-    let pid = Pid::from_child(&child);
-    let handle = signals.handle();
-    let forward = std::thread::Builder::new()
-        .name("signals".into())
-        .spawn(move || {
-            for signal in signals.forever() {
-                // We don't forward SIGINT and SIGQUIT, because the terminal already sends them to
-                // both processes.
-                let signal = match signal {
-                    SIGTERM => Signal::TERM,
-                    SIGHUP => Signal::HUP,
-                    _ => continue,
-                };
-                let _ = kill_process(pid, signal);
-            }
-        });
-    let exited = wait_for_exit(pid);
-    // Stop the forwarding thread before `wait` reaps the child. After that, the PID could be reused
-    // and we might signal the wrong process.
-    handle.close();
-    if let Ok(thread) = forward {
-        let _ = thread.join();
-    }
-    exited
-        .and_then(|()| child.wait())
-        .map_err(|error| CliError::io("wait for the command", &error))
 }

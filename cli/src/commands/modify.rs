@@ -3,7 +3,6 @@
 
 use serde_json::json;
 
-use super::interrupted::InterruptGuard;
 use crate::exit::Exit;
 use crate::flags::{AddArgs, CasArgs, CopyArgs, FillArgs, SwapArgs};
 use crate::globals::Globals;
@@ -56,9 +55,7 @@ pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
     } = *args;
     let cluster = globals.cluster()?;
     let place = addr.open(&cluster, Some(len))?;
-    let guard = InterruptGuard::new(globals, || interrupted("fill"))?;
     place.memory.fill(place.offset, len, byte)?;
-    drop(guard);
     if globals.json {
         output::json(&json!({"outcome": "ok", "addr": Position::of(&place).addr(), "len": len}))?;
     }
@@ -73,18 +70,12 @@ pub(crate) fn copy(globals: &Globals, args: &CopyArgs) -> anyhow::Result<Exit> {
     } = *args;
     let cluster = globals.cluster()?;
     let (from, to) = from.open_with(to, &cluster, len)?;
-    let guard = InterruptGuard::new(globals, || interrupted("copy"))?;
     from.memory
         .copy_into(from.offset, &to.memory, to.offset, len)?;
-    drop(guard);
     if globals.json {
         let from = Position::of(&from).addr();
         let to = Position::of(&to).addr();
         output::json(&json!({"outcome": "ok", "from": from, "to": to, "len": len}))?;
     }
     Ok(Exit::DONE)
-}
-
-fn interrupted(operation: &str) -> String {
-    format!("the {operation} was interrupted: all, some or none of the bytes have changed")
 }

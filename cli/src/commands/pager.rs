@@ -23,10 +23,11 @@ use serde_json::json;
 use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2, SIGXFSZ};
 
 use super::daemon::notify;
-use super::process::{StopSignals, Wakeup, print_status};
+use super::process::{RECEIVE_TIMEOUT, StopSignals, Wakeup, print_status};
 use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
+use crate::interrupt::Response;
 use crate::output::LogFile;
 use crate::scratch_folder::ScratchFolder;
 
@@ -41,7 +42,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
-    let mut signals = StopSignals::catch(ParentFlag::default())?;
+    // No signal must terminate an on-demand pager; see `handle_signals`.
+    let on_stop = if args.on_demand {
+        Response::Handled
+    } else {
+        Response::Deferred(RECEIVE_TIMEOUT)
+    };
+    let mut signals = StopSignals::catch(ParentFlag::default(), on_stop)?;
     signals.outlive_terminal();
     ignore_signals_of_programs(args)?;
     if !args.on_demand {

@@ -1,29 +1,37 @@
 //! Signal handling and startup helpers for the long-running commands: `server`, `snapshotter`,
 //! `gateway` and `pager`.
 
-use std::io::Write;
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use mcomp_config::{Config, ConfigError};
 use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::iterator::backend::SignalDelivery;
-use signal_hook::iterator::exfiltrator::SignalOnly;
 use signal_hook::low_level::signal_name;
 
 use crate::exit::CliError;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
+use crate::interrupt::{self, Caught, Guard, Response};
 use crate::output;
 use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
+
+/// How long a stop signal waits for the main thread, which doesn't look for signals while it starts
+/// or reloads the service. After that we terminate the process, which is as safe as a crash.
+pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long [`print_status`] waits for room in a full stdout.
+const PRINT_TIMEOUT: Timespec = Timespec {
+    tv_sec: 1,
+    tv_nsec: 0,
+};
 
 /// The reason why [`StopSignals::next`] woke up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +50,9 @@ pub(crate) enum Wakeup {
 /// They are caught as soon as this value is created, so that a signal during startup isn't lost.
 #[derive(Debug)]
 pub(crate) struct StopSignals {
-    signals: SignalDelivery<UnixStream, SignalOnly>,
+    /// The caught signals. `None` is a wakeup from the [`Waker`].
+    signals: Receiver<Option<i32>>,
+    _guard: Guard,
     waker: Arc<Waker>,
     /// Whether we have received a SIGHUP that we haven't reported as [`Wakeup::Reload`] yet.
     wants_reload: bool,
@@ -52,22 +62,20 @@ pub(crate) struct StopSignals {
     /// Whether closing the terminal should stop the process. This is true if it was started on a
     /// terminal, without `nohup`.
     stops_with_terminal: bool,
-    /// Whether SIGINT and SIGTERM are meant for the batch job that we belong to, and not for us.
-    ignores_job_signals: bool,
 }
 
 /// Lets another thread wake the thread that is waiting in [`StopSignals::next`].
 #[derive(Debug)]
 pub(crate) struct Waker {
-    socket: UnixStream,
+    sender: Sender<Option<i32>>,
     is_woken: AtomicBool,
 }
 
 impl Waker {
     pub(crate) fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {
-            // If the write fails, the reading end has been closed, so there is nobody to wake.
-            let _ = (&self.socket).write(&[0]);
+            // If sending fails, the receiver is gone, so there is nobody to wake.
+            let _ = self.sender.send(None);
         }
     }
 
@@ -79,8 +87,9 @@ impl Waker {
 
 impl StopSignals {
     /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
-    /// to send us a stop signal when our parent exits.
-    pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
+    /// to send us a stop signal when our parent exits. `on_stop` says whether a stop signal can
+    /// terminate the process if nobody receives it.
+    pub(crate) fn catch(parent: ParentFlag, on_stop: Response) -> anyhow::Result<StopSignals> {
         let stops_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
         let mut stop_signal = Signal::TERM;
         let mut numbers = vec![SIGHUP, SIGINT, SIGTERM];
@@ -88,28 +97,36 @@ impl StopSignals {
             stop_signal = PRIVATE_STOP_SIGNAL;
             numbers.push(stop_signal.as_raw());
         }
-        let caught = UnixStream::pair().and_then(|(read, write)| {
-            let waker = Arc::new(Waker {
-                socket: write.try_clone()?,
-                is_woken: AtomicBool::new(false),
-            });
-            Ok((
-                SignalDelivery::with_pipe(read, write, SignalOnly, numbers)?,
-                waker,
-            ))
+        let (sender, signals) = channel();
+        let waker = Arc::new(Waker {
+            sender: sender.clone(),
+            is_woken: AtomicBool::new(false),
         });
-        let (signals, waker) = caught.map_err(|error| CliError::io("catch signals", &error))?;
+        let handler = move |Caught { signal, .. }| {
+            // These signals are meant for the batch job that we belong to, and not for us.
+            if parent.ignore_job_signals && [SIGINT, SIGTERM].contains(&signal) {
+                return Response::Handled;
+            }
+            let _ = sender.send(Some(signal));
+            if signal == SIGHUP {
+                Response::Handled
+            } else {
+                on_stop
+            }
+        };
+        let _guard = interrupt::catch(&numbers, handler)
+            .map_err(|error| CliError::io("catch signals", &error))?;
         if let Some(pid) = parent.die_with {
             exit_with_parent(pid, stop_signal)?;
         }
         let is_supervised = parent.die_with.is_some();
         Ok(StopSignals {
             signals,
+            _guard,
             waker,
             wants_reload: false,
             is_supervised,
             stops_with_terminal,
-            ignores_job_signals: parent.ignore_job_signals,
         })
     }
 
@@ -133,12 +150,11 @@ impl StopSignals {
         if let Some(wakeup) = self.pending() {
             return Some(wakeup);
         }
-        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        // Ignore errors such as EINTR, which callers just see as a spurious wakeup.
-        let _ = poll(
-            &mut [PollFd::new(self.signals.get_read(), PollFlags::IN)],
-            timeout.as_ref(),
-        );
+        if let Ok(Some(signal)) = self.signals.recv_timeout(timeout.unwrap_or(Duration::MAX))
+            && let Some(stop) = self.receive(signal)
+        {
+            return Some(stop);
+        }
         self.pending()
     }
 
@@ -163,24 +179,30 @@ impl StopSignals {
     }
 
     fn pending_stop(&mut self) -> Option<Wakeup> {
-        for signal in self.signals.pending() {
-            if self.ignores_job_signals && [SIGINT, SIGTERM].contains(&signal) {
-                continue;
+        while let Ok(message) = self.signals.try_recv() {
+            if let Some(stop) = message.and_then(|signal| self.receive(signal)) {
+                return Some(stop);
             }
-            // SIGHUP normally requests a reload, but it is also sent when the terminal is closed.
-            // We tell the two apart by checking whether the terminal is still there.
-            if signal != SIGHUP || (self.stops_with_terminal && !has_terminal()) {
-                tracing::info!(
-                    signal = signal_name(signal).unwrap_or("a signal"),
-                    "stopping"
-                );
-                return Some(Wakeup::Stop {
-                    may_linger: signal == SIGTERM && !self.is_supervised,
-                });
-            }
-            self.wants_reload = true;
         }
         None
+    }
+
+    /// Returns [`Wakeup::Stop`] for a stop signal, and otherwise remembers to reload.
+    fn receive(&mut self, signal: i32) -> Option<Wakeup> {
+        // SIGHUP normally requests a reload, but it is also sent when the terminal is closed. We
+        // tell the two apart by checking whether the terminal is still there.
+        if signal == SIGHUP && (!self.stops_with_terminal || has_terminal()) {
+            self.wants_reload = true;
+            return None;
+        }
+        interrupt::acknowledge();
+        tracing::info!(
+            signal = signal_name(signal).unwrap_or("a signal"),
+            "stopping"
+        );
+        Some(Wakeup::Stop {
+            may_linger: signal == SIGTERM && !self.is_supervised,
+        })
     }
 }
 
@@ -201,8 +223,14 @@ pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigErro
 }
 
 /// Prints a status line such as "ready" on stdout, using `fields` for `--json` and `text`
-/// otherwise. Errors are ignored, so that a closed stdout doesn't stop the process.
+/// otherwise. Errors are ignored, so that a closed stdout doesn't stop the process. If stdout stays
+/// full, we drop the line, because a blocked write would keep the process from shutting down.
 pub(crate) fn print_status(globals: &Globals, text: &str, fields: &impl Serialize) {
+    let stdout = io::stdout();
+    let mut writable = [PollFd::new(&stdout, PollFlags::OUT)];
+    if retry_on_intr(|| poll(&mut writable, Some(&PRINT_TIMEOUT))) == Ok(0) {
+        return tracing::warn!("stdout is full, so this line is missing there: {text}");
+    }
     let _ = if globals.json {
         output::ok(fields)
     } else {

@@ -18,7 +18,7 @@ use mcomp_snapshot::{
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
-use super::interrupted::InterruptGuard;
+use super::interrupted::explain;
 use super::snapshot::{known_cluster_id, locate, missing_text, origin, poisoned_text};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
@@ -185,7 +185,7 @@ fn check_lock(globals: &Globals) -> anyhow::Result<()> {
 }
 
 fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> {
-    let guard = InterruptGuard::new(globals, || {
+    let guard = explain(globals, |_| {
         "the restore was interrupted: the servers may reject all requests until a restore \
          succeeds, so run `mcomp restore` again"
             .to_owned()

@@ -13,20 +13,16 @@ mod program;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
-use std::sync::Arc;
 
 use mcomp_client::{UserfaultLevel, available_userfault};
 use mcomp_config::format_size;
 use mcomp_keeper::{Channel, KeeperError, Report, Request, Settings};
-use parking_lot::Mutex;
-use rustix::process::{Pid, Resource, Rlimit, setrlimit};
-use signal_hook::low_level::emulate_default_handler;
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{HeapFork, RunArgs};
-use crate::forward;
 use crate::globals::Globals;
-use crate::up::wait_for_exit;
+use crate::{forward, interrupt};
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
 const USERFAULT_REMEDY: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
@@ -62,7 +58,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         .args(arguments)
         .env(PRELOAD_VARIABLE, preloaded(library.into()))
         .env(Settings::VARIABLE, settings.to_string());
-    let status = run_until_exit(&mut command);
+    let status = forward::run_until_exit(&mut command);
     let report = channel
         .call::<Report>(&Request::Finish)
         .map_err(|error| unavailable(error.during("confirm the last stores")));
@@ -120,33 +116,6 @@ fn preloaded(mut libraries: OsString) -> OsString {
     libraries
 }
 
-/// Runs the program and waits for it to exit, forwarding our signals to it in the meantime.
-/// Afterwards, signals terminate this process again, so that the user can interrupt us if we get
-/// stuck waiting for a server.
-fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
-    let running = Arc::new(Mutex::new(None));
-    let mut starting = running.lock();
-    let receiver = Arc::clone(&running);
-    let pass = move |caught: forward::Caught| match *receiver.lock() {
-        Some(child) => caught.pass_to(child),
-        None => drop(emulate_default_handler(caught.signal)),
-    };
-    forward::catch(pass).map_err(|error| CliError::io("listen for signals", &error))?;
-    // Install a handler in case we inherited SIGCHLD as ignored, which would make the kernel
-    // discard the child's exit status.
-    let _ = signal_hook::flag::register(signal_hook::consts::SIGCHLD, Arc::default());
-    let mut child = command
-        .spawn()
-        .map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
-    *starting = Some(Pid::from_child(&child));
-    drop(starting);
-    let exited = wait_for_exit(Pid::from_child(&child));
-    *running.lock() = None;
-    exited
-        .and_then(|()| child.wait())
-        .map_err(|error| CliError::io("wait for the program", &error))
-}
-
 /// Exits the same way as the program did. If it was killed by a signal, we raise that signal on
 /// ourselves, because a shell only breaks out of a loop if its command really died of the signal.
 fn exit_like(status: ExitStatus) -> Exit {
@@ -159,9 +128,7 @@ fn exit_like(status: ExitStatus) -> Exit {
     if let Some(signal) = status.signal()
         && setrlimit(Resource::Core, no_core_dump).is_ok()
     {
-        // This fails for signals that `signal_hook` doesn't know. We then report the signal through
-        // the exit code instead.
-        let _ = emulate_default_handler(signal);
+        interrupt::die_of(signal);
     }
     Exit::of_command(status)
 }

@@ -29,6 +29,7 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
+use crate::interrupt;
 use crate::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// If the server isn't ready after this long because it needs other servers or the operator, it
@@ -124,7 +125,8 @@ impl ServerProcess<'_> {
 
         let removal = removed.get().copied();
         if removal.is_none() {
-            keep_alive(|| server.keep_memory()).context(
+            // If the segment's file was deleted, this process has the only copy of the memory.
+            interrupt::postponed(|| keep_alive(|| server.keep_memory())).context(
                 "the memory is lost, because its file was removed, and it cannot be saved to \
                  /dev/shm or to disk",
             )?;

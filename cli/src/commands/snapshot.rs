@@ -31,8 +31,9 @@ use crate::flags::{
     VerifyArgs,
 };
 use crate::globals::Globals;
+use crate::interrupt;
 use crate::operations::SnapshotReply;
-use crate::output::{self, SignalCleanup, progress};
+use crate::output::{self, progress};
 
 /// If `snapshot create` has run this long and is only waiting for the backup, it prints the
 /// backup's error, if there is one.
@@ -465,7 +466,7 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     if let Ok(folder) = Folder::open(&folder) {
         let _ = folder.sweep();
     }
-    let signals = SignalCleanup::new(move || {
+    let signals = interrupt::on_termination(move |_| {
         if let Ok(folder) = Folder::open(&folder) {
             let _ = folder.abandon();
         }

@@ -5,26 +5,28 @@ mod line;
 mod screen;
 
 use std::io::{self, IsTerminal, Read, Write};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_monitor::{LiveState, Monitor};
 use rustix::process::{Signal, kill_current_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-use signal_hook::iterator::Signals;
 use termion::cursor::{Goto, HideCursor};
 use termion::raw::IntoRawMode;
 use termion::screen::IntoAlternateScreen;
 
 use crate::exit::Exit;
 use crate::globals::Globals;
+use crate::interrupt::{self, Response};
 use crate::output;
 use screen::Screen;
 
 /// When printing a single frame, we first observe the cluster for this long to measure the request
 /// rates.
 const MEASURING: Duration = Duration::from_secs(1);
+/// How long a signal waits for us to restore the terminal, which might not be accepting output.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum TopEvent {
     Frame(Box<LiveState>),
@@ -57,12 +59,16 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 /// Runs the interactive view, redrawing on every update until the user quits or a signal arrives.
 fn watch(monitor: &Monitor, mut live: LiveState) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
+    let (caught, signals) = channel();
+    let _guard = interrupt::catch(&[SIGTERM, SIGINT, SIGQUIT, SIGHUP], move |_| {
+        let _ = caught.send(());
+        Response::Deferred(QUIT_TIMEOUT)
+    })?;
     let mut terminal = enter_full_screen()?;
     let source = monitor.clone();
     let mut seen = live.version;
     forward(&sender, move || {
-        signals.forever().next();
+        let _ = signals.recv();
         TopEvent::Quit
     })?;
     forward(&sender, read_keys)?;

@@ -11,7 +11,7 @@ use mcomp_client::OpenPlace;
 use rustix::fs::{FileType, fstat, tell};
 use serde_json::json;
 
-use super::interrupted::InterruptGuard;
+use super::interrupted::explain;
 use crate::exit::{CliError, Exit};
 use crate::flags::value::AddressArg;
 use crate::flags::{InputSource, WriteArgs};
@@ -158,7 +158,7 @@ fn copy_guarded(
     // Relaxed ordering is enough, because the counter doesn't guard any other data.
     let written = Arc::new(AtomicU64::new(0));
     let interrupted_at = Arc::clone(&written);
-    let _guard = InterruptGuard::new(globals, move || {
+    let _guard = explain(globals, move |_| {
         interrupted(&first, interrupted_at.load(Ordering::Relaxed))
     })?;
     Ok(target

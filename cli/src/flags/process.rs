@@ -86,7 +86,7 @@ globs or pipes. All lines share one session with the servers.
 
 On a terminal, TAB completes commands, names and files, and Ctrl-C clears the line. To quit, type \
 exit, or Ctrl-D on an empty line. While a command runs, Ctrl-C suppresses its output, and a \
-second Ctrl-C quits with exit code 2. The history is saved in $XDG_STATE_HOME/mcomp/history or \
+second Ctrl-C quits. The history is saved in $XDG_STATE_HOME/mcomp/history or \
 ~/.local/state/mcomp/history, except for lines that start with a space. $NO_COLOR turns off \
 colours and suggestions.
 

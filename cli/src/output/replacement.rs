@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use mcomp_net::private::{check_not_planted, inherit_access};
 
-use super::SignalCleanup;
+use crate::interrupt::{self, Guard};
 
 /// How many random names we try for the temporary file before giving up.
 const NAMES_MAX: usize = 100;
@@ -30,7 +30,7 @@ pub(crate) struct Replacement {
 struct Temporary {
     path: PathBuf,
     target: PathBuf,
-    _signals: SignalCleanup,
+    _signals: Guard,
 }
 
 impl Replacement {
@@ -51,7 +51,7 @@ impl Replacement {
         // file before it has inherited the old one's permissions.
         let (file, path) = create_new_beside(&target, if old.is_some() { 0o600 } else { 0o666 })?;
         let unfinished = path.clone();
-        let _signals = match SignalCleanup::new(move || remove(&unfinished)) {
+        let _signals = match interrupt::on_termination(move |_| remove(&unfinished)) {
             Ok(signals) => signals,
             Err(error) => {
                 remove(&path);

@@ -29,7 +29,7 @@ use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{Machine, NoAnnouncement, Output};
 use super::plan::{Endpoints, ScratchPlan};
 use crate::exit::{CliError, ErrorReport, Exit};
-use crate::forward::Caught;
+use crate::interrupt::{self, Caught};
 use crate::up::{LaunchError, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
@@ -151,6 +151,8 @@ pub(super) struct Controller {
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
     finished_at: Option<Instant>,
+    /// Whether we are only waiting for the cluster's removal, before we exit.
+    is_exiting: bool,
 }
 
 impl Controller {
@@ -184,6 +186,7 @@ impl Controller {
             is_out_of_time: false,
             is_terminating: false,
             finished_at: None,
+            is_exiting: false,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
@@ -614,6 +617,11 @@ impl Controller {
     /// Updates the node daemons' state from `event`. Returns the event if the caller may also need
     /// to act on it.
     fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
+        // While we are exiting, we leave Ctrl-C unacknowledged, so that it terminates us if a node
+        // daemon hangs.
+        if matches!(event, ControllerEvent::Signal(_)) && !self.is_exiting {
+            interrupt::acknowledge();
+        }
         match event {
             ControllerEvent::Launched(at, output) if at < self.node_daemons.len() => {
                 self.follow(at, output)
@@ -718,6 +726,7 @@ impl Controller {
 
 impl Drop for Controller {
     fn drop(&mut self) {
+        self.is_exiting = true;
         self.stop_node_daemons();
         self.stop_launchers();
         // Normally the local node daemon removes the cluster's folder, but it may have been killed.

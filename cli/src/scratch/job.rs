@@ -7,10 +7,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
 use mcomp_config::SEEDS_VARIABLE;
 use rustix::process::Pid;
-use signal_hook::consts::SIGTERM;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::batch;
 use super::controller::{Controller, ControllerEvent};
@@ -18,17 +19,28 @@ use super::stragglers::{self, JobEnd};
 use crate::exit::{CliError, Exit};
 use crate::forward;
 use crate::globals::Globals;
+use crate::interrupt::{Guard, Response};
 use crate::report;
 use crate::up::wait_for_exit;
 
 /// Tells the job which snapshot file the cluster was resumed from. It is unset after a fresh start.
 const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
+/// How long Ctrl-C waits for the controller's main thread before it terminates the process. The
+/// node daemons then remove the cluster by themselves.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Catches signals, and sends them to the controller's main thread as events.
-pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<()> {
-    // Sending can only fail if the process is already exiting.
+pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<Guard> {
     forward::catch(move |caught| {
+        // Sending can only fail if the process is already exiting.
         let _ = events.send(ControllerEvent::Signal(caught));
+        // Batch systems send the other signals repeatedly, as warnings to the job. They must not
+        // cost it the exit snapshot, however busy we are.
+        if caught.signal == SIGINT {
+            Response::Deferred(RECEIVE_TIMEOUT)
+        } else {
+            Response::Handled
+        }
     })
 }
 
@@ -102,7 +114,7 @@ fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
     loop {
         match controller.next() {
             ControllerEvent::Finished => return,
-            ControllerEvent::Signal(caught) => caught.pass_to(job),
+            ControllerEvent::Signal(caught) => forward::pass(caught, job),
             ControllerEvent::Gone(at, text) | ControllerEvent::Printed(at, text) => {
                 globals.note(format_args!(
                     "mcomp scratch: {}: {text}",

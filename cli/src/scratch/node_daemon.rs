@@ -5,6 +5,7 @@
 //! before it closes the connection, so the controller knows that a closed connection means a clean
 //! machine.
 
+use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::fs::{AtFlags, statat};
+use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
 
 use super::addresses::{self, ReservedPort};
 use super::channel::{Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing};
@@ -26,6 +27,7 @@ use super::launch_spec::{self, LaunchSpec, Launcher};
 use super::{client_node, snapshots};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
+use crate::interrupt::{self, Response};
 use crate::output;
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
@@ -89,16 +91,13 @@ fn listen_for_signals(
     let mut stopping = stop_signals();
     if spec.is_in_job_of_controller() {
         stopping.retain(|signal| *signal == SIGHUP);
-        let mut warnings = Signals::new([SIGINT, SIGTERM])?;
-        thread::Builder::new()
-            .name("warnings".into())
-            .spawn(move || {
-                for signal in warnings.forever() {
-                    if signal == SIGTERM {
-                        on_sigterm();
-                    }
-                }
-            })?;
+        let warnings = interrupt::catch(&[SIGINT, SIGTERM], move |caught| {
+            if caught.signal == SIGTERM {
+                on_sigterm();
+            }
+            Response::Handled
+        })?;
+        std::mem::forget(warnings);
     }
     Events::listen(&stopping)
 }
@@ -243,14 +242,17 @@ fn receive_requests(
         match request {
             ControllerMessage::Watch { pid } => {
                 let pid = pid.and_then(Pid::from_raw);
-                job = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+                job = pid.and_then(|pid| Some((pid, File::open(format!("/proc/{pid}")).ok()?)));
             }
             request => drop(requests.send(request)),
         }
     }
-    if let Some(job) = job {
-        // In a normal shutdown the job has already exited, and this call fails harmlessly.
-        let _ = pidfd_send_signal(job, Signal::KILL);
+    // In a normal shutdown the job has already exited, and its PID may have been reused. Its open
+    // /proc folder is empty in that case. A pidfd would tell us the same, but needs Linux 5.3.
+    if let Some((pid, folder)) = job
+        && statat(folder, "stat", AtFlags::empty()).is_ok()
+    {
+        let _ = kill_process(pid, Signal::KILL);
     }
     let _ = stop.send(ProcessEvent::Signal { signal: SIGHUP });
 }

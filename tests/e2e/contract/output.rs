@@ -14,7 +14,7 @@ use crate::harness::{MCOMP, Setup, mcomp, with_prefix};
 const SUBCOMMANDS: &str = "up demo server snapshotter read write fill copy compare cas add swap \
                            snapshot restore status config doctor repl shell completion purge";
 
-fn help_of(path: &[&str]) -> String {
+pub(crate) fn help_of(path: &[&str]) -> String {
     let output = mcomp(&[path, &["--help"]].concat())
         .output()
         .expect("mcomp runs");
@@ -27,7 +27,7 @@ fn help_of(path: &[&str]) -> String {
 }
 
 /// The subcommands in a help text: the lines before the options that begin with a lower-case word.
-fn subcommands(help: &str) -> Vec<String> {
+pub(crate) fn subcommands(help: &str) -> Vec<String> {
     let (_, list) = help.split_once("\nUsage:").expect("a usage line");
     let lines = list
         .lines()

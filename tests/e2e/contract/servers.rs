@@ -5,6 +5,7 @@
 use std::fs;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use mcomp_test_support::fake::{Act, FakeServer, Handshake};
@@ -336,7 +337,7 @@ fn code_2_is_for_a_request_without_a_reply() {
 
 /// The error names how much was written before Ctrl-C.
 #[test]
-fn code_2_is_also_for_a_write_that_is_interrupted() {
+fn an_interrupted_write_has_an_unknown_outcome() {
     const PART: usize = 4 << 20;
     let cluster = Setup::new(1, "8MiB").start_servers();
     let client = cluster.client();
@@ -348,7 +349,8 @@ fn code_2_is_also_for_a_write_that_is_interrupted() {
     });
     kill_process(Pid::from_child(&child), Signal::INT).expect("it waits for more");
     let output = child.wait_with_output().expect("mcomp ends");
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    let signal = output.status.signal();
+    assert_eq!(signal, Some(Signal::INT.as_raw()), "{output:?}");
     let reply = parsed(&output.stdout);
     assert_eq!(
         (&reply["outcome"], &reply["kind"]),

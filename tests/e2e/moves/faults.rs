@@ -1,6 +1,7 @@
 //! Each process of a move is killed at each step. A process freezes itself at the step that
 //! `MCOMP_FREEZE_AT` names.
 
+use std::os::unix::process::ExitStatusExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -266,8 +267,8 @@ fn an_interrupt_cancels_the_move_and_a_kill_does_not() {
         let mut command = start_command(&target);
         send_signal(command.0.id(), Signal::INT);
         assert_eq!(
-            wait_for_exit(&mut command.0).and_then(|status| status.code()),
-            Some(130)
+            wait_for_exit(&mut command.0).and_then(|status| status.signal()),
+            Some(Signal::INT.as_raw())
         );
         assert_eq!(client.members().expect("a leader").moving, None);
 

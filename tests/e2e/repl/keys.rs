@@ -188,8 +188,8 @@ fn a_second_ctrl_c_ends_a_waiting_command() {
     repl.wait("the line", |screen| {
         screen.has_line("mcomp> add 65536 1 --remote --timeout 1h")
     });
-    let (code, screen) = repl.interrupt_until_ended();
-    assert_eq!(code, Some(2), "{screen}");
+    let (signal, screen) = repl.interrupt_until_ended();
+    assert_eq!(signal, Some(libc::SIGINT), "{screen}");
     assert!(
         screen.contains("the outcome of the command is unknown"),
         "{screen}"

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -145,7 +146,7 @@ impl Terminal {
     }
 
     /// Sends SIGINT, as the kernel does for Ctrl-C while no line is edited, until the REPL has
-    /// ended. Returns exit code and screen.
+    /// ended. Returns the signal that terminated it, and the screen.
     pub(super) fn interrupt_until_ended(mut self) -> (Option<i32>, String) {
         let mut status = None;
         wait_until("the REPL has ended", || {
@@ -160,7 +161,7 @@ impl Terminal {
         while let Ok(bytes) = self.output.recv_timeout(TIMEOUT) {
             self.screen.show(&bytes);
         }
-        (status.expect("it has ended").code(), self.screen.text(0))
+        (status.expect("it has ended").signal(), self.screen.text(0))
     }
 
     /// Sends SIGINT once.

@@ -25,7 +25,7 @@ pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_DELAY: Duration = Duration::from_millis(5);
 
 /// Path of the preloaded library, which Cargo builds beside the test binary.
-pub(super) fn library() -> PathBuf {
+pub(crate) fn library() -> PathBuf {
     std::env::current_exe()
         .expect("the test binary")
         .with_file_name(LIBRARY)

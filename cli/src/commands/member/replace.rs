@@ -6,6 +6,7 @@
 //! signal that cancels it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
@@ -13,16 +14,18 @@ use mcomp_client::{Cluster, Error, Options, Role, ServerState};
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::ClusterStatus;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
+use parking_lot::Mutex;
 use serde_json::json;
 use signal_hook::consts::SIGINT;
-use signal_hook::iterator::Signals;
 
 use super::{
     POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state,
 };
+use crate::commands::interrupted::explain;
 use crate::exit::{CliError, Exit};
 use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
+use crate::interrupt::Guard;
 use crate::output::{self, progress};
 
 /// A move can't complete while a program on the old machine maps the server's memory directly. This
@@ -51,13 +54,16 @@ pub(super) fn replace(
         return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
     }
     let mut watch = MoveWatcher::new(globals, args, &config, cluster)?;
+    let mut cancel_guard = None;
     if report.address(id) == Some(address) {
-        watch.cancel(&report)?;
+        cancel(&watch.cluster, &report, id)?;
     } else {
         watch.check(&report)?;
+        cancel_guard = Some(watch.cancel_on_ctrl_c()?);
         watch.announce(has_bundle)?;
     }
     let is_in_time = args.no_wait || watch.wait()?;
+    drop(cancel_guard);
     watch.print(is_in_time)?;
     if is_in_time && !args.no_wait && watch.is_announced {
         watch.note_next_steps(&config);
@@ -69,6 +75,32 @@ pub(super) fn replace(
     })
 }
 
+/// Cancels the move of server `id`, if `report` shows one in progress. This has no effect if the
+/// new process takes over first.
+fn cancel(cluster: &Cluster, report: &MembersReport, id: u32) -> Result<(), Error> {
+    if let Some(moving) = &report.moving
+        && moving.server == id
+    {
+        cluster.cancel_move(moving.server, moving.attempt)?;
+    }
+    Ok(())
+}
+
+/// Tries to cancel the move of server `id` to `address`. Returns a message that says whether the
+/// move was cancelled or had already happened.
+fn cancel_move_to(cluster: &Cluster, id: u32, address: &str) -> Result<String, Error> {
+    let report = cluster.members()?;
+    if report.target_address(id) == Some(address) {
+        cancel(cluster, &report, id)?;
+    }
+    Ok(match cluster.members()?.address(id).unwrap_or_default() {
+        current if current == address => {
+            format!("server {id} is already at {address}: see `mcomp member ls`")
+        }
+        current => format!("the move is cancelled: server {id} stays at {current}"),
+    })
+}
+
 /// Announces one server move and follows its progress.
 struct MoveWatcher<'a> {
     globals: &'a Globals,
@@ -77,7 +109,8 @@ struct MoveWatcher<'a> {
     /// A client whose requests for the moving server go to its new address.
     target: Cluster,
     has_replicas: bool,
-    interrupts: Signals,
+    /// Held while we announce the move, so that Ctrl-C can't try to cancel it before it exists.
+    announcing: Arc<Mutex<()>>,
     is_announced: bool,
     /// The notes that we have already printed, so that polling doesn't repeat them.
     noted: BTreeSet<String>,
@@ -110,8 +143,7 @@ impl<'a> MoveWatcher<'a> {
             cluster,
             target: Cluster::with_options(options)?,
             has_replicas: config.replicas() > 1,
-            interrupts: Signals::new([SIGINT])
-                .map_err(|error| CliError::io("listen for signals", &error))?,
+            announcing: Arc::default(),
             is_announced: false,
             noted: BTreeSet::new(),
             mapped_since: None,
@@ -170,7 +202,9 @@ impl<'a> MoveWatcher<'a> {
     fn announce(&mut self, has_bundle: bool) -> anyhow::Result<()> {
         let id = self.args.id;
         let address = self.args.address.as_str();
+        let announcing = self.announcing.lock();
         self.cluster.session()?.move_server(id, Some(address))?;
+        drop(announcing);
         self.is_announced = true;
         if !has_bundle {
             // The operator has to start the new server, so we print this as a note, which appears
@@ -203,26 +237,12 @@ impl<'a> MoveWatcher<'a> {
         Ok(())
     }
 
-    /// Cancels this server's move, if `report` shows one in progress. This has no effect if the new
-    /// process takes over first.
-    fn cancel(&self, report: &MembersReport) -> Result<(), Error> {
-        if let Some(moving) = &report.moving
-            && moving.server == self.args.id
-        {
-            self.cluster.cancel_move(moving.server, moving.attempt)?;
-        }
-        Ok(())
-    }
-
     /// Waits until the server is serving at its new address. Returns false if there is no progress
     /// for the duration of `--timeout`.
     fn wait(&mut self) -> anyhow::Result<bool> {
         let mut bar = progress::fraction_bar(self.globals);
         let mut timer = StallTimer::new(self.globals);
         loop {
-            if self.interrupts.pending().next().is_some() {
-                return Err(self.interrupt()?.into());
-            }
             let state = match self.cluster.members() {
                 Ok(report) => self.check_progress(&report)?,
                 Err(Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)) => {
@@ -241,22 +261,24 @@ impl<'a> MoveWatcher<'a> {
         }
     }
 
-    /// Handles Ctrl-C by trying to cancel the move. Returns an error for the user that says whether
-    /// the move was cancelled or had already happened.
-    fn interrupt(&self) -> Result<CliError, Error> {
+    /// Makes Ctrl-C cancel the move while the returned guard exists.
+    fn cancel_on_ctrl_c(&self) -> Result<Guard, CliError> {
+        let globals = self.globals.clone();
+        let cluster = self.cluster.clone();
+        let announcing = Arc::clone(&self.announcing);
         let id = self.args.id;
-        let address = self.args.address.as_str();
-        let report = self.cluster.members()?;
-        if report.target_address(id) == Some(address) {
-            self.cancel(&report)?;
-        }
-        let text = match self.cluster.members()?.address(id).unwrap_or_default() {
-            current if current == address => {
-                format!("server {id} is already at {address}: see `mcomp member ls`")
+        let address = self.args.address.to_string();
+        explain(self.globals, move |signal| {
+            if signal != SIGINT {
+                return "interrupted: the move continues, see `mcomp member ls`".to_owned();
             }
-            current => format!("the move is cancelled: server {id} stays at {current}"),
-        };
-        Ok(CliError::new(Exit::of_signal(SIGINT), "interrupted", text))
+            // Print this first, because we are terminated without a result if the servers hang.
+            globals.note("cancelling the move; `mcomp member ls` shows whether that has worked");
+            // Never unlock, so that the main thread can't announce the move after we have looked.
+            std::mem::forget(announcing.lock());
+            cancel_move_to(&cluster, id, &address)
+                .unwrap_or_else(|error| format!("cannot cancel the move: {error}"))
+        })
     }
 
     /// Returns the move's current progress, or `None` once it is complete. With `--discard`, this

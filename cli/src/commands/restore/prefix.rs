@@ -7,7 +7,7 @@ use mcomp_snapshot::{Dataset, PrefixRestore};
 use mcomp_wire::printable;
 use serde_json::json;
 
-use crate::commands::interrupted::InterruptGuard;
+use crate::commands::interrupted::explain;
 use crate::exit::Exit;
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -58,7 +58,7 @@ fn run_guarded(globals: &Globals, restore: &PrefixRestore<'_>) -> anyhow::Result
         .repl
         .clone()
         .unwrap_or_else(|| RenewedSession::new(cluster.clone()).into());
-    let _guard = InterruptGuard::new(globals, || {
+    let _guard = explain(globals, |_| {
         "the restore was interrupted, and has replaced all of its names or none: run it again"
             .to_owned()
     })?;

@@ -20,6 +20,7 @@ use crate::commands::process::raise_open_files;
 use crate::exit::{CliError, Exit};
 use crate::flags::RunArgs;
 use crate::globals::Globals;
+use crate::interrupt::Response;
 use crate::{arguments, forward, report};
 
 /// Starts the keeper process and relays its startup messages to stderr. Any exit code other than
@@ -77,7 +78,8 @@ pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
 fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<Keeper>> {
     // Ignore signals. One that is sent to all of a job's processes is meant for the user's
     // programs, which still need their memory while they handle it.
-    forward::catch(drop).map_err(|error| CliError::io("catch signals", &error))?;
+    let ignoring = forward::catch(|_| Response::Handled);
+    std::mem::forget(ignoring.map_err(|error| CliError::io("catch signals", &error))?);
     raise_open_files();
     let config = globals.config()?;
     let mut client = Options::from_config(&config);

@@ -1,0 +1,277 @@
+//! The only place where the command listens for signals, so that no wait can outlast Ctrl-C or
+//! SIGTERM.
+//!
+//! A signal handler can't be uninstalled once `signal_hook` has installed it. If each command
+//! listened on its own, the process would therefore ignore the signal after that command had
+//! stopped listening. Instead, one thread receives all signals for the rest of the process's life,
+//! and passes each one to the innermost [`Guard`] that is interested in it:
+//!
+//! - Without a guard, the signal terminates the process, as it would without a handler.
+//! - [`on_termination`] adds cleanup that runs first, for at most [`CLEANUP_TIMEOUT`].
+//! - [`catch`] lets a command react in its own way. If it leaves that to its main thread, and the
+//!   main thread doesn't [`acknowledge`] the signal in time, we terminate the process anyway.
+//!
+//! A repeated signal shortens these timeouts to [`REPEAT_TIMEOUT`]. We terminate by re-raising the
+//! signal, because a shell only aborts a script if the command really died of it.
+
+use std::fs;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::iterator::Handle;
+use signal_hook::iterator::backend::SignalDelivery;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use signal_hook::low_level::{emulate_default_handler, exit};
+
+/// How long all cleanup functions together can take.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the process has left after a repeated signal. It isn't zero, because programs such as
+/// timeout(1) send each signal twice: to their child, and to its process group.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The `si_code` of a signal sent by the kernel rather than by a process; see sigaction(2).
+const SI_KERNEL: i32 = 0x80;
+
+static STATE: Mutex<State> = Mutex::new(State {
+    delivery: None,
+    listeners: Vec::new(),
+    last_id: 0,
+    deadline: None,
+    has_deferred: false,
+    is_terminating: false,
+});
+
+struct State {
+    /// Adds signals to those that the signal thread receives. `None` until that thread has started.
+    delivery: Option<Handle>,
+    /// The listener of each [`Guard`] with its ID, innermost last.
+    listeners: Vec<(u64, Listener)>,
+    last_id: u64,
+    /// When the process will be terminated, and by which signal.
+    deadline: Option<(Instant, i32)>,
+    /// Whether an earlier signal has set a deadline, so that the next one counts as repeated.
+    has_deferred: bool,
+    /// Whether the cleanup has started, after which nothing can prevent the termination.
+    is_terminating: bool,
+}
+
+enum Listener {
+    Cleanup(Box<dyn FnOnce(i32) + Send>),
+    Handler(Vec<i32>, Box<dyn FnMut(Caught) -> Response + Send>),
+}
+
+/// A signal that this process has caught.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caught {
+    pub(crate) signal: i32,
+    /// Whether a key such as Ctrl-C sent the signal, which then went to our whole process group.
+    pub(crate) is_from_terminal: bool,
+}
+
+/// What a handler has done about a signal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Response {
+    /// The handler has dealt with the signal, for example by forwarding it to a child.
+    Handled,
+    /// The handler has notified the main thread, which must exit or call [`acknowledge`] within
+    /// this time.
+    Deferred(Duration),
+    /// The process must clean up and terminate.
+    Terminate,
+}
+
+/// Keeps a handler or a cleanup function registered until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Guard(u64);
+
+/// Runs `cleanup` on another thread if a signal terminates the process while the guard exists.
+/// Cleanup functions get the signal's number, and run innermost first.
+pub(crate) fn on_termination(cleanup: impl FnOnce(i32) + Send + 'static) -> io::Result<Guard> {
+    let signals = unless_ignored(&[SIGHUP, SIGINT, SIGTERM]);
+    register(&signals, Listener::Cleanup(Box::new(cleanup)))
+}
+
+/// Calls `handler` for each of `signals` while the guard exists. It runs on the signal thread, so
+/// it must not block or call into this module.
+pub(crate) fn catch(
+    signals: &[i32],
+    handler: impl FnMut(Caught) -> Response + Send + 'static,
+) -> io::Result<Guard> {
+    let listener = Listener::Handler(signals.to_vec(), Box::new(handler));
+    register(signals, listener)
+}
+
+/// Reports that the main thread has seen the deferred signals, and is acting on them.
+pub(crate) fn acknowledge() {
+    lock_unless_terminating().deadline = None;
+}
+
+/// Postpones all signals until `work` has finished. This is only for work whose interruption would
+/// lose data. `work` must not call into this module.
+pub(crate) fn postponed<T>(work: impl FnOnce() -> T) -> T {
+    let _state = lock_unless_terminating();
+    work()
+}
+
+/// Returns those of `signals` that this process doesn't ignore, as it does SIGHUP under `nohup`.
+/// Catching an ignored signal would also stop our children from inheriting the ignored state.
+pub(crate) fn unless_ignored(signals: &[i32]) -> Vec<i32> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    let is_ignored = |signal: i32| mask.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1);
+    let signals = signals.iter().copied();
+    signals.filter(|signal| !is_ignored(*signal)).collect()
+}
+
+/// Whether this is the first process of a container. The kernel discards any signal that such a
+/// process doesn't catch.
+pub(crate) fn is_init() -> bool {
+    std::process::id() == 1
+}
+
+/// Terminates the process by `signal`, or else with the exit code that a shell would report for it.
+pub(crate) fn die_of(signal: i32) -> ! {
+    if !is_init() {
+        // This returns only for signals that `signal_hook` doesn't know.
+        let _ = emulate_default_handler(signal);
+    }
+    exit(128 + signal)
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        let mut state = lock_unless_terminating();
+        state.listeners.retain(|(id, _)| *id != self.0);
+    }
+}
+
+/// Locks the state, or blocks forever if the cleanup has started. Cleanup can make the command's
+/// own work fail, and the command must not report that failure or begin its next step.
+fn lock_unless_terminating() -> MutexGuard<'static, State> {
+    let state = STATE.lock();
+    if state.is_terminating {
+        drop(state);
+        loop {
+            thread::park();
+        }
+    }
+    state
+}
+
+fn register(signals: &[i32], listener: Listener) -> io::Result<Guard> {
+    let mut state = lock_unless_terminating();
+    let delivery = match &state.delivery {
+        Some(delivery) => delivery.clone(),
+        None => start_thread()?,
+    };
+    state.delivery = Some(delivery.clone());
+    for signal in signals {
+        delivery.add_signal(*signal)?;
+    }
+    state.last_id += 1;
+    let id = state.last_id;
+    state.listeners.push((id, listener));
+    Ok(Guard(id))
+}
+
+/// Starts the signal thread. It has no signals yet, so a failure leaves no handler behind.
+fn start_thread() -> io::Result<Handle> {
+    let (read, write) = UnixStream::pair()?;
+    let delivery = SignalDelivery::with_pipe(read, write, WithRawSiginfo, [0; 0])?;
+    let handle = delivery.handle();
+    thread::Builder::new()
+        .name("signals".into())
+        .spawn(move || receive(delivery))?;
+    Ok(handle)
+}
+
+fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
+    loop {
+        let mut state = STATE.lock();
+        for info in delivery.pending() {
+            let signal = info.si_signo;
+            state.dispatch(Caught {
+                signal,
+                is_from_terminal: info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&signal),
+            });
+        }
+        let mut timeout = None;
+        if let Some((deadline, signal)) = state.deadline {
+            let Some(left) = deadline.checked_duration_since(Instant::now()) else {
+                die_of(signal);
+            };
+            timeout = Timespec::try_from(left).ok();
+        }
+        drop(state);
+        // An error such as EINTR is just a spurious wakeup.
+        let _ = poll(
+            &mut [PollFd::new(delivery.get_read(), PollFlags::IN)],
+            timeout.as_ref(),
+        );
+    }
+}
+
+impl State {
+    fn dispatch(&mut self, caught: Caught) {
+        match self.respond(caught) {
+            Response::Handled => {}
+            Response::Deferred(timeout) => self.set_deadline(caught.signal, timeout),
+            Response::Terminate => {
+                self.set_deadline(caught.signal, CLEANUP_TIMEOUT);
+                if !self.is_terminating {
+                    self.start_cleanup(caught.signal);
+                }
+            }
+        }
+    }
+
+    fn respond(&mut self, caught: Caught) -> Response {
+        for (_, listener) in self.listeners.iter_mut().rev() {
+            match listener {
+                Listener::Cleanup(_) => break,
+                Listener::Handler(signals, handler) if signals.contains(&caught.signal) => {
+                    return handler(caught);
+                }
+                Listener::Handler(..) => {}
+            }
+        }
+        Response::Terminate
+    }
+
+    /// Sets the deadline, unless an earlier one is already set.
+    fn set_deadline(&mut self, signal: i32, mut timeout: Duration) {
+        if self.has_deferred {
+            timeout = REPEAT_TIMEOUT;
+        }
+        self.has_deferred = true;
+        let deadline = Instant::now() + timeout;
+        if self.deadline.is_none_or(|(earlier, _)| deadline < earlier) {
+            self.deadline = Some((deadline, signal));
+        }
+    }
+
+    /// Runs the cleanup functions and then terminates the process. They get their own thread, so
+    /// that the signal thread can enforce the deadline if they block.
+    fn start_cleanup(&mut self, signal: i32) {
+        self.is_terminating = true;
+        let listeners = std::mem::take(&mut self.listeners);
+        let clean_up = move || {
+            for (_, listener) in listeners.into_iter().rev() {
+                if let Listener::Cleanup(cleanup) = listener {
+                    cleanup(signal);
+                }
+            }
+            die_of(signal)
+        };
+        let builder = thread::Builder::new().name("cleanup".into());
+        if builder.spawn(clean_up).is_err() {
+            die_of(signal);
+        }
+    }
+}

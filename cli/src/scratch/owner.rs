@@ -18,14 +18,12 @@
 //! ignore SIGTERM and SIGINT, because the owner might receive them too and want to save its work.
 
 use std::io::{self, Cursor};
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
+use rustix::process::{Pid, getppid};
 use serde::Deserialize;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -35,6 +33,9 @@ use super::launcher::Output;
 use super::stragglers::{self, JobEnd};
 use crate::exit::{CliError, Exit};
 use crate::output;
+
+/// How often we check whether the owner has exited. We poll, because a pidfd needs Linux 5.3.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A JSON message on our stdin from the program that owns the cluster, which is our parent process.
 #[derive(Deserialize)]
@@ -49,22 +50,16 @@ enum OwnerMessage {
 /// Starts the cluster, and keeps it running until our parent process `pid` exits or closes our
 /// stdin.
 pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exit> {
-    // pidfd_open(2) needs Linux 5.3. On older kernels, we only notice the parent's exit when stdin
-    // closes.
-    let process =
-        Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-    if getppid().map(Pid::as_raw_pid) != Some(pid) {
+    if !is_parent(pid) {
         return Err(CliError::usage(format!(
             "process {pid} of --owner is not the parent of this process"
         ))
         .into());
     }
-    if let Some(process) = process {
-        let events = controller.sender();
-        thread::Builder::new()
-            .name("owner".into())
-            .spawn(move || await_exit(&process, &events))?;
-    }
+    let events = controller.sender();
+    thread::Builder::new()
+        .name("owner".into())
+        .spawn(move || await_exit(pid, &events))?;
     let events = controller.sender();
     thread::Builder::new()
         .name("stdin".into())
@@ -108,8 +103,14 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     Ok(Exit::DONE)
 }
 
-fn await_exit(process: &OwnedFd, events: &Sender<ControllerEvent>) {
-    while poll(&mut [PollFd::new(process, PollFlags::IN)], None) == Err(Errno::INTR) {}
+fn is_parent(pid: i32) -> bool {
+    getppid().map(Pid::as_raw_pid) == Some(pid)
+}
+
+fn await_exit(owner: i32, events: &Sender<ControllerEvent>) {
+    while is_parent(owner) {
+        thread::sleep(POLL_INTERVAL);
+    }
     let _ = events.send(ControllerEvent::Finished);
 }
 

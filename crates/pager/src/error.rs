@@ -24,8 +24,9 @@ pub enum MapError {
     NotPermitted(io::Error),
     /// The kernel doesn't support userfaultfd(2) write protection for shared memory.
     #[error(
-        "this kernel cannot report stores to shared memory: mapping needs Linux 5.19 or newer \
-         ({0})"
+        "this kernel cannot report stores to shared memory: mapping the memory of another \
+         machine and `mcomp run` need Linux 5.19 or newer; arrays, `put`, `get`, locks, snapshots \
+         and release mode work without it ({0})"
     )]
     Kernel(io::Error),
     /// The local server's shared memory segment could not be opened.

@@ -115,10 +115,10 @@ impl Userfault {
             from_system_call(flags | USER_MODE_ONLY).map(|file| (file, UserfaultLevel::UserCode))
         });
         let (file, userfault_level) = created.map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOSYS) => MapError::Kernel(error),
             // `EINVAL` comes from kernels before 5.11, which don't know the `UFFD_USER_MODE_ONLY`
             // flag.
-            Some(libc::EPERM | libc::EACCES | libc::EINVAL) => MapError::NotPermitted(error),
+            Some(libc::ENOSYS | libc::EINVAL) => MapError::Kernel(error),
+            Some(libc::EPERM | libc::EACCES) => MapError::NotPermitted(error),
             _ => MapError::io("create a userfaultfd")(error),
         })?;
         let userfault = Userfault(file.into());

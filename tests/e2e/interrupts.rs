@@ -35,7 +35,7 @@ enum Wait {
     HeldLock,
     /// A new host on which nobody starts a server.
     Host,
-    /// The user's program, which has printed something.
+    /// The user's programs, on a running cluster. The command or its program has printed something.
     Program,
     /// Only the signal. The command has started its processes and printed something.
     Stop,
@@ -156,6 +156,7 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
         Wait::Program,
         &[
             ("lock door -- cat mcomp.cfg -", Code),
+            ("pager", Clean),
             ("run --share t-* -- cat mcomp.cfg -", Dies),
             ("scratch --servers 1 --size 1MiB -- cat mcomp.cfg -", Code),
         ],
@@ -167,7 +168,6 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
             ("server", Clean),
             ("snapshotter", Clean),
             ("gateway --listen 127.0.0.1:0", Clean),
-            ("pager", Clean),
             ("demo", Says("everything was removed")),
         ],
     ),

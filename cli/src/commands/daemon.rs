@@ -18,11 +18,10 @@ use mcomp_wire::{Role, printable};
 use sd_notify::NotifyState;
 
 use super::cut_off::Settings;
-use super::process::{RECEIVE_TIMEOUT, StopSignals, Wakeup};
+use super::process::{StopSignals, Wakeup};
 use crate::exit::ErrorReport;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
-use crate::interrupt::Response;
 use crate::output::logging;
 use crate::secret_file;
 
@@ -86,7 +85,7 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) fn new(globals: &Globals, parent: ParentFlag) -> anyhow::Result<Daemon> {
-        let signals = StopSignals::catch(parent, Response::Deferred(RECEIVE_TIMEOUT))?;
+        let signals = StopSignals::catch(parent)?;
         let config = globals.config_of_process()?;
         secret_file::create_pending(&config)?;
         let settings = Settings::load(config)?;

@@ -23,11 +23,10 @@ use serde_json::json;
 use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2, SIGXFSZ};
 
 use super::daemon::notify;
-use super::process::{RECEIVE_TIMEOUT, StopSignals, Wakeup, print_status};
+use super::process::{StopSignals, Wakeup, print_status};
 use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
-use crate::interrupt::Response;
 use crate::output::LogFile;
 use crate::scratch_folder::ScratchFolder;
 
@@ -42,13 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
-    // No signal must terminate an on-demand pager; see `handle_signals`.
-    let on_stop = if args.on_demand {
-        Response::Handled
-    } else {
-        Response::Deferred(RECEIVE_TIMEOUT)
-    };
-    let mut signals = StopSignals::catch(ParentFlag::default(), on_stop)?;
+    let mut signals = StopSignals::catch(ParentFlag::default())?;
     signals.outlive_terminal();
     ignore_signals_of_programs(args)?;
     if !args.on_demand {
@@ -70,6 +63,8 @@ fn serve(
     signals: &mut StopSignals,
     supervise: impl FnOnce(&mut StopSignals) + Send,
 ) -> Result<(), CliError> {
+    // Terminating a running pager would lose dirty blocks, so signals must wait for `supervise`.
+    signals.set_patient(true);
     let waker = signals.waker();
     let served = std::thread::scope(|scope| {
         scope.spawn(|| supervise(signals));
@@ -77,6 +72,7 @@ fn serve(
         waker.wake();
         served
     });
+    signals.set_patient(false);
     served.map_err(|error| CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string()))
 }
 

@@ -26,7 +26,7 @@ use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 
 /// How long a stop signal waits for the main thread, which doesn't look for signals while it starts
 /// or reloads the service. After that we terminate the process, which is as safe as a crash.
-pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long [`print_status`] waits for room in a full stdout.
 const PRINT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
@@ -53,6 +53,8 @@ pub(crate) struct StopSignals {
     /// The caught signals. `None` is a wakeup from the [`Waker`].
     signals: Receiver<Option<i32>>,
     _guard: Guard,
+    /// Whether [`RECEIVE_TIMEOUT`] is turned off.
+    is_patient: Arc<AtomicBool>,
     waker: Arc<Waker>,
     /// Whether we have received a SIGHUP that we haven't reported as [`Wakeup::Reload`] yet.
     wants_reload: bool,
@@ -87,9 +89,8 @@ impl Waker {
 
 impl StopSignals {
     /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
-    /// to send us a stop signal when our parent exits. `on_stop` says whether a stop signal can
-    /// terminate the process if nobody receives it.
-    pub(crate) fn catch(parent: ParentFlag, on_stop: Response) -> anyhow::Result<StopSignals> {
+    /// to send us a stop signal when our parent exits.
+    pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
         let stops_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
         let mut stop_signal = Signal::TERM;
         let mut numbers = vec![SIGHUP, SIGINT, SIGTERM];
@@ -102,16 +103,18 @@ impl StopSignals {
             sender: sender.clone(),
             is_woken: AtomicBool::new(false),
         });
+        let is_patient = Arc::new(AtomicBool::new(false));
+        let has_no_timeout = Arc::clone(&is_patient);
         let handler = move |Caught { signal, .. }| {
             // These signals are meant for the batch job that we belong to, and not for us.
             if parent.ignore_job_signals && [SIGINT, SIGTERM].contains(&signal) {
                 return Response::Handled;
             }
             let _ = sender.send(Some(signal));
-            if signal == SIGHUP {
+            if signal == SIGHUP || has_no_timeout.load(Ordering::SeqCst) {
                 Response::Handled
             } else {
-                on_stop
+                Response::Deferred(RECEIVE_TIMEOUT)
             }
         };
         let _guard = interrupt::catch(&numbers, handler)
@@ -123,11 +126,17 @@ impl StopSignals {
         Ok(StopSignals {
             signals,
             _guard,
+            is_patient,
             waker,
             wants_reload: false,
             is_supervised,
             stops_with_terminal,
         })
+    }
+
+    /// While this is set, a stop signal never terminates the process, however late we receive it.
+    pub(crate) fn set_patient(&self, is_patient: bool) {
+        self.is_patient.store(is_patient, Ordering::SeqCst);
     }
 
     /// Keeps the process running when its terminal is closed.

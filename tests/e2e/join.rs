@@ -296,6 +296,25 @@ fn init_with_wrong_flags_writes_no_file() {
 }
 
 #[test]
+fn init_takes_an_existing_secret_only_if_it_is_whole() {
+    let site = Site::with_servers("1");
+    site.init("new", &["--secret", "operator/mcomp.secret"]);
+    assert_eq!(
+        site.read("new/mcomp.secret"),
+        site.read("operator/mcomp.secret")
+    );
+    for (file, code) in [
+        ("operator/client.bundle", 78),
+        ("operator/mcomp.cfg", 78),
+        ("missing", 74),
+    ] {
+        let init = ["init", "--hosts", "a", "--dir", "other", "--secret", file];
+        assert!(site.exits(code, &init).contains(file));
+        assert!(!site.path("other").exists());
+    }
+}
+
+#[test]
 fn a_client_needs_only_its_bundle() {
     let mut site = Site::with_servers("2");
     let remedy = site.exits(69, &["health", "--config", "operator/mcomp.cfg"]);

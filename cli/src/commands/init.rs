@@ -16,6 +16,7 @@ use mcomp_config::{Config, Draft, HostPort, SECRET_FILE_KEY, ServerEntry, format
 use mcomp_monitor::{OPERATOR_MARKER, Topology};
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_server::segment_spec;
+use mcomp_wire::Role;
 use mcomp_wire::zones::spread;
 use serde_json::json;
 
@@ -49,7 +50,11 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         path.with_file_name(HISTORY_FILE),
     ];
     files.extend(bundles.iter().map(|(_, path)| path.clone()));
-    let maker = claim_folder(&path, &files)?;
+    let keyring = match &args.secret {
+        Some(file) => load_secret(file)?,
+        None => Keyring::random()?,
+    };
+    let maker = claim_folder(&path, &files, keyring)?;
     if let Err(error) = write(&maker, &draft, &path) {
         for file in &files {
             let _ = fs::remove_file(file);
@@ -57,6 +62,12 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         return Err(error);
     }
     print(globals, &config, &bundles)?;
+    if args.secret.is_some() && args.name.is_none() {
+        globals.note(
+            "the cluster has a new name, so `mcomp restore latest` will not find the snapshots of \
+             an earlier cluster: pass its --name if you need them",
+        );
+    }
     if args.encryption.no_encrypt {
         globals.note(format_args!("WARNING: encryption is off: {PLAINTEXT_RISK}"));
     }
@@ -181,9 +192,25 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     Ok(config)
 }
 
+/// Loads the secret given by `--secret`. It must be complete, because servers need the keys of all
+/// roles.
+fn load_secret(file: &Path) -> anyhow::Result<Keyring> {
+    let keyring = Keyring::load(file)?;
+    if let Some(role) = secret_file::missing_role(&keyring, Role::ALL) {
+        let text = format!(
+            "{} has no key for the role {role}: name the cluster's whole {}, not an export for \
+             clients",
+            file.display(),
+            secret_file::NAME
+        );
+        return Err(CliError::new(Exit::CONFIG, "config", text).into());
+    }
+    Ok(keyring)
+}
+
 /// Creates the secret in the new cluster's folder, failing if any of the `files` already exists.
 /// The secret acts as a lock: if several `mcomp init` commands race, only one can create it.
-fn claim_folder(config: &Path, files: &[PathBuf]) -> anyhow::Result<BundleMaker> {
+fn claim_folder(config: &Path, files: &[PathBuf], keyring: Keyring) -> anyhow::Result<BundleMaker> {
     let exists = |file: &Path| {
         let text = format!(
             "{} exists, and nothing was changed: choose another folder with --dir",
@@ -195,7 +222,6 @@ fn claim_folder(config: &Path, files: &[PathBuf]) -> anyhow::Result<BundleMaker>
         return Err(exists(existing).into());
     }
     let folder = KeyFolder::open(config.parent().unwrap_or(".".as_ref()))?;
-    let keyring = Keyring::random()?;
     let secret = config.with_file_name(secret_file::NAME);
     match secret_file::write(&keyring, &secret, false) {
         Ok(()) => Ok(BundleMaker::new(folder, keyring)),

@@ -28,7 +28,8 @@ member add` writes the bundles of new hosts there.
 Examples:
   mcomp init --hosts 10.0.0.1,10.0.0.2,10.0.0.3
   mcomp init --hosts a,b,c --servers 6 --replicas 3 -k 16GiB --dir grid
-  mcomp init --hosts a,b,c,d,e,f --zones r1,r1,r2,r2,r3,r3 --replicas 3")]
+  mcomp init --hosts a,b,c,d,e,f --zones r1,r1,r2,r2,r3,r3 --replicas 3
+  mcomp init --hosts d,e,f --name grid --secret saved/mcomp.secret")]
 pub(crate) struct InitArgs {
     /// Host names or IP addresses, each optionally with the port of its first server
     #[arg(long, required = true, value_name = "HOST,...")]
@@ -49,6 +50,10 @@ pub(crate) struct InitArgs {
     /// Name of the cluster [default: the folder's name plus random letters]
     #[arg(long)]
     pub(crate) name: Option<String>,
+    /// Use the keys in this secret file instead of new ones, for example to restore the snapshots
+    /// of a lost cluster with the same --name
+    #[arg(long, value_name = "FILE")]
+    pub(crate) secret: Option<PathBuf>,
     /// Write the files to this folder [default: the folder of --config, or the current folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,

@@ -129,6 +129,14 @@ fn parse() -> Result<Cli, clap::Error> {
 
 fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
     let globals = &globals.for_command(&command)?;
+    let may_use_backup = matches!(
+        command,
+        Command::Snapshot(_) | Command::Restore(_) | Command::Doctor
+    );
+    // If the configuration is invalid and the command needs it, the command reports that itself.
+    if may_use_backup && let Ok(config) = globals.config() {
+        mcomp_snapshot::use_variables_of_units(&config);
+    }
     match command {
         Command::Up(args) => up::run(globals, &args),
         Command::Demo(args) => demo::run(globals, &args),

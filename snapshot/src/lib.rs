@@ -80,6 +80,7 @@
 //! | `Schedule::state` | the cached folder listing and timestamps | a copy |
 //! | `Backups::state` | missing and verified copies, and the requests waiting for them | a copy of file names |
 //! | `Store::retries` | an object store client's stop flag and ongoing failure | a string copy |
+//! | `OF_UNITS` | the variables of the systemd units | a lookup |
 //! | `RecoveryReport::status` | what blocks the automatic restore, and the last rollback | a copy |
 //! | `Peer::idle` | idle connections to another snapshot process | a push or a pop |
 //! | `Object::ahead` | bytes read ahead from an object store | a copy of at most 64 KiB |
@@ -127,5 +128,8 @@ pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
 pub use requests::{create, create_cancellable, create_exit_snapshot, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use s3::{SnapshotPath, has_store_credentials, is_in_object_store, wait_for_object_store};
+pub use s3::{
+    SnapshotPath, has_store_credentials, is_in_object_store, use_variables_of_units,
+    wait_for_object_store,
+};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

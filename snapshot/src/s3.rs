@@ -11,12 +11,14 @@
 //! `store.rs` sends and retries requests, `signature.rs` signs them, `reply.rs` validates the
 //! replies, and `upload.rs` uploads objects.
 //!
-//! Credentials can only come from environment variables, and we never create buckets.
+//! Credentials can only come from environment variables (`variables.rs`), and we never create
+//! buckets.
 
 mod reply;
 mod signature;
 mod store;
 mod upload;
+mod variables;
 mod xml;
 
 use std::io::{self, ErrorKind};
@@ -35,6 +37,7 @@ pub use signature::has_store_credentials;
 pub use store::wait_for_object_store;
 pub(crate) use store::{Backoff, Store};
 use store::{Call, RetryPolicy};
+pub use variables::use_variables_of_units;
 
 const SCHEME: &str = "s3://";
 /// Limits for a whole listing, across all its pages. A page holds up to 1,000 names, and each name

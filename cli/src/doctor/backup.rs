@@ -1,10 +1,12 @@
 //! Checks that `snapshot.backup` is usable, if this machine has a snapshot process. We write, read,
-//! list and delete a small test file there, using this command's user and credentials.
+//! list and delete a small test file there, using this command's user, and its credentials or
+//! those of the systemd units.
 
 use std::path::Path;
 
 use mcomp_snapshot::file::FileError;
 use mcomp_snapshot::{had_copies, has_store_credentials, is_in_object_store, probe_backup};
+use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::Finding;
@@ -17,7 +19,12 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let Some(backup) = &environment.config.snapshot().backup else {
         return Vec::new();
     };
-    let finding = if environment
+    // On a host, root is a guest of the service user. But access to an object store depends on the
+    // credentials rather than the user, and only root can read those of the units.
+    let is_root_on_host = environment.is_guest && geteuid().is_root();
+    let finding = if is_root_on_host && is_in_object_store(backup) {
+        existing(environment, backup)
+    } else if environment
         .locals
         .iter()
         .all(|local| local.entry.snapshot.is_none())
@@ -25,7 +32,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         Finding::skipped(
             BACKUP,
             backup.display(),
-            "this machine has no snapshot process",
+            "no snapshot process on this machine runs as this user",
         )
     } else if is_in_object_store(backup) || backup.symlink_metadata().is_ok() {
         existing(environment, backup)
@@ -113,8 +120,8 @@ fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> 
         "set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as they are set for the snapshot \
          process, and check {keys}"
     );
-    // If backups are working, this is only a warning. A systemd service gets its credentials from a
-    // file that the operator's shell doesn't read.
+    // If backups are working, this is only a warning. The snapshot process can have credentials
+    // that this command's user is not allowed to read.
     if environment.status.health.has_working_backup() {
         Finding::warn(BACKUP, backup.display(), what, fix)
     } else {

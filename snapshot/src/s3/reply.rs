@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use ureq::http::{Response, StatusCode};
 
+use super::variables::advice_on_denial;
 use super::xml;
 
 /// An HTTP response whose body has been read completely.
@@ -87,6 +88,10 @@ pub(super) fn reject_error(reply: &Reply, has_range: bool) -> Result<(), StoreEr
         .take(64)
         .collect();
     let (cause, advice) = classify(status, &code);
+    let advice = match cause {
+        Cause::Denied => format!(": {}", advice_on_denial()),
+        _ => advice.to_owned(),
+    };
     let what = format!("{status} {code}");
     Err(StoreError {
         cause,
@@ -111,10 +116,7 @@ fn classify(status: u16, code: &str) -> (Cause, &'static str) {
             (Cause::Garbled, "")
         }
         (_, "RequestTimeTooSkewed") => (Cause::Rejected, ": set the clock of this machine"),
-        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => (
-            Cause::Denied,
-            ": check $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY, and their permissions",
-        ),
+        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => (Cause::Denied, ""),
         _ => (
             Cause::Rejected,
             ": check snapshot.s3_endpoint and snapshot.s3_region",

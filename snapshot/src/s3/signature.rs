@@ -12,6 +12,8 @@ use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
+use super::variables::variable;
+
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The characters that must be percent-encoded in a query value and in a path, respectively.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
@@ -21,8 +23,7 @@ const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
-/// Whether this process's environment contains object store credentials. Without them, we send
-/// requests anonymously.
+/// Whether this process has object store credentials. Without them, we send requests anonymously.
 pub fn has_store_credentials() -> bool {
     Credentials::of_process().is_some()
 }
@@ -134,14 +135,6 @@ impl Credentials {
         );
         headers.insert("authorization", value);
     }
-}
-
-/// Returns an environment variable's trimmed value, or `None` if it is unset or blank.
-pub(super) fn variable(name: &str) -> Option<String> {
-    std::env::var(name)
-        .ok()
-        .map(|value| value.trim().to_owned())
-        .filter(|value| !value.is_empty())
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {

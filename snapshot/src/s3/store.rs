@@ -5,6 +5,7 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -17,12 +18,14 @@ use jiff::Timestamp;
 use mcomp_config::StoreEndpoint;
 use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
+use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 use ureq::Agent;
 use ureq::http::{Method, Request, Response};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::reply::{Cause, Reply, StoreError, reject_error};
-use super::signature::{Credentials, RequestHead, variable};
+use super::signature::{Credentials, RequestHead};
+use super::variables::{unreadable_credentials, variable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a single socket read or write may block.
@@ -160,6 +163,10 @@ impl Store {
         policy: RetryPolicy,
         parse: impl Fn(Reply) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
+        if let Some(text) = unreadable_credentials() {
+            let cause = Cause::Denied;
+            return Err(StoreError { cause, text });
+        }
         let endpoint = self.endpoint.as_ref().map_err(|error| StoreError {
             cause: Cause::Rejected,
             text: format!("$AWS_ENDPOINT_URL {error}"),
@@ -331,8 +338,16 @@ fn cause_of(error: &ureq::Error) -> Cause {
 /// Builds a TLS configuration that trusts the system's root certificates, or those in
 /// `$SSL_CERT_FILE` if it is set.
 fn tls_config() -> TlsConfig {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let roots: Vec<_> = roots
+    let file = variable("SSL_CERT_FILE");
+    let folder = variable("SSL_CERT_DIR");
+    let loaded = match &file {
+        Some(file) => {
+            load_certs_from_paths(Some(Path::new(file)), folder.as_deref().map(Path::new))
+        }
+        None => load_native_certs(),
+    };
+    let roots: Vec<_> = loaded
+        .certs
         .iter()
         .map(|root| Certificate::from_der(root).to_owned())
         .collect();

@@ -5,10 +5,13 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mcomp_client::Cluster;
+use mcomp_wire::Remedy;
 use mcomp_wire::control::{BackupStatus, SnapshotterStatus};
 use serde::Serialize;
 
 use crate::age::rounded;
+use crate::installation::Installation;
 use crate::process::ProcessStatus;
 
 /// How up to date the backup of the cluster's snapshots is.
@@ -17,6 +20,56 @@ pub struct BackupSummary {
     /// Creation time of the newest snapshot whose backup copy has been verified, in microseconds
     /// since the Unix epoch. `None` if no copy has been verified yet.
     pub verified_us: Option<i64>,
+    /// Set if this cluster has neither saved nor restored any memory, but the backup has the
+    /// snapshots of an earlier cluster with the same name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
+}
+
+/// The newest non-empty snapshot of an earlier cluster with the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Predecessor {
+    /// The ID of that cluster in hex, as `mcomp snapshot ls` prints it.
+    pub cluster_id: String,
+    /// Creation time of the snapshot, in microseconds since the Unix epoch.
+    pub created_us: i64,
+    /// How to restore the snapshot.
+    pub remedy: String,
+}
+
+impl Predecessor {
+    /// Returns the predecessor that the master has found in the backup. The master's report can be
+    /// a minute old, and may predate its knowledge of the cluster's ID. So we check in the metadata
+    /// that the snapshot is really from another cluster, and hasn't been restored since.
+    pub(crate) fn request(
+        cluster: &Cluster,
+        snapshotters: &[ProcessStatus<SnapshotterStatus>],
+        installation: &Installation,
+    ) -> Option<Predecessor> {
+        let (master, origin) =
+            statuses(snapshotters).find_map(|(id, backup)| Some((id, backup.predecessor?)))?;
+        let records = cluster.snapshot_records().ok()?;
+        let own = records.newest.map(|newest| newest.position);
+        let mut known = own.iter().chain(&records.ancestors);
+        if known.any(|position| position.cluster_id == origin.cluster_id) {
+            return None;
+        }
+        Some(Predecessor {
+            cluster_id: format!("{:016x}", origin.cluster_id),
+            created_us: origin.created_us,
+            remedy: installation.adapt(&Remedy::RestorePredecessor.to_string(), master),
+        })
+    }
+
+    /// Describes the snapshot in one line, without the remedy.
+    pub fn line(&self) -> String {
+        let time = Timestamp::from_microsecond(self.created_us).unwrap_or_default();
+        format!(
+            "this cluster has saved no memory yet, but the backup has snapshots of an earlier \
+             cluster with this name (ID {}), the newest from {time:.0}",
+            self.cluster_id
+        )
+    }
 }
 
 impl BackupSummary {
@@ -26,7 +79,10 @@ impl BackupSummary {
         let verified_us = statuses(snapshotters)
             .map(|(_, backup)| backup.verified_us)
             .max()?;
-        Some(BackupSummary { verified_us })
+        Some(BackupSummary {
+            verified_us,
+            predecessor: None,
+        })
     }
 
     /// Returns a line of text that gives the age of the newest verified backup copy.

@@ -47,7 +47,7 @@ mod status;
 mod topology;
 mod units;
 
-pub use backup::BackupSummary;
+pub use backup::{BackupSummary, Predecessor};
 pub use catalog::{AllocatedRange, Catalog};
 pub use current_members::CurrentMembers;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};

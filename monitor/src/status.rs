@@ -9,8 +9,9 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotterStatus;
 use serde::Serialize;
 
+use crate::backup::Predecessor;
 use crate::current_members::CurrentMembers;
-use crate::health::ClusterHealth;
+use crate::health::{ClusterHealth, Level};
 use crate::installation::{Installation, is_operator_config};
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
@@ -57,12 +58,16 @@ impl ClusterStatus {
         if !snapshotters(&known).eq(snapshotters(members.config())) {
             replies = request_from_snapshotters(members.config());
         }
-        ClusterStatus::new(
-            members.config(),
-            members.request_topology(&servers),
-            servers,
-            replies,
-        )
+        let topology = members.request_topology(&servers);
+        let mut status = ClusterStatus::new(members.config(), topology, servers, replies);
+        // A cluster that is down may have no Raft leader, and the request would only time out.
+        if status.health.health != Level::Down
+            && let Some(backup) = &mut status.health.backup
+        {
+            let installation = Installation::new(members.config(), &status.servers);
+            backup.predecessor = Predecessor::request(cluster, &status.snapshotters, &installation);
+        }
+        status
     }
 
     /// Builds the status for when an invalid configuration prevents us from sending any request.

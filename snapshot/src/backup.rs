@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mcomp_config::{Config, format_duration};
-use mcomp_wire::control::{BackupStatus, SnapshotCreated};
+use mcomp_wire::control::{BackupStatus, SnapshotCreated, SnapshotOrigin};
 use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
@@ -83,6 +83,8 @@ struct BackupState {
     is_unusable: bool,
     /// The error from an unreadable file in the backup. Such a file prevents pruning of old copies.
     unreadable: Option<String>,
+    /// See [`BackupStatus::predecessor`].
+    predecessor: Option<SnapshotOrigin>,
     /// When a copy last made progress.
     last_progress: Option<Instant>,
     /// When the copier thread began its current round of copying, or last verified a copy in that
@@ -119,11 +121,7 @@ impl Backups {
             changed: Condvar::new(),
         });
         if let Some(backup) = &backups.location {
-            let copier = Copier::new(
-                Arc::clone(&backups),
-                backup.clone(),
-                backups.config.snapshot().master == id,
-            );
+            let copier = Copier::new(Arc::clone(&backups), backup.clone(), id);
             backups.state.lock().has_thread = true;
             std::thread::Builder::new()
                 .name("backup".to_owned())
@@ -250,6 +248,7 @@ impl Backups {
         let state = self.state.lock();
         let mut missing = state.missing.clone();
         let is_unusable = state.is_unusable;
+        let predecessor = state.predecessor;
         let mut verified_us = newest(&state.receipts);
         let error = state
             .error
@@ -273,6 +272,7 @@ impl Backups {
             verified_us,
             missing: missing.len() as u64,
             error,
+            predecessor,
         })
     }
 

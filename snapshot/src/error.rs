@@ -113,12 +113,16 @@ pub enum SnapshotError {
     /// We can't be sure which snapshot is the newest, because a snapshot folder or the backup might
     /// hold a newer one than we found. Nothing was changed.
     #[error(
-        "the newest snapshot is not known: {reason}; try again when all places reply, or restore \
-         the newest one that is available with --skip-unavailable"
+        "the newest snapshot is not known, so nothing was restored: {reason}; try again when all \
+         places can be read{}",
+        skip_advice(fallback.as_deref())
     )]
     NewestUnknown {
         /// Which folders or files could not be checked, and why.
         reason: String,
+        /// The cluster and time of the snapshot that `--skip-unavailable` would restore. It is
+        /// `None` if that flag would be bad advice.
+        fallback: Option<String>,
     },
     /// There is no valid snapshot to restore, or the candidates come from several different
     /// clusters. Nothing was changed.
@@ -346,6 +350,16 @@ impl SnapshotError {
             SnapshotError::Config(_) => Status::Unavailable,
             _ => Status::Internal,
         }
+    }
+}
+
+fn skip_advice(fallback: Option<&str>) -> String {
+    match fallback {
+        Some(origin) => format!(
+            ". If the missing snapshots are gone for good, --skip-unavailable goes back to a \
+             snapshot {origin}"
+        ),
+        None => String::new(),
     }
 }
 

@@ -10,8 +10,9 @@ mod placement;
 mod resume;
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::Role;
@@ -25,14 +26,18 @@ use crate::file::{
 use crate::members::current_config;
 use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
 use crate::peer_folder::{folder_of_peer, local_folder};
+use crate::requests::snapshotter_status;
 use crate::restore::{Restore, RestoreOptions, no_majority};
-use crate::s3::{SnapshotPath, is_in_object_store};
+use crate::s3::{SnapshotPath, has_store_credentials, is_in_object_store, is_outage};
 
 pub use resume::Resume;
 
 /// Maximum number of times a command runs the search. We start over if a file disappears after
 /// being listed, since pruning may have removed it in favor of a newer snapshot.
 const MAX_SEARCHES: u32 = 4;
+
+/// How messages refer to the backup.
+const BACKUP: &str = "the backup";
 
 /// The newest snapshot across all snapshot folders and the backup, verified and ready to be
 /// restored.
@@ -43,6 +48,11 @@ pub struct Latest {
     /// The path of the snapshot file. It starts with `snapshotter-ID:` if the file is read through
     /// a snapshot process.
     pub path: PathBuf,
+    /// Says which cluster took the snapshot and when, and whether it is empty. The text can follow
+    /// the words "a snapshot".
+    pub origin: String,
+    /// Whether the search skipped a location or a newer snapshot.
+    pub has_skipped: bool,
     /// Messages for the operator about what the search skipped: unavailable locations, newer but
     /// damaged snapshots, and other clusters' snapshots.
     pub notes: Vec<String>,
@@ -53,8 +63,8 @@ impl Latest {
     /// majority of the Raft voters must be reachable, and so must server 0.
     ///
     /// With `skips_unavailable`, unreadable locations and files are skipped instead of failing the
-    /// search. `progress` is called with the bytes verified and the total, separately for each
-    /// file.
+    /// search, unless that leaves only an empty snapshot. `progress` is called with the bytes
+    /// verified and the total, separately for each file.
     ///
     /// # Errors
     ///
@@ -81,17 +91,26 @@ impl Latest {
         let mut searches = 1;
         loop {
             let mut search = Search::begin(config, &cluster, options, trigger)?;
+            let mut replying_process = None;
             for location in Location::all(config, backup.as_ref()) {
-                search.list(location);
+                let error = search.list(location);
+                if let (Location::Process(id), None) = (location, error) {
+                    replying_process.get_or_insert(id);
+                }
+            }
+            if let Some(id) = replying_process {
+                search.check_for_unknown_backup(id)?;
             }
             match search.choose(progress) {
                 Err(reason) if is_file_gone(&reason) && searches < MAX_SEARCHES => searches += 1,
                 Err(reason) => return Err(search.explain(reason)),
-                Ok(Choice {
-                    uncertainty: Some(reason),
-                    ..
-                }) => return Err(SnapshotError::NewestUnknown { reason }),
-                Ok(choice) => return search.prepare(choice),
+                Ok(choice) => {
+                    let Some(reason) = choice.uncertainty.clone() else {
+                        return search.prepare(choice);
+                    };
+                    let fallback = search.advisable(&choice);
+                    return Err(SnapshotError::NewestUnknown { reason, fallback });
+                }
             }
         }
     }
@@ -126,7 +145,7 @@ impl<'a> Location<'a> {
         match self {
             Location::Local => "the folder of this machine".to_owned(),
             Location::Process(id) => format!("snapshot process {id}"),
-            Location::Backup(_) => "the backup".to_owned(),
+            Location::Backup(_) => BACKUP.to_owned(),
         }
     }
 
@@ -152,6 +171,8 @@ pub(crate) struct Search<'a> {
     survey: Survey,
     /// The open folder for each entry of `survey.places`, or `None` if it couldn't be opened.
     folders: Vec<Option<Folder>>,
+    /// Whether we couldn't list a location because of our own credentials or settings.
+    lacks_access: bool,
 }
 
 impl<'a> Search<'a> {
@@ -188,6 +209,7 @@ impl<'a> Search<'a> {
             keys: file_keys(config)?,
             survey,
             folders: Vec::new(),
+            lacks_access: false,
         })
     }
 
@@ -215,6 +237,9 @@ impl<'a> Search<'a> {
         if matches!(location, Location::Local) && error.is_some() {
             return None;
         }
+        if let Some(error) = &error {
+            self.lacks_access |= is_lack_of_access(error);
+        }
         listing.retain(|entry| {
             entry
                 .meta
@@ -239,6 +264,46 @@ impl<'a> Search<'a> {
             may_hide_good_copy,
         });
         listing_error
+    }
+
+    /// Adds a failed listing if snapshot process `id` has a backup and our configuration has none.
+    /// That happens with an outdated mcomp.cfg, or if the backup is set by a variable of the units.
+    fn check_for_unknown_backup(&mut self, id: u32) -> Result<(), SnapshotError> {
+        if self.config.snapshot().backup.is_some()
+            || snapshotter_status(self.config, id)?.backup.is_none()
+        {
+            return Ok(());
+        }
+        let error = format!(
+            "snapshot process {id} has one, but {} has none: set snapshot.backup there",
+            self.config.path().display()
+        );
+        self.lacks_access = true;
+        self.folders.push(None);
+        self.survey.places.push(Place {
+            name: BACKUP.to_owned(),
+            listing: Vec::new(),
+            listing_error: Some(error),
+            may_omit: true,
+            may_hide_good_copy: true,
+        });
+        Ok(())
+    }
+
+    /// Returns the origin of `fallback`, which `--skip-unavailable` would restore, if we can
+    /// suggest that flag. We can't if the snapshot is empty, or if newer snapshots are only hidden
+    /// by our own credentials or settings.
+    pub(crate) fn advisable<F>(&self, fallback: &Choice<F>) -> Option<String> {
+        if self.lacks_access || fallback.is_empty {
+            return None;
+        }
+        Some(origin(&fallback.meta))
+    }
+
+    /// Like [`Search::advisable`], for a search that has chosen nothing because a location or the
+    /// file `unreadable` couldn't be read.
+    pub(crate) fn advisable_fallback(&self, unreadable: Option<&Path>) -> Option<String> {
+        self.advisable(&self.survey.fallback(unreadable)?)
     }
 
     /// Chooses the newest of the listed snapshots whose whole chain of files passes
@@ -273,13 +338,19 @@ impl<'a> Search<'a> {
                 .iter()
                 .map(|name| format!("the newer snapshot {name} is damaged or missing")),
         );
+        let has_skipped = !notes.is_empty();
+        let mut origin = origin(&choice.meta);
+        if choice.is_empty {
+            origin += ", with empty memory";
+        }
         if !choice.meta.belongs_to(self.survey.cluster_id) {
             notes.push(
                 "this cluster has saved no memory, so the snapshot is of an earlier one".to_owned(),
             );
         } else if self.survey.has_other_cluster() {
             notes.push(
-                "another cluster with this name has snapshots too: see `mcomp snapshot ls`"
+                "another cluster with this name has snapshots too: see `mcomp snapshot ls`, with \
+                 and without --backup"
                     .to_owned(),
             );
         }
@@ -293,6 +364,8 @@ impl<'a> Search<'a> {
         Ok(Latest {
             restore,
             path,
+            origin,
+            has_skipped,
             notes,
         })
     }
@@ -303,11 +376,35 @@ impl<'a> Search<'a> {
         match reason {
             NoChoice::ListingFailed => SnapshotError::NewestUnknown {
                 reason: self.listing_errors().collect::<Vec<_>>().join("; "),
+                fallback: self.advisable_fallback(None),
             },
-            NoChoice::File(error @ FileError::Io { .. }) => SnapshotError::NewestUnknown {
-                reason: error.to_string(),
-            },
+            NoChoice::File(ref error @ FileError::Io { ref path, .. }) => {
+                let fallback = self.advisable_fallback(Some(path));
+                SnapshotError::NewestUnknown {
+                    reason: error.to_string(),
+                    fallback: fallback.filter(|_| !is_lack_of_access(error)),
+                }
+            }
             NoChoice::File(error) => error.into(),
+            NoChoice::OnlyEmpty(meta) => {
+                let mut reasons = vec![format!(
+                    "the newest available snapshot is {}, {}, and it is empty",
+                    meta.name(),
+                    origin(&meta)
+                )];
+                reasons.extend(self.listing_errors());
+                SnapshotError::NewestUnknown {
+                    reason: reasons.join("; "),
+                    fallback: None,
+                }
+            }
+            // Unreadable locations might have snapshots, so we can't claim that there are none.
+            NoChoice::Nothing if self.listing_errors().next().is_some() => {
+                SnapshotError::NewestUnknown {
+                    reason: self.listing_errors().collect::<Vec<_>>().join("; "),
+                    fallback: None,
+                }
+            }
             NoChoice::Nothing => SnapshotError::NoLatest {
                 reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir"
                     .to_owned(),
@@ -328,6 +425,26 @@ impl<'a> Search<'a> {
         let listing_error =
             |place: &Place| Some(format!("{}: {}", place.name, place.listing_error.as_ref()?));
         self.survey.places.iter().filter_map(listing_error)
+    }
+}
+
+/// Says which cluster took a snapshot and when. The ID is printed as in `mcomp snapshot ls`.
+fn origin(meta: &Meta) -> String {
+    let time = Timestamp::from_microsecond(meta.created_us).unwrap_or_default();
+    format!(
+        "of cluster {} (ID {:016x}) from {time:.0}",
+        meta.cluster, meta.cluster_id
+    )
+}
+
+/// Whether an error points to our own credentials or settings, rather than to a location that is
+/// down. Without credentials we probably lack the store's endpoint too, so even an outage counts.
+fn is_lack_of_access(error: &FileError) -> bool {
+    match error {
+        FileError::Io { path, source, .. } if is_in_object_store(path) => {
+            !is_outage(source) || !has_store_credentials()
+        }
+        _ => error.is_denied(),
     }
 }
 

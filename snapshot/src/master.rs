@@ -93,6 +93,11 @@ impl Master {
         self.members.current_config()
     }
 
+    /// See [`Members::is_replaced`].
+    pub(crate) fn is_replaced(&self, id: u32) -> bool {
+        self.members.is_replaced(id)
+    }
+
     /// Aborts the snapshot in progress and any later ones, because the process is shutting down.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);

@@ -57,6 +57,21 @@ impl Members {
         }
         cluster.config_with_servers(&self.listed)
     }
+
+    /// Whether server `id` was replaced by a process elsewhere that is running now, and no move is
+    /// under way that could bring the server back here.
+    pub(crate) fn is_replaced(&self, id: u32) -> bool {
+        let current = self.current_config();
+        let cluster = self.cluster.get().and_then(Option::as_ref);
+        let Some(report) = cluster.and_then(Cluster::known_members) else {
+            return false;
+        };
+        let is_moving = report.moving.is_some_and(|moving| moving.server == id);
+        !is_moving
+            && id < current.n()
+            && has_departed(&self.listed, &current, id)
+            && cluster_id(&current, id).is_some()
+    }
 }
 
 /// A one-off [`Members::current_config`] for admin commands.
@@ -89,19 +104,22 @@ pub(crate) fn higher_priority_status(
         .find_map(|other| request_status(current, other).ok())
 }
 
+/// Whether the cluster lists server `id` at its address in mcomp.cfg (`listed`). If not, the server
+/// was removed or replaced, or is still waiting to be added or to take over in a move.
+pub(crate) fn is_member(listed: &Config, current: &Config, id: u32) -> bool {
+    let (Ok(own), Ok(entry)) = (listed.server(id), current.server(id)) else {
+        return false;
+    };
+    entry.address == own.address || entry.snapshot == own.snapshot
+}
+
 /// Whether server `id` has left this machine for good: the cluster no longer lists it at its
 /// address in mcomp.cfg (`listed`), and nothing is listening there.
 ///
 /// The second check is needed because a server that is waiting to be added or to take over in a
 /// move isn't in the `current` list either.
 pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
-    let Ok(own) = listed.server(id) else {
-        return false;
-    };
-    let is_member = current
-        .server(id)
-        .is_ok_and(|entry| entry.address == own.address || entry.snapshot == own.snapshot);
-    !is_member && is_down(own)
+    !is_member(listed, current, id) && listed.server(id).is_ok_and(is_down)
 }
 
 /// Whether the server's machine refuses connections to it. A server that is slow or turns us away

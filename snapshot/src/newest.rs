@@ -18,10 +18,13 @@
 //!   blocks don't disqualify it.
 //! - We fall back to an older snapshot only if the newer one is damaged or missing. Any other error
 //!   fails the choice, unless the operator has asked us to skip unavailable files.
+//! - Skipping never leads to an empty snapshot. A cluster that was set up after a disaster has only
+//!   empty snapshots of its own, and the real ones are in the location that we couldn't read.
 //! - If all of this cluster's snapshots are empty, we consider those of an earlier cluster with the
 //!   same name. The first such restore must be started by an operator.
 
 use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
 use std::time::Duration;
 
 use mcomp_wire::lineage::{CompletedSnapshot, Position};
@@ -81,6 +84,8 @@ pub(crate) struct Choice<F> {
     /// The verified files of the snapshot's chain, newest first.
     pub(crate) files: Vec<F>,
     pub(crate) meta: Meta,
+    /// Whether the snapshot contains only zeros.
+    pub(crate) is_empty: bool,
     /// The names of newer snapshots that we skipped because they are damaged or missing.
     pub(crate) passed_over: Vec<String>,
     /// If set, explains why a newer usable snapshot might still exist.
@@ -97,6 +102,9 @@ pub(crate) enum NoChoice {
     File(FileError),
     /// All snapshots are damaged, or there are none.
     Nothing,
+    /// We were allowed to skip unavailable snapshots and did so, but the newest remaining one is
+    /// empty.
+    OnlyEmpty(Box<Meta>),
     /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
     /// automatically until an operator has restored the newest of them once.
     Predecessor,
@@ -112,14 +120,39 @@ impl Survey {
         &self,
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
     ) -> Result<Choice<F>, NoChoice> {
-        if self.trigger != RestoreTrigger::SkipUnavailable
-            && self
-                .places
-                .iter()
-                .any(|place| place.listing_error.is_some())
-        {
+        let has_failed_listing = self
+            .places
+            .iter()
+            .any(|place| place.listing_error.is_some());
+        if self.trigger != RestoreTrigger::SkipUnavailable && has_failed_listing {
             return Err(NoChoice::ListingFailed);
         }
+        let choice = self.choose_listed(verify)?;
+        let has_skipped = has_failed_listing || !choice.passed_over.is_empty();
+        if self.trigger == RestoreTrigger::SkipUnavailable && has_skipped && choice.is_empty {
+            return Err(NoChoice::OnlyEmpty(Box::new(choice.meta)));
+        }
+        Ok(choice)
+    }
+
+    /// Predicts which snapshot we would choose if we were allowed to skip what is unavailable,
+    /// which includes the file `unreadable`. This verifies nothing, so damage could make the real
+    /// choice older still.
+    pub(crate) fn fallback(&self, unreadable: Option<&Path>) -> Option<Choice<()>> {
+        let mut survey = self.clone();
+        survey.trigger = RestoreTrigger::SkipUnavailable;
+        for place in &mut survey.places {
+            place
+                .listing
+                .retain(|entry| Some(entry.path.as_path()) != unreadable);
+        }
+        survey.choose(|_, _| Ok(())).ok()
+    }
+
+    fn choose_listed<F>(
+        &self,
+        verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
+    ) -> Result<Choice<F>, NoChoice> {
         let mut copies = Copies {
             survey: self,
             verify,
@@ -225,11 +258,29 @@ impl Survey {
             return Ok(Choice {
                 files,
                 meta: meta.clone(),
+                is_empty: self.is_empty(meta.cut),
                 passed_over,
                 uncertainty,
             });
         }
         Err(NoChoice::Nothing)
+    }
+
+    /// Whether no file in the chain of the snapshot with this cut ID contains memory. The files can
+    /// be in different locations, so a single listing can't tell.
+    fn is_empty(&self, mut cut: Uuid) -> bool {
+        for _ in 0..MAX_CHAIN_FILES {
+            let mut parent = None;
+            for (entry, meta) in self.snapshots().filter(|(_, meta)| meta.cut == cut) {
+                if entry.has_memory {
+                    return false;
+                }
+                parent = parent.or(meta.parent);
+            }
+            let Some(parent) = parent else { break };
+            cut = parent.cut;
+        }
+        true
     }
 
     /// Explains why one of the newer snapshots that we skipped might turn out to be usable after

@@ -66,6 +66,9 @@ pub(crate) struct Recovery<'a> {
     is_recovering: bool,
     /// The latest error from each snapshot location that we couldn't list, by location name.
     unavailable_places: BTreeMap<String, String>,
+    /// The cluster and time of the snapshot that an operator could restore without those locations,
+    /// if we can suggest that.
+    fallback: Option<String>,
     /// Any other reason why the restore can't proceed.
     blocker: Option<RestoreBlocker>,
     confirmation: ConfirmationTimer,
@@ -85,6 +88,7 @@ impl<'a> Recovery<'a> {
             was_lost: false,
             is_recovering: false,
             unavailable_places: BTreeMap::new(),
+            fallback: None,
             blocker: None,
             confirmation: ConfirmationTimer::default(),
             began: Instant::now(),
@@ -101,6 +105,7 @@ impl<'a> Recovery<'a> {
         let max_delay = match restored {
             None | Some(Ok(true)) => {
                 self.unavailable_places.clear();
+                self.fallback = None;
                 self.blocker = None;
                 self.confirmation = ConfirmationTimer::default();
                 CHECK_INTERVAL
@@ -130,7 +135,7 @@ impl<'a> Recovery<'a> {
     fn note_failure(&mut self, error: &SnapshotError) {
         tracing::error!(%error, "lost memory cannot be restored");
         let remedy = match error {
-            SnapshotError::NewestUnknown { .. } => Remedy::SkipUnavailable("wait"),
+            SnapshotError::NewestUnknown { fallback, .. } => wait_or_skip("wait", fallback.clone()),
             _ => Remedy::Plain("remove the cause; the master tries again within a minute"),
         };
         self.blocker = Some(blocker(
@@ -212,7 +217,9 @@ impl<'a> Recovery<'a> {
         let Some(Latest {
             restore,
             path,
+            origin,
             notes,
+            ..
         }) = self.find(config, cluster)?
         else {
             return Ok(false);
@@ -251,6 +258,7 @@ impl<'a> Recovery<'a> {
         tracing::warn!(
             path = %path.display(),
             restore_epoch = restored.restore_epoch,
+            origin,
             ?missing,
             ?notes,
             "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later \
@@ -286,7 +294,10 @@ impl<'a> Recovery<'a> {
         let is_accepted = self.confirmation.accepts(&chosen, self.began.elapsed());
         self.blocker = None;
         let choice = match chosen {
-            Err(NoChoice::ListingFailed) => return Ok(None),
+            Err(NoChoice::ListingFailed) => {
+                self.fallback = search.advisable_fallback(None);
+                return Ok(None);
+            }
             Err(NoChoice::Predecessor) => {
                 let text = "lost memory is not restored, because only an earlier cluster with \
                             this name has saved any";
@@ -299,7 +310,8 @@ impl<'a> Recovery<'a> {
             let text = format!(
                 "the restore of lost memory waits for {CONFIRMATION_TIME:?}, because {uncertainty}"
             );
-            self.blocker = Some(blocker(&text, &Remedy::SkipUnavailable("wait")));
+            let remedy = wait_or_skip("wait", search.advisable(&choice));
+            self.blocker = Some(blocker(&text, &remedy));
             return Ok(None);
         }
         self.publish();
@@ -330,7 +342,7 @@ impl<'a> Recovery<'a> {
 
     /// Updates the shared status with the current reasons why the restore is waiting.
     fn publish(&self) {
-        let remedy = Remedy::SkipUnavailable("bring it back");
+        let remedy = wait_or_skip("bring it back", self.fallback.clone());
         let waits = |(name, reason)| {
             blocker(
                 &format!("the restore of lost memory waits for {name}: {reason}"),
@@ -346,8 +358,20 @@ impl<'a> Recovery<'a> {
     }
 }
 
+/// Returns the remedy for a restore that waits for snapshots. `first` is the advice that loses no
+/// data, and `fallback` is the result of [`Search::advisable`].
+fn wait_or_skip(first: &'static str, fallback: Option<String>) -> Remedy {
+    match fallback {
+        Some(origin) => Remedy::SkipUnavailable(first, origin),
+        None => Remedy::AwaitSnapshots(first),
+    }
+}
+
 fn blocker(text: &str, remedy: &Remedy) -> RestoreBlocker {
-    let is_waiting = matches!(remedy, Remedy::SkipUnavailable(_));
+    let is_waiting = matches!(
+        remedy,
+        Remedy::AwaitSnapshots(_) | Remedy::SkipUnavailable(..)
+    );
     RestoreBlocker {
         text: limits::truncate_message(text).to_owned(),
         remedy: remedy.to_string(),

@@ -21,7 +21,7 @@ use crate::SnapshotError;
 use crate::backup::Backups;
 use crate::connect::{snapshot_address, tls};
 use crate::master::{Master, SnapshotRequest};
-use crate::members::{cluster_id, has_departed, higher_priority_status};
+use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
 use crate::metrics;
 use crate::recovery::{Recovery, RecoveryReport};
 use crate::schedule::Schedule;
@@ -221,7 +221,7 @@ impl Snapshotter {
             backups,
             ..
         } = &*self.shared.service;
-        if self.restores_on_loss() && config.replicas() == 1 {
+        if self.restores_on_loss() && config.replicas() == 1 && self.shared.is_member() {
             let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
                 return;
             };
@@ -312,12 +312,17 @@ impl SnapshotterContext {
             if !knows_cluster {
                 knows_cluster = learn_cluster();
             }
-            if let Some(status) = higher_priority_status(config, &master.current_config(), *id) {
+            let current = master.current_config();
+            if let Some(status) = higher_priority_status(config, &current, *id) {
                 // Another process is responsible now. Clear our last error, or we would keep
                 // reporting it with no later snapshot to replace it.
                 stats.forget_error();
                 let due_in = every.saturating_sub(Duration::from_millis(status.unsaved_ms));
                 self.pause(due_in.max(SUBSTITUTE_DELAY).min(every));
+                continue;
+            }
+            if !is_member(config, &current, *id) {
+                self.pause(SUBSTITUTE_DELAY.min(every));
                 continue;
             }
             let by_last = last.map(|last| every.saturating_sub(last.elapsed()));
@@ -365,17 +370,28 @@ impl SnapshotterContext {
     }
 
     /// Watches for lost memory and restores it, until shutdown. Shutdown waits for a running
-    /// restore to finish.
+    /// restore to finish. A master that was replaced leaves the restore to its successor.
     fn restore_on_loss(&self) {
+        let Service {
+            config, id, master, ..
+        } = &*self.service;
         let mut recovery = Recovery::new(&self.service.recovery, self.service.backups.location());
         while !self.is_stopping() {
-            self.pause(recovery.check(&self.service.master.current_config()));
+            let current = master.current_config();
+            if is_member(config, &current, *id) {
+                self.pause(recovery.check(&current));
+            } else {
+                self.pause(DEPARTURE_INTERVAL);
+            }
         }
     }
 
     /// Waits until our server has left this machine for good, or returns false if we shut down
     /// first. To avoid needless requests, we ask the cluster only after the server's segment has
     /// disappeared.
+    ///
+    /// When a replaced machine boots, its server may exit before we ever see a segment. Its log
+    /// then shows that the server used to run here, as opposed to being about to move here.
     fn await_departure(&self, mut had_segment: bool) -> bool {
         let Service {
             config, id, master, ..
@@ -383,12 +399,23 @@ impl SnapshotterContext {
         while !self.is_stopping() {
             if self.has_segment() {
                 had_segment = true;
-            } else if had_segment && has_departed(config, &master.current_config(), *id) {
+            } else if had_segment {
+                if has_departed(config, &master.current_config(), *id) {
+                    return true;
+                }
+            } else if config.metadata_file(*id).exists() && master.is_replaced(*id) {
                 return true;
             }
             self.pause(DEPARTURE_INTERVAL);
         }
         false
+    }
+
+    fn is_member(&self) -> bool {
+        let Service {
+            config, id, master, ..
+        } = &*self.service;
+        is_member(config, &master.current_config(), *id)
     }
 
     fn has_segment(&self) -> bool {

@@ -239,8 +239,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "age catalog history mapped process sockets units | backup installation pagers recovery \
-         settings topology | members | health server | current_members | status | results | live | \
+        "age catalog history mapped process sockets units | installation pagers recovery settings \
+         topology | backup members | health server | current_members | status | results | live | \
          monitor",
     ),
     (

@@ -25,6 +25,7 @@ use crate::flags::RestoreArgs;
 use crate::globals::Globals;
 use crate::operations::check_fence;
 use crate::output::{self, progress};
+use crate::report;
 
 /// Given in place of a file name, this selects the newest snapshot across all snapshot folders and
 /// the backup.
@@ -127,12 +128,16 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
         args.skip_unavailable,
         &mut progress::bar("Checking", globals),
     )?;
-    globals.note(format_args!(
-        "the latest snapshot is {}",
-        latest.path.display()
-    ));
-    for note in &latest.notes {
-        globals.note(note);
+    let summary = format!(
+        "the latest snapshot is {}, {}",
+        latest.path.display(),
+        latest.origin
+    );
+    // If newer snapshots might exist, the user must learn what we restore even with `--quiet`.
+    if latest.has_skipped || !globals.quiet {
+        for note in [&summary].into_iter().chain(&latest.notes) {
+            report::line(&printable::line(note));
+        }
     }
     Ok(latest.restore)
 }

@@ -190,7 +190,8 @@ not in the snapshot are left alone. Exits with 1 if no name has the prefix, and 
 matching name has poisoned blocks or was being changed when the snapshot was taken.
 
 `latest` is the newest complete snapshot in any snapshot process's folder or in the backup. Exits \
-with 69 if one of these locations is unreachable.
+with 69 if one of these locations is unreachable. On a host, the credentials for the backup come \
+from /etc/mcomp/environment, unless the command has its own.
 
 Examples:
   mcomp restore latest
@@ -208,7 +209,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "PREFIX", requires = "prefix")]
     pub(crate) to: Option<String>,
     /// Ignore unreachable locations when finding `latest`, even though they may hold a newer
-    /// snapshot
+    /// snapshot; fails if that leaves only an empty one
     #[arg(long)]
     pub(crate) skip_unavailable: bool,
     /// Check the file and print the plan, but change nothing

@@ -785,6 +785,18 @@ pub struct BackupStatus {
     /// Why copies are missing, or why the backup location can't be used. It is empty if nothing has
     /// failed, even while the first attempts to copy are still running.
     pub error: String,
+    /// The newest non-empty snapshot in the backup, if it might come from an earlier cluster with
+    /// the same name. Only the master reports it, and only until its own cluster has such a copy.
+    pub predecessor: Option<SnapshotOrigin>,
+}
+
+/// Which cluster took a snapshot, and when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotOrigin {
+    /// The ID of the cluster.
+    pub cluster_id: u64,
+    /// The time of the snapshot, in microseconds since the Unix epoch.
+    pub created_us: i64,
 }
 
 /// The body of WAIT, with which a client sleeps on a `u64` word in a server's memory, much like a

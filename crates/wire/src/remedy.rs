@@ -37,9 +37,13 @@ pub enum Remedy {
     RestoreOrAcceptLoss(u32),
     /// Restore a snapshot, after some blocks have lost a majority of their replicas.
     Restore,
+    /// Make a snapshot location available, because we know of no snapshot that is worth restoring
+    /// without it. The string says how.
+    AwaitSnapshots(&'static str),
     /// Restore without waiting for an unreachable snapshot location, even though it might hold
-    /// newer snapshots. The string is a safer alternative, which is suggested first.
-    SkipUnavailable(&'static str),
+    /// newer snapshots. The first string is a safer alternative, which is suggested first. The
+    /// second names the cluster and the time of the snapshot that would be restored.
+    SkipUnavailable(&'static str, String),
     /// Restore a snapshot that was taken by an earlier cluster with the same name.
     RestorePredecessor,
     /// Run an interrupted restore again.
@@ -186,13 +190,18 @@ impl fmt::Display for Remedy {
                 )
             }
             Remedy::Restore => write!(f, "start all servers, and {RESTORE}"),
-            Remedy::SkipUnavailable(first) => write!(
+            Remedy::AwaitSnapshots(first) => write!(
                 f,
-                "{first}, or restore without the snapshots that are missing, which may be newer: \
-                 `mcomp restore latest --skip-unavailable`"
+                "{first}; if the missing snapshots are gone for good, `mcomp restore latest \
+                 --dry-run` says what is left"
+            ),
+            Remedy::SkipUnavailable(first, origin) => write!(
+                f,
+                "{first}; if the missing snapshots are gone for good, `mcomp restore latest \
+                 --skip-unavailable` goes back to a snapshot {origin}"
             ),
             Remedy::RestorePredecessor => {
-                f.write_str("run `mcomp restore latest` to restore the memory of that cluster")
+                f.write_str("run `mcomp restore latest` to replace all memory with that cluster's")
             }
             Remedy::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
             Remedy::RecoverMetadata => f.write_str(

@@ -11,6 +11,9 @@
 //!
 //! Several snapshot processes can share a folder. They lock the folder so that they don't all catch
 //! up on the same missing copies.
+//!
+//! Until the cluster has saved any memory, the master also looks in each round for the snapshots of
+//! an earlier cluster with the same name, so that `mcomp health` can point to them.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -21,10 +24,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_net::Cancellation;
+use mcomp_wire::Role;
+use mcomp_wire::control::SnapshotOrigin;
+
 use super::{BackupState, Backups, CopyError};
 use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
 };
+use crate::members::{Members, cluster_id, is_member};
 use crate::s3::{Backoff, SnapshotPath, is_in_object_store, is_outage};
 
 /// Time between rounds when nothing is failing.
@@ -43,7 +51,11 @@ const CATCHING_UP: &str = "missed copies are being made";
 pub(super) struct Copier {
     shared: Arc<Backups>,
     backup: SnapshotPath,
+    /// The ID of our server.
+    id: u32,
     is_master: bool,
+    /// Whether we have seen a non-empty snapshot of our own cluster in the backup.
+    has_saved_memory: bool,
     /// Whether the last write of the receipts file failed, so that the receipts in memory are newer
     /// than the file.
     is_unsaved: Cell<bool>,
@@ -68,11 +80,14 @@ struct Original {
 impl Copier {
     /// Creates the copier and scans for missing copies right away, so that even the first status
     /// reply reports them.
-    pub(super) fn new(shared: Arc<Backups>, backup: SnapshotPath, is_master: bool) -> Copier {
+    pub(super) fn new(shared: Arc<Backups>, backup: SnapshotPath, id: u32) -> Copier {
+        let is_master = shared.config.snapshot().master == id;
         let copier = Copier {
             shared,
             backup,
+            id,
             is_master,
+            has_saved_memory: false,
             is_unsaved: Cell::new(false),
             compared: RefCell::default(),
             failures: HashMap::new(),
@@ -132,7 +147,15 @@ impl Copier {
         let should_check_copies = has_work || has_missing || self.is_master;
         let has_nothing_to_copy = originals.is_empty() || !should_check_copies;
         if has_nothing_to_copy && !has_unreadable {
+            if let Err(error) = self.find_predecessor() {
+                self.shared.state.lock().is_unusable = true;
+                self.report(&error, &requested);
+                return Err(error);
+            }
             self.report_success(&requested);
+            return Ok(());
+        }
+        if self.is_outsider() {
             return Ok(());
         }
         // If another process holds the folder lock, we leave the catching up to it, unless we have
@@ -162,8 +185,57 @@ impl Copier {
         if is_alone && copied.as_ref().is_err_and(|error| !is_in_outage(error)) {
             self.abort_uploads(folder.dir());
         }
+        if !copied.as_ref().is_err_and(is_in_outage) {
+            // We have just listed the backup, so a failure is transient. The next round retries.
+            let _ = self.find_predecessor();
+        }
         copied?;
         self.report_success(&requested);
+        Ok(())
+    }
+
+    /// Whether the cluster doesn't list our server, for example because this machine has booted
+    /// again after it was replaced. We then leave the backup alone.
+    ///
+    /// A process whose server moves away while it runs still copies the snapshots that it has
+    /// created. So does a process that reaches no server, because its folder might hold the last
+    /// snapshot of a lost cluster. The latter has created nothing, and therefore never prunes.
+    fn is_outsider(&self) -> bool {
+        if self.with_state(|state| state.has_created_snapshot) {
+            return false;
+        }
+        let config = &self.shared.config;
+        let current = Members::new(config, Role::Node, &Cancellation::default()).current_config();
+        !is_member(config, &current, self.id)
+    }
+
+    /// Updates [`BackupState::predecessor`] from a listing of the backup.
+    fn find_predecessor(&mut self) -> Result<(), FileError> {
+        if !self.is_master || self.has_saved_memory {
+            return Ok(());
+        }
+        let config = &self.shared.config;
+        let entries = match Folder::open(self.backup.clone()) {
+            // A backup folder doesn't exist until the first copy is made.
+            Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Vec::new(),
+            opened => opened?.into_backup().list()?,
+        };
+        let with_memory: Vec<Meta> = entries
+            .into_iter()
+            .filter(|entry| entry.has_memory)
+            .filter_map(|entry| entry.meta)
+            .filter(|meta| meta.cluster == config.name())
+            .collect();
+        if !with_memory.is_empty()
+            && let Some(own) = cluster_id(config, self.id)
+        {
+            self.has_saved_memory = with_memory.iter().any(|meta| meta.belongs_to(own));
+        }
+        let newest = with_memory.last().filter(|_| !self.has_saved_memory);
+        self.shared.state.lock().predecessor = newest.map(|meta| SnapshotOrigin {
+            cluster_id: meta.cluster_id,
+            created_us: meta.created_us,
+        });
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::reboots::{reboot, setup, wait_for_restores};
 use super::signals::edit;
 use super::{random_bytes, text};
-use crate::harness::{Cluster, Setup, wait_until};
+use crate::harness::{Cluster, Setup, Target, wait_until};
 
 /// The folder of a snapshot process that has a disk of its own.
 fn disk(cluster: &Cluster, id: u32) -> PathBuf {
@@ -53,14 +53,14 @@ fn wait_for_blocker(cluster: &Cluster, words: &str) -> String {
     command.expect("it was found")
 }
 
-fn run_as_printed(cluster: &Cluster, command: &str) {
+/// Returns what the command has printed on stderr.
+fn run_as_printed(cluster: &Cluster, command: &str) -> String {
     let output = crate::harness::mcomp(&command.split(' ').skip(1).collect::<Vec<_>>())
         .envs(cluster.variables())
-        .output();
-    assert!(
-        output.as_ref().is_ok_and(|output| output.status.success()),
-        "{command}: {output:?}"
-    );
+        .output()
+        .expect("mcomp runs");
+    assert!(output.status.success(), "{command}: {output:?}");
+    text(output.stderr)
 }
 
 /// The master has saved "old", and process 1 "new" in its absence. All processes run.
@@ -93,7 +93,8 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     );
     let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
     assert!(
-        error.contains("snapshot process 1") && error.contains("--skip-unavailable"),
+        error.contains("snapshot process 1")
+            && error.contains("--skip-unavailable goes back to a snapshot of cluster"),
         "{error}"
     );
     start_on_own_disk(&mut cluster, 1);
@@ -119,9 +120,14 @@ fn a_snapshot_that_the_override_passes_over_is_kept() {
     let (mut cluster, passed_over) = with_newest_at_a_deputy();
     cluster.kill_snapshotter(1);
     reboot(&mut cluster, &[0, 1, 2]);
-    run_as_printed(
-        &cluster,
-        &wait_for_blocker(&cluster, "waits for snapshot process 1"),
+    wait_until("health suggests the override", || {
+        health(&cluster).contains("--skip-unavailable")
+    });
+    let command = wait_for_blocker(&cluster, "waits for snapshot process 1");
+    let notes = run_as_printed(&cluster, &format!("{command} --quiet"));
+    assert!(
+        notes.contains(", of cluster ") && notes.contains("skipped snapshot process 1"),
+        "{notes}"
     );
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 
@@ -267,6 +273,56 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     reboot(&mut cluster, &[0]);
     wait_for_restores(&cluster, 2);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+#[test]
+fn a_command_that_lacks_the_backup_of_the_master_restores_nothing() {
+    let mut cluster = setup(1, 1).start_servers();
+    cluster.start_snapshotter_with_prefix(&["env", "MCOMP_SNAPSHOT_BACKUP=backup"], 0);
+    save(&cluster, "old");
+    fs::remove_file(save(&cluster, "new")).expect("a snapshot");
+    let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
+    assert!(
+        error.contains("set snapshot.backup") && !error.contains("--skip-unavailable"),
+        "{error}"
+    );
+}
+
+/// The old master has a snapshot without a copy. It first starts beside its stale segment, and then
+/// without one, as when its server has already exited after a boot.
+#[test]
+fn a_replaced_master_that_boots_again_exits_and_leaves_the_backup_alone() {
+    let mut cluster = setup(3, 3).start();
+    let Some(mut target) = Target::new(&cluster, 0) else {
+        return;
+    };
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    cluster.kill_snapshotter(0);
+    cluster.kill_server(0);
+    target.start();
+    target.take_over(&cluster);
+
+    // While the stale segment exists, the process stays. Give it the time for a copy, by waiting
+    // until another process with the same settings has made one.
+    let start_with_backup = |cluster: &mut Cluster, id: u32| {
+        let backup = cluster.dir.path().join(format!("backup{id}"));
+        let variable = format!("MCOMP_SNAPSHOT_BACKUP={}", backup.display());
+        cluster.start_snapshotter_with_prefix(&["env", &variable], id);
+        backup
+    };
+    let of_replaced = start_with_backup(&mut cluster, 0);
+    cluster.kill_snapshotter(1);
+    let of_member = start_with_backup(&mut cluster, 1);
+    wait_until("a member has made the copy", || {
+        fs::read_dir(&of_member).is_ok_and(|files| files.count() > 0)
+    });
+    cluster.stop_snapshotter(0);
+
+    fs::remove_file(cluster.segment_path(0)).expect("a segment");
+    start_with_backup(&mut cluster, 0);
+    cluster.await_end_of_snapshotter(0);
+    assert!(!of_replaced.exists());
 }
 
 #[test]

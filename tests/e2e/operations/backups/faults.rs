@@ -11,6 +11,7 @@ use mcomp_wire::control::BackupStatus;
 use super::faulty_store::{FaultyStore, Request, error, ok};
 use super::{copies, doctor, setup};
 use crate::harness::{Cluster, TIMEOUT, wait_until};
+use crate::operations::reboots::reboot;
 use crate::operations::{random_bytes, text};
 
 /// A cluster with some bytes of noise. Its backup is in a new store.
@@ -337,4 +338,66 @@ fn the_doctor_names_the_step_that_fails() {
         let (found, what) = doctor(&cluster);
         assert!(found == level && what.contains(step), "{found}: {what}");
     }
+}
+
+/// Asserts that `restore latest` fails with these words, and doesn't suggest skipping the backup.
+fn assert_not_restored(cluster: &Cluster, flags: &[&str], words: &str) {
+    let output = cluster.exits(69, &[&["restore", "latest"], flags].concat());
+    let error = text(output.stderr);
+    assert!(
+        error.contains(words) && !error.contains("--skip-unavailable"),
+        "{error}"
+    );
+}
+
+#[test]
+fn denied_access_is_no_reason_to_skip_the_backup() {
+    let (store, mut cluster) = start(100, "restore_on_loss = true");
+    create(&cluster, &[]);
+    store.set_fault(|_, _| Some(error(403, "AccessDenied")));
+    assert_not_restored(&cluster, &[], "check $AWS_ACCESS_KEY_ID");
+    reboot(&mut cluster, &[0]);
+    let mut health = String::new();
+    wait_until("the automatic restore is denied", || {
+        health = text(cluster.run(&["health"]).stdout);
+        health.contains("waits for the backup: cannot list")
+    });
+    assert!(!health.contains("--skip-unavailable"), "{health}");
+}
+
+#[test]
+fn a_new_cluster_is_led_to_its_predecessor_and_not_to_its_own_empty_snapshot() {
+    const MENTION: &str = "snapshots of an earlier cluster";
+    let health = |cluster: &Cluster| text(cluster.run(&["health"]).stdout);
+    let (store, mut cluster) = start(1, "");
+    cluster.ok(&["write", "0", "old"]);
+    create(&cluster, &[]);
+    assert!(!health(&cluster).contains(MENTION));
+    cluster.kill_snapshotter(0);
+    cluster.stop_server(0);
+    cluster.ok(&["purge"]);
+    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+
+    store.set_fault(|_, _| Some(error(403, "AccessDenied")));
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    wait_until("health says that it could not look", || {
+        health(&cluster).contains("the backup is not available")
+    });
+    store.heal();
+    create(&cluster, &[]);
+    wait_until("health mentions the predecessor", || {
+        let health = health(&cluster);
+        health.contains(MENTION) && health.contains("`mcomp restore latest")
+    });
+
+    store.set_fault(|_, _| Some(error(500, "InternalError")));
+    assert_not_restored(&cluster, &[], "500 InternalError");
+    store.set_fault(|_, _| Some(error(403, "AccessDenied")));
+    assert_not_restored(&cluster, &["--skip-unavailable"], "and it is empty");
+
+    store.heal();
+    cluster.ok(&["restore", "latest"]);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+    assert!(!health(&cluster).contains(MENTION));
 }

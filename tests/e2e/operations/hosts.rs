@@ -1,5 +1,5 @@
-//! The units of the package: their rating by systemd, and their work on three hosts. hosts.sh has
-//! the hosts and the steps.
+//! The units of the package: their rating by systemd, and their work on three hosts. machines.sh
+//! has the hosts, and hosts.sh and disaster.sh have the steps.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -67,12 +67,27 @@ fn the_steps_for_several_machines_work_under_systemd() {
     if !(is_root_or_skip("only root can boot hosts") && has_systemd() && has_examples()) {
         return;
     }
+    run_on_hosts("hosts.sh", &examples().join("sieve"));
+}
+
+#[test]
+fn the_runbook_recovers_from_the_loss_of_all_machines() {
+    if !(is_root_or_skip("only root can boot hosts") && has_systemd()) {
+        return;
+    }
+    let folders = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&folders).map(|folder| folder.join("minio"));
+    let Some(minio) = candidates.find(|path| path.is_file()) else {
+        return skip("MinIO (minio) is not installed");
+    };
+    run_on_hosts("disaster.sh", &minio);
+}
+
+/// Runs one of the scripts that boot hosts. `program` is the one that it needs besides `mcomp`.
+fn run_on_hosts(script: &str, program: &Path) {
     let folder = tempfile::tempdir().expect("a scratch folder");
-    let mut command = Command::new(in_repository("tests/e2e/operations/hosts.sh"));
-    command
-        .arg(MCOMP)
-        .arg(examples().join("sieve"))
-        .arg(folder.path());
+    let mut command = Command::new(in_repository("tests/e2e/operations").join(script));
+    command.arg(MCOMP).arg(program).arg(folder.path());
     let output = command.stdin(Stdio::null()).output().expect("it runs");
     assert!(
         output.status.success(),

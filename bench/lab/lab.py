@@ -25,6 +25,7 @@ import importlib
 import json
 import os
 import pickle
+import signal
 import socket
 import statistics
 import subprocess
@@ -80,6 +81,8 @@ def _serve_call(path, name):
     """The other side of `Call`. The result has stdout for itself, so all other output goes to
     stderr.
     """
+    # Ctrl-C reaches all processes of a lab, and each would otherwise print a traceback.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     with os.fdopen(os.dup(1), "wb") as results:
         os.dup2(2, 1)
         sys.path.insert(0, os.path.dirname(path))

@@ -12,7 +12,8 @@ The soak fails on any error, hang or wrong sum, and if a figure is not *level* o
 We divide that half into three parts. A figure is level if its median in the last part is at most
 its maximum in the first part, plus its allowance in `ALLOWANCES`. The memory of a process that was
 restarted meanwhile depends on its age, so we print it without judging it. A run of less than 20
-minutes has few samples, so it can both miss a leak and report a false one.
+minutes has few samples, so it can both miss a leak and report a false one. A server's leak shows
+only once it has used up the heap that the last compaction of the Raft log has freed.
 """
 
 import argparse
@@ -63,6 +64,7 @@ hold_max = "2s"
 retry_window = "20s"
 [client]
 timeout = "20s"
+connect_timeout = "10s"
 [mapping]
 lease = "15s"
 [security]

@@ -22,7 +22,7 @@ import time
 
 import mcomp
 import numpy as np
-from mcomp.errors import MapError, UnavailableError, UnknownOutcomeError
+from mcomp.errors import MapError, UnavailableError, UnknownOutcomeError, WaitError
 
 import lab
 
@@ -90,7 +90,7 @@ def attempt(operation):
     edges = read_counter(OUTAGE_EDGES)
     try:
         operation()
-    except (UnavailableError, UnknownOutcomeError, MapError):
+    except (UnavailableError, UnknownOutcomeError, MapError, WaitError):
         if edges % 2 == 0 and read_counter(OUTAGE_EDGES) == edges:
             raise
         return False

@@ -128,4 +128,4 @@ pub use home::directory::{LeaseRules, LinkError, PagerLink, Pin};
 pub use home::pager::{NotRevoked, Pager, host_name, written_runs};
 pub use mcomp_coherence::Need;
 pub use message::{CacheId, Traffic};
-pub use userfault::available_userfault;
+pub use userfault::{MissingPages, available_userfault};

@@ -47,6 +47,9 @@ pub(crate) struct Registration {
     pub(crate) spec: MappingSpec,
     /// A metadata session that the pager should close when the process exits.
     pub(crate) session: Option<u128>,
+    /// Whether the mapping's stores are paused (see [`ProgramMessage::PauseStores`]). This carries
+    /// a pause across a restart of a local server.
+    pub(crate) are_stores_paused: bool,
 }
 
 /// How much block data a pager has exchanged with the servers, not counting protocol overhead.
@@ -84,6 +87,18 @@ pub(crate) enum ProgramMessage {
     },
     /// Asks for a mapping's traffic counters. `call` is echoed in the reply.
     AskTraffic { base: u64, call: u64 },
+    /// Tells the pager that a program is taking more local memory, including `untouched_bytes` that
+    /// the kernel doesn't count as used yet. The pager replies once its caches have shrunk.
+    MakeRoom {
+        base: u64,
+        call: u64,
+        untouched_bytes: u64,
+    },
+    /// Asks the pager to make no page of this mapping writable until `ResumeStores`. `call` is
+    /// echoed in the reply.
+    PauseStores { base: u64, call: u64 },
+    /// Ends the pause that `PauseStores` began.
+    ResumeStores { base: u64 },
     /// Asks the pager to keep these blocks writable for a short time. `pin` is an ID that is unique
     /// within the process.
     Pin {
@@ -137,8 +152,7 @@ pub(crate) enum PagerMessage {
     Registered { base: u64 },
     /// Reports that the mapping's oldest outstanding `Sync` request is complete.
     Synced { base: u64 },
-    /// Replies to [`ProgramMessage::Discard`] or [`ProgramMessage::AskTraffic`], with the mapping's
-    /// traffic counters.
+    /// Replies to a request that has a `call` field, with the mapping's traffic counters.
     Done {
         base: u64,
         call: u64,

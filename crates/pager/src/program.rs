@@ -86,6 +86,9 @@ pub(crate) struct PageTable {
     pub(crate) is_admitted: AtomicBool,
     /// Whether the program has unmapped the pages, after which we must not touch their addresses.
     pub(crate) is_gone: AtomicBool,
+    /// Whether the program has asked us to make no page writable. This is a leaf lock, and we hold
+    /// it while we install pages.
+    are_stores_paused: Mutex<bool>,
     /// Used only by servers: when we revoked the mapping, if we have. This is a leaf lock.
     pub(crate) revoked_at: Mutex<Option<Instant>>,
     /// Used only by servers: whether the mapping's blocks must not be granted to other machines,
@@ -268,6 +271,7 @@ impl Mappings {
         let mapping = PageTable {
             program: Arc::clone(program),
             blocks: registration.spec.blocks(),
+            are_stores_paused: Mutex::new(registration.are_stores_paused),
             registration,
             is_admitted: AtomicBool::new(false),
             is_gone: AtomicBool::new(false),
@@ -339,7 +343,23 @@ impl PageTable {
         }
     }
 
-    /// Replies to the program's discard or traffic request with ID `call`.
+    /// Stops making pages writable, and confirms that in the reply to the request with ID `call`.
+    pub(crate) fn pause_stores(&self, call: u64) {
+        *self.are_stores_paused.lock() = true;
+        self.reply(call);
+    }
+
+    /// Ends a pause, and makes the threads that it has blocked repeat their page faults.
+    pub(crate) fn resume_stores(&self) {
+        *self.are_stores_paused.lock() = false;
+        if let Some(userfault) = &self.program.userfault {
+            let (start, len) = self.pages(&self.blocks);
+            // This fails only if the process is gone.
+            let _ = userfault.wake(start, len);
+        }
+    }
+
+    /// Replies to the program's request with ID `call`.
     pub(crate) fn reply(&self, call: u64) {
         let traffic = *self.traffic.lock();
         self.program.notify(&PagerMessage::Done {
@@ -385,7 +405,8 @@ impl PageTable {
 
     /// Grants the program access to the first of `blocks`, and to as many of the following ones as
     /// a single system call covers. Threads that are blocked on these pages resume. `are_present`
-    /// is a hint that the pages are already in the page table and only write-protected.
+    /// is a hint that the pages are already in the page table and only write-protected. While the
+    /// mapping's stores are paused, we only allow loads, and storing threads stay blocked.
     ///
     /// # Errors
     /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which can't install pages
@@ -396,6 +417,17 @@ impl PageTable {
         mode: Mode,
         are_present: bool,
     ) -> io::Result<()> {
+        let are_stores_paused = self.are_stores_paused.lock();
+        if !*are_stores_paused {
+            self.install(blocks, mode, are_present)
+        } else if are_present {
+            Ok(())
+        } else {
+            self.install(blocks, Mode::Read, false)
+        }
+    }
+
+    fn install(&self, blocks: &Range<u64>, mode: Mode, are_present: bool) -> io::Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -413,13 +445,13 @@ impl PageTable {
         match allowed {
             // The range spans several kernel VMAs, because madvise(2), mlock(2) or mprotect(2) has
             // split the mapping. Retry with the first half.
-            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => self.allow(
+            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => self.install(
                 &(blocks.start..blocks.start.midpoint(blocks.end)),
                 mode,
                 are_present,
             ),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && stores => {
-                self.allow(&first, mode, true)
+                self.install(&first, mode, true)
             }
             // The page was already installed for another thread's fault, or the program has
             // unmapped it. Either way, just wake the waiting threads.

@@ -3,6 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -18,6 +19,7 @@ const IOC_NEW: u64 = 0xaa00;
 const API: u64 = 0xc018_aa3f;
 const REGISTER: u64 = 0xc020_aa00;
 const WAKE: u64 = 0x8010_aa02;
+const COPY: u64 = 0xc028_aa03;
 const WRITEPROTECT: u64 = 0xc018_aa06;
 const CONTINUE: u64 = 0xc020_aa07;
 const POISON: u64 = 0xc020_aa08;
@@ -30,7 +32,10 @@ const UFFD_API: u64 = 0xaa;
 const FEATURES: u64 = (1 << 10) | (1 << 11) | (1 << 12);
 /// The kinds of faults that we register for: `MISSING` (the page doesn't exist in the file), `WP`
 /// (it is write-protected), and `MINOR` (it exists but isn't in the page table).
-const MODES: u64 = 1 | 2 | 4;
+const MODES: u64 = MISSING | 2 | 4;
+const MISSING: u64 = 1;
+/// A page that no program ever registers, for requests that only probe the kernel.
+const UNUSED_PAGE: u64 = 1 << 20;
 /// `UFFD_USER_MODE_ONLY`: report only faults from user code, and not those inside system calls.
 /// This needs no privileges.
 const USER_MODE_ONLY: i32 = 1;
@@ -151,12 +156,20 @@ impl Userfault {
         }
     }
 
-    /// Whether the process's address space still exists. We probe it by write-protecting a page
-    /// that no program ever registers, which fails with `ESRCH` only if the address space is gone.
+    /// Whether the process's address space still exists. We probe it by write-protecting a page,
+    /// which fails with `ESRCH` only if the address space is gone.
     pub(crate) fn has_address_space(&self) -> bool {
-        match self.protect(1 << 20, BLOCK_SIZE) {
+        match self.protect(UNUSED_PAGE, BLOCK_SIZE) {
             Ok(()) => true,
             Err(error) => error.raw_os_error() != Some(libc::ESRCH),
+        }
+    }
+
+    /// Fails if [`Userfault::show`] can't install pages write-protected, as before Linux 6.4.
+    pub(crate) fn check_protected_show(&self) -> io::Result<()> {
+        match self.show(UNUSED_PAGE, BLOCK_SIZE, true) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -242,7 +255,7 @@ impl Userfault {
     ) -> io::Result<()> {
         // SAFETY: the kernel reads and writes only the request's argument struct, and the array has
         // exactly that size. The only pages that the request changes are shared memory, where the
-        // only Rust references are to atomics.
+        // only Rust references are to atomics, and pages that don't exist yet.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, words.as_mut_ptr()) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -255,6 +268,83 @@ fn is_again(error: &io::Error) -> bool {
 }
 
 impl AsFd for Userfault {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// Private memory of a forked child whose pages don't exist until its parent copies them there.
+/// The child creates this value and sends the descriptor to its parent.
+///
+/// Once no process holds the descriptor open, the pages that are still missing read as zeros.
+#[derive(Debug)]
+pub struct MissingPages(Userfault);
+
+impl MissingPages {
+    /// Makes every access to an untouched page of this anonymous memory block until the page is
+    /// filled.
+    ///
+    /// # Errors
+    /// Fails if this process can't have page faults in system calls reported.
+    pub fn register(pages: &Range<usize>) -> Result<MissingPages, MapError> {
+        let (userfault, level) = Userfault::create()?;
+        if level != UserfaultLevel::Full {
+            return Err(MapError::NotPermitted(rustix::io::Errno::PERM.into()));
+        }
+        let mut request = [pages.start as u64, pages.len() as u64, MISSING, 0];
+        userfault
+            .call(REGISTER, &mut request)
+            .map_err(MapError::Kernel)?;
+        Ok(MissingPages(userfault))
+    }
+
+    /// Returns addresses that the child is waiting for, without blocking.
+    ///
+    /// # Errors
+    /// Fails if the descriptor is not a userfaultfd.
+    pub fn wanted(&self) -> io::Result<Vec<usize>> {
+        let faults = self.0.faults()?;
+        Ok(faults.iter().map(|fault| fault.address as usize).collect())
+    }
+
+    /// Copies these pages from the calling process to the same addresses in the child. Skips pages
+    /// that the child already has, or has replaced with another mapping.
+    ///
+    /// # Errors
+    /// Fails if the child is gone or out of memory, or if we can't read a page.
+    pub fn fill(&self, pages: &Range<usize>) -> io::Result<()> {
+        let mut start = pages.start as u64;
+        let end = pages.end as u64;
+        let mut len_max = end - start;
+        while start < end {
+            let len = len_max.min(end - start);
+            // The kernel overwrites the last word with the number of bytes that it copied, or with
+            // a negative error code.
+            let mut request = [start, start, len, 0, 0];
+            let Err(error) = self.0.call_once(COPY, &mut request) else {
+                start += len;
+                continue;
+            };
+            match error.raw_os_error() {
+                _ if request[4].cast_signed() > 0 => start += request[4],
+                Some(libc::EAGAIN) => {}
+                // The range spans several kernel VMAs, so we continue page by page.
+                Some(libc::ENOENT) if len > BLOCK_SIZE => len_max = BLOCK_SIZE,
+                Some(libc::ENOENT | libc::EEXIST) => start += BLOCK_SIZE,
+                _ => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl From<OwnedFd> for MissingPages {
+    fn from(file: OwnedFd) -> MissingPages {
+        MissingPages(Userfault::of_program(file))
+    }
+}
+
+impl AsFd for MissingPages {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

@@ -79,11 +79,20 @@ impl DescriptorTable {
     ///
     /// If this job or an earlier one panicked.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let Some(jobs) = &self.jobs else { return job() };
         let (sender, result) = channel();
-        // If the send fails, the job is dropped, and the `recv` below reports the failure.
-        let _ = jobs.send(Box::new(move || drop(sender.send(job()))));
+        self.start(move || drop(sender.send(job())));
         result.recv().expect("a thread of the library panicked")
+    }
+
+    /// Like [`DescriptorTable::run`], but doesn't wait for the job. A thread's first wait on a
+    /// channel calls malloc(3), so only this function is safe while the program's allocator is
+    /// locked, as in a fork handler.
+    pub fn start(&self, job: impl FnOnce() + Send + 'static) {
+        match &self.jobs {
+            // The send fails only if an earlier job has panicked, which was reported then.
+            Some(jobs) => drop(jobs.send(Box::new(job))),
+            None => job(),
+        }
     }
 }
 

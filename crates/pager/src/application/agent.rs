@@ -226,7 +226,7 @@ impl Mailbox {
         let waker = Arc::clone(&self.waker);
         // If the program has closed our eventfd, we can't wake the agent thread. It then finds the
         // task when its poll times out.
-        self.table.run(move || {
+        self.table.start(move || {
             if waker.is_own() {
                 waker.wake();
             }

@@ -12,9 +12,12 @@ use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::Part;
 use crate::error::MapError;
 use crate::message::{ProgramMessage, Traffic};
+use crate::userfault::Userfault;
 
 /// How long we wait for a pager to report its traffic counters.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often we repeat a request to pause stores. A local server that is restarting never sees it.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl MappedMemory {
     /// Drops the blocks that lie entirely within `bytes` from the pager's cache, without writing
@@ -74,6 +77,72 @@ impl MappedMemory {
             sum.sent_bytes = sum.sent_bytes.saturating_add(own.sent_bytes);
         }
         Ok(sum)
+    }
+
+    /// Waits until the pager has shrunk its caches to fit the memory that is free now, less
+    /// `untouched_bytes` that a program has allocated and is about to use. Returns `false` if this
+    /// mapping uses no cache.
+    ///
+    /// # Errors
+    /// - [`MapError::Ended`] if the memory has been revoked.
+    /// - [`MapError::Cancelled`] if the wait was cancelled.
+    pub fn make_room(&self, untouched_bytes: u64) -> Result<bool, MapError> {
+        self.check()?;
+        let Some(part) = self.parts.iter().find(|part| part.is_cached()) else {
+            return Ok(false);
+        };
+        self.call(part, None, |base, call| ProgramMessage::MakeRoom {
+            base,
+            call,
+            untouched_bytes,
+        })?;
+        Ok(true)
+    }
+
+    /// Blocks all stores through this mapping, including those of system calls, until
+    /// [`MappedMemory::resume_stores`]. Loads continue, and other mappings are not affected.
+    ///
+    /// # Errors
+    /// Fails before Linux 6.4, or if the memory has been revoked. The stores are then not paused.
+    pub fn pause_stores(&self) -> Result<(), MapError> {
+        self.check()?;
+        let (userfault, _) = Userfault::create()?;
+        userfault
+            .check_protected_show()
+            .map_err(MapError::io("pause stores before Linux 6.4"))?;
+        for part in &self.parts {
+            if let Err(error) = self.pause_part(part) {
+                self.resume_stores();
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the pause that [`MappedMemory::pause_stores`] began.
+    pub fn resume_stores(&self) {
+        for part in &self.parts {
+            part.lock().are_stores_paused = false;
+            let base = part.pages.base();
+            // This fails only if the agent thread has ended, and then so has the mapping.
+            let _ = send(part, ProgramMessage::ResumeStores { base });
+        }
+    }
+
+    fn pause_part(&self, part: &Arc<Part>) -> Result<(), MapError> {
+        part.lock().are_stores_paused = true;
+        loop {
+            let deadline = Instant::now() + PAUSE_INTERVAL;
+            let request = |base, call| ProgramMessage::PauseStores { base, call };
+            match self.call(part, Some(deadline), request) {
+                Ok(_) => break,
+                Err(MapError::NoPager(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // Drop the pages that are already writable. Write-protecting them instead would allocate
+        // page tables for the entire mapping, even where it has never been used.
+        part.pages.hide().map_err(MapError::io("pause stores"))
     }
 
     /// Sends a request to a part's pager and waits for the reply. `message` builds the request from

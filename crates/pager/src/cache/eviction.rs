@@ -5,6 +5,12 @@
 //! isn't possible, because cache hits cause no page faults and are invisible to us. Random eviction
 //! also suits repeated scans: if the data is 1.125 times the cache size, each pass refetches about
 //! a fifth of it, whereas FIFO would refetch everything.
+//!
+//! The kernel can't reclaim the caches as it does the page cache, and none of its notifications
+//! (cgroup v1 thresholds, `memory.events`, pressure stall triggers) holds up the process that is
+//! allocating. So we poll, more often as free memory runs out. A program can still allocate faster
+//! than we write back, which is why programs under `mcomp run` also wait for us in `malloc` (see
+//! [`MappedMemory::make_room`](crate::MappedMemory::make_room)).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -19,8 +25,13 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::areas::{AREA_BLOCKS, areas_of, blocks_of};
 use crate::event::Waker;
 
-/// How often we reread the amount of free memory.
-const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// We reread the amount of free memory before a program that touches `BYTES_PER_MS` of new memory
+/// could have used it all up, within these bounds.
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const READ_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const BYTES_PER_MS: u64 = 4 << 20;
+/// How long memory that a program has allocated but not touched counts as used.
+const EXPECTATION_TIME: Duration = Duration::from_secs(1);
 /// The minimum cache capacity, in blocks. Read-ahead needs room for a few areas.
 const BLOCKS_MIN: u64 = 4 * AREA_BLOCKS;
 /// The cache capacity in blocks, if no limit is configured and we can't determine the amount of
@@ -46,7 +57,10 @@ struct SizesState {
     /// the cache.
     caches: HashMap<u64, (u64, Arc<Waker>)>,
     max_blocks: u64,
-    read_at: Option<Instant>,
+    /// When to recompute `max_blocks`. `None` means immediately.
+    read_due: Option<Instant>,
+    /// The bytes that programs are about to touch, each with the time until which we expect that.
+    expected: Vec<(u64, Instant)>,
 }
 
 /// The number of blocks by which all caches together exceed their capacity, and whether the cache
@@ -55,6 +69,9 @@ struct SizesState {
 pub(crate) struct Excess {
     blocks: u64,
     is_largest: bool,
+    /// When the cache must report again even if it is idle, because the capacity may have shrunk.
+    /// `None` if the caches are too small to give up anything.
+    pub(crate) recheck_at: Option<Instant>,
 }
 
 impl Excess {
@@ -102,7 +119,17 @@ impl CacheSizes {
         Excess {
             blocks: excess,
             is_largest: largest.is_none(),
+            recheck_at: state.read_due.filter(|_| state.blocks() > BLOCKS_MIN),
         }
+    }
+
+    /// Notes that a program has allocated memory, of which it hasn't touched `untouched_bytes` yet.
+    /// The next report uses a newly computed capacity.
+    pub(crate) fn expect_growth(&self, untouched_bytes: u64) {
+        let mut state = self.state.lock();
+        let end = Instant::now() + EXPECTATION_TIME;
+        state.expected.push((untouched_bytes, end));
+        state.read_due = None;
     }
 
     pub(crate) fn remove(&self, token: u64) {
@@ -118,10 +145,17 @@ impl CacheSizes {
     /// is released while we query the system.
     fn lock(&self) -> MutexGuard<'_, SizesState> {
         let mut state = self.state.lock();
-        if state.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
-            state.read_at = Some(Instant::now());
+        let now = Instant::now();
+        if state.read_due.is_none_or(|due| now >= due) {
+            state.read_due = Some(now + READ_INTERVAL_MIN);
             let free_bytes = MutexGuard::unlocked(&mut state, mcomp_shm::free_memory);
-            let half = free_bytes.map(|bytes| (bytes / BLOCK_SIZE + state.blocks()) / 2);
+            let lasts = Duration::from_millis(free_bytes.unwrap_or(u64::MAX) / BYTES_PER_MS);
+            // Another thread may have called `expect_growth` since we read the free memory.
+            if let Some(due) = &mut state.read_due {
+                *due = now + lasts.clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
+            }
+            state.expected.retain(|(_, end)| now < *end);
+            let half = free_bytes.map(|bytes| state.available_blocks(bytes) / 2);
             let limit = self.limit_bytes.map(|bytes| bytes / BLOCK_SIZE);
             state.max_blocks = half
                 .into_iter()
@@ -137,6 +171,15 @@ impl CacheSizes {
 impl SizesState {
     fn blocks(&self) -> u64 {
         self.caches.values().map(|(blocks, _)| blocks).sum()
+    }
+
+    /// Returns how much memory would stay free if the caches were empty.
+    fn available_blocks(&self, free_bytes: u64) -> u64 {
+        let mut blocks = free_bytes / BLOCK_SIZE + self.blocks();
+        for (bytes, _) in &self.expected {
+            blocks = blocks.saturating_sub(bytes / BLOCK_SIZE);
+        }
+        blocks
     }
 }
 

@@ -56,6 +56,8 @@ const LARGE_CACHE_BLOCKS: u64 = 16_384;
 /// Time budget for discarding blocks per iteration of the main loop. Freeing a large cache takes
 /// seconds, and must not delay heartbeats.
 const DISCARD_TIME: Duration = Duration::from_millis(20);
+/// While a program waits for memory, how often we check whether another uplink has evicted enough.
+const ROOM_INTERVAL: Duration = Duration::from_millis(2);
 /// How long it can take for a running thread to show up in its process's CPU time: two scheduler
 /// ticks at the slowest tick rate (100 Hz).
 const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
@@ -154,6 +156,8 @@ pub(crate) struct Uplink {
     fresh: Vec<(u64, Instant)>,
     flushes: VecDeque<Flush>,
     discards: VecDeque<Discard>,
+    /// The `MakeRoom` requests that wait for the caches to shrink, each with its call ID.
+    room_calls: Vec<(Arc<PageTable>, u64)>,
     departures: Vec<Departure>,
     /// Programs that have left, but whose connections we hold open. If no mappings remain, this
     /// delays their exit until we have detached from the server.
@@ -221,6 +225,7 @@ impl Uplink {
             fresh: Vec::new(),
             flushes: VecDeque::new(),
             discards: VecDeque::new(),
+            room_calls: Vec::new(),
             departures: Vec::new(),
             last_programs: Vec::new(),
             used_at: Instant::now(),
@@ -295,6 +300,7 @@ impl Uplink {
             self.show_pages();
             let is_busy = self.communicate()?;
             self.finish_flushes();
+            self.finish_room_calls();
             let has_work =
                 self.is_detached || !self.discards.is_empty() || (is_busy && self.has_work());
             let timeout = if has_work {
@@ -624,6 +630,18 @@ impl Uplink {
         }
     }
 
+    fn finish_room_calls(&mut self) {
+        if self.room_calls.is_empty() {
+            return;
+        }
+        self.report_size();
+        if !self.excess.is_large() {
+            for (mapping, call) in self.room_calls.drain(..) {
+                mapping.reply(call);
+            }
+        }
+    }
+
     /// Whether there might be more to send to the server right away, so that we shouldn't sleep.
     fn has_work(&self) -> bool {
         let has_messages =
@@ -645,6 +663,9 @@ impl Uplink {
         if self.is_closed && self.flushes.is_empty() {
             return Duration::ZERO;
         }
+        if !self.room_calls.is_empty() {
+            return ROOM_INTERVAL;
+        }
         let mut kept = self.kept();
         if !self.cache.has_recalls() {
             // No recall is waiting for these blocks, so we don't have to wake up when their grace
@@ -653,7 +674,8 @@ impl Uplink {
         }
         let kept = kept.into_iter().map(|(_, end)| end);
         let pins = self.pinned().into_iter().map(|(_, end)| end);
-        let ends = kept.chain(pins).chain(self.write_back.due());
+        let timers = [self.write_back.due(), self.excess.recheck_at];
+        let ends = kept.chain(pins).chain(timers.into_iter().flatten());
         ends.map(|end| end.saturating_duration_since(Instant::now()))
             .fold(lease.until_renewal().min(IDLE_TIME), Duration::min)
     }

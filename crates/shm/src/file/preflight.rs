@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 
 use crate::error::ShmError;
 
+/// The files that hold a memory cgroup's hard limit, in cgroup v2 and v1.
+const HARD_LIMIT: &[&str] = &["memory.max", "memory.limit_in_bytes"];
+
 /// The free and total memory under one limit, such as the size of `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
@@ -145,20 +148,21 @@ pub fn capacities() -> Vec<Capacity> {
     capacities.extend(
         cgroups("memory")
             .iter()
-            .filter_map(|folder| cgroup_capacity(folder)),
+            .filter_map(|folder| cgroup_capacity(folder, HARD_LIMIT)),
     );
     capacities
 }
 
 /// Returns how many more bytes this process can allocate before the machine starts swapping or a
-/// cgroup reaches its limit.
+/// cgroup reaches its limit. That includes `memory.high`, above which cgroup v2 throttles it.
 pub fn free_memory() -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));
-    let of_cgroups = cgroups("memory")
-        .into_iter()
-        .filter_map(|folder| cgroup_capacity(&folder));
+    let of_cgroups = cgroups("memory").into_iter().flat_map(|folder| {
+        [HARD_LIMIT, &["memory.high"]].map(|limit| cgroup_capacity(&folder, limit))
+    });
     of_cgroups
+        .flatten()
         .map(|capacity| capacity.free_bytes)
         .chain(of_machine)
         .min()
@@ -231,10 +235,11 @@ fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
     folders
 }
 
-/// Returns the free memory of a memory cgroup, or `None` if it is unlimited.
-fn cgroup_capacity(folder: &Path) -> Option<Capacity> {
+/// Returns the free memory of a memory cgroup, or `None` if it is unlimited. The limit is in the
+/// first of `limit_files` that exists.
+fn cgroup_capacity(folder: &Path, limit_files: &[&str]) -> Option<Capacity> {
     let text = |name: &str| fs::read_to_string(folder.join(name)).ok();
-    let limit = text("memory.max").or_else(|| text("memory.limit_in_bytes"))?;
+    let limit = limit_files.iter().find_map(|name| text(name))?;
     let usage = text("memory.current").or_else(|| text("memory.usage_in_bytes"))?;
     parse_cgroup(
         folder,

@@ -759,6 +759,7 @@ impl LinkedPart {
             mapping_id: self.mapping_id,
             spec,
             session: *session,
+            are_stores_paused: self.part.lock().are_stores_paused,
         })
     }
 }

@@ -213,6 +213,26 @@ impl Uplink {
                     mapping.reply(call);
                 }
             }
+            ProgramMessage::MakeRoom {
+                base,
+                call,
+                untouched_bytes,
+            } => {
+                if let Some(mapping) = mappings.get(base) {
+                    self.shared.sizes.expect_growth(untouched_bytes);
+                    self.room_calls.push((Arc::clone(mapping), call));
+                }
+            }
+            ProgramMessage::PauseStores { base, call } => {
+                if let Some(mapping) = mappings.get(base) {
+                    mapping.pause_stores(call);
+                }
+            }
+            ProgramMessage::ResumeStores { base } => {
+                if let Some(mapping) = mappings.get(base) {
+                    mapping.resume_stores();
+                }
+            }
             ProgramMessage::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
                 program.notify(&PagerMessage::Pinned {

@@ -133,6 +133,16 @@ impl Context {
                 program.notify(&PagerMessage::Pinned { base, pin, reply });
             }
             ProgramMessage::Unpin(pin) => program.pins.remove(pin),
+            ProgramMessage::PauseStores { base, call } => {
+                if let Some(mapping) = local.mappings.lock().get(base) {
+                    mapping.pause_stores(call);
+                }
+            }
+            ProgramMessage::ResumeStores { base } => {
+                if let Some(mapping) = local.mappings.lock().get(base) {
+                    mapping.resume_stores();
+                }
+            }
             ProgramMessage::Unmap { base } => {
                 let mapping = local.mappings.lock().remove(base);
                 if let Some(mapping) = &mapping {

@@ -26,6 +26,12 @@ use crate::{forward, interrupt};
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
 const USERFAULT_REMEDY: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
+/// Variables that stop Open MPI 4 and 5 from using process_vm_writev(2), which the preloaded
+/// library forbids. Open MPI doesn't test whether that call works before it relies on it.
+const OPEN_MPI_DEFAULTS: [(&str, &str); 2] = [
+    ("OMPI_MCA_btl_vader_single_copy_mechanism", "emulated"),
+    ("OMPI_MCA_smsc", "^cma"),
+];
 
 pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.keeper {
@@ -58,6 +64,11 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         .args(arguments)
         .env(PRELOAD_VARIABLE, preloaded(library.into()))
         .env(Settings::VARIABLE, settings.to_string());
+    for (name, value) in OPEN_MPI_DEFAULTS {
+        if std::env::var_os(name).is_none() {
+            command.env(name, value);
+        }
+    }
     let status = forward::run_until_exit(&mut command);
     let report = channel
         .call::<Report>(&Request::Finish)

@@ -1,21 +1,19 @@
-//! Intercepts calls on a shared object's file descriptor, and reads into cluster memory.
+//! Intercepts calls on a shared object's file descriptor.
 //!
 //! Such a descriptor is an `O_PATH` descriptor for an empty memfd, so the kernel rejects most calls
 //! with `EBADF`, and fstat(2) reports an empty, deleted file. Each replacement makes the real call
 //! first, and examines the descriptor only after one of those results. Calls on ordinary files
-//! therefore need no extra system call. The exception is a read into cluster memory, before which
-//! we check for `O_DIRECT`.
+//! therefore need no extra system call.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
-use std::os::fd::BorrowedFd;
 
-use libc::{gid_t, iovec, stat, statx, uid_t};
+use libc::{gid_t, stat, statx, uid_t};
 use mcomp_keeper::{KeeperError, ObjectDescriptor, Request};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::Mode;
 use rustix::io::Errno;
 
-use crate::failure::{Failure, errno, or_errno, reject, try_or_errno};
-use crate::{heap, link, views};
+use crate::failure::{Failure, errno, or_errno, try_or_errno};
+use crate::{filter, link};
 
 replace! {
     fn [ftruncate, ftruncate64](file: c_int, size: i64) -> c_int =
@@ -57,20 +55,11 @@ replace! {
         file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>
     ) -> c_int = |real| status.complete(file, real());
 
-    fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
-        |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [pread, pread64, __read_chk](
-        file: c_int, buffer: *mut c_void, len: usize, further: i64
-    ) -> isize = |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [__pread_chk, __pread64_chk](
-        file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize
-    ) -> isize = |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [readv, preadv, preadv64, preadv2, preadv64v2](
-        file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int
-    ) -> isize = |real| {
-        // SAFETY: readv(2) requires `buffers` to point to `count` iovecs.
-        read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
-    };
+    fn [
+        read, pread, pread64, __read_chk, __pread_chk, __pread64_chk,
+        readv, preadv, preadv64, preadv2, preadv64v2
+    ](file: c_int, buffer: *mut c_void, len: usize, offset: i64, further: usize) -> isize =
+        |real| explain(file, real(), "read");
     fn [write, pwrite, pwrite64, writev](
         file: c_int, data: *const c_void, len: usize, offset: i64
     ) -> isize = |real| explain(file, real(), "write");
@@ -78,8 +67,10 @@ replace! {
         |real| explain(file, real(), "lseek");
     fn [flock, lockf, lockf64](file: c_int, operation: c_int, len: i64) -> c_int =
         |real| explain(file, real(), "a file lock");
-    fn [fcntl, fcntl64](file: c_int, command: c_int, argument: usize) -> c_int =
-        |real| explain(file, real(), "this fcntl");
+    fn [fcntl, fcntl64](file: c_int, command: c_int, argument: usize) -> c_int = |real| {
+        filter::reject_direct_fcntl(command, argument)
+            .unwrap_or_else(|| explain(file, real(), "this fcntl"))
+    };
 }
 
 /// The caller's output buffer in a call to `fstat` or one of its relatives.
@@ -195,48 +186,4 @@ fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, KeeperE
         0 => Ok(0),
         _ => Err(Errno::from_raw_os_error(errno()).into()),
     }
-}
-
-#[inline]
-fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
-    let addresses = buffer.addr()..buffer.addr().saturating_add(len);
-    heap::overlaps(&addresses) || views::overlapping(&addresses).is_some()
-}
-
-/// Whether any of the buffers overlaps cluster memory.
-///
-/// # Safety
-/// `buffers` must be null or point to `count` iovecs.
-unsafe fn is_any_in_cluster(buffers: *const iovec, count: c_int) -> bool {
-    if buffers.is_null() || !(0..=libc::UIO_MAXIOV).contains(&count) {
-        return false;
-    }
-    // SAFETY: the caller guarantees that `buffers` points to `count` iovecs.
-    (0..count as usize)
-        .map(|at| unsafe { buffers.add(at).read() })
-        .any(|one| is_in_cluster(one.iov_base, one.iov_len))
-}
-
-/// Performs a read, but rejects an `O_DIRECT` read into cluster memory. The device would write to
-/// the pages without a page fault, possibly after the pager has revoked them, and the data would be
-/// lost.
-#[inline]
-fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> isize {
-    // SAFETY: we call this only if `file` isn't negative. A closed descriptor just causes an error.
-    let flags = || rustix::fs::fcntl_getfl(unsafe { BorrowedFd::borrow_raw(file) });
-    // On a pipe, `O_DIRECT` selects packet mode, which is harmless.
-    // SAFETY: we call this only if `file` isn't negative. A closed descriptor just causes an error.
-    let is_pipe = || rustix::fs::tell(unsafe { BorrowedFd::borrow_raw(file) }) == Err(Errno::SPIPE);
-    if is_in_cluster
-        && file >= 0
-        && flags().is_ok_and(|flags| flags.contains(OFlags::DIRECT))
-        && !is_pipe()
-    {
-        return reject(
-            Errno::INVAL,
-            "a read with O_DIRECT into cluster memory could be lost: open the file without \
-             O_DIRECT",
-        );
-    }
-    explain(file, real(), "read")
 }

@@ -1,27 +1,100 @@
-//! Disables io_uring(7) and Linux AIO (io_setup(2)) with a seccomp(2) filter.
+//! Forbids the system calls that let the kernel store through *pinned* pages, with a seccomp(2)
+//! filter that all descendant processes inherit.
 //!
-//! Both let the kernel write to a buffer at any later time, without a page fault. If the pager has
-//! revoked the page by then, the data is silently lost. We can't intercept these calls, because
-//! liburing and libaio bypass the C library. The filter makes them fail with `ENOSYS`, so most
-//! programs fall back to what they do on an older kernel. All descendant processes inherit the
-//! filter.
+//! For these calls, the kernel takes a reference to a buffer's pages (see `pin_user_pages` in its
+//! documentation), and stores to them later without going through the page table. If the pager has
+//! evicted or write-protected a page by then, the data is silently lost, and an unprivileged pager
+//! can't tell that a page is pinned. Replacing functions wouldn't be enough, because stdio, POSIX
+//! AIO and liburing make their system calls directly. Our replacements only explain the errors.
+//!
+//! The filter can't see which memory a call will use, so it rejects these calls for local memory
+//! too. Each fails with an error that it also has on other systems, for which programs tend to have
+//! a fallback. Calls that only *load* through pinned pages, such as direct writes, vmsplice(2) and
+//! process_vm_readv(2), are safe, because an evicted page keeps its contents.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
+use std::mem::offset_of;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::{io, ptr};
 
-use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
-use rustix::io::Errno;
+use libc::{
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, mmsghdr, msghdr,
+    seccomp_data, sock_filter,
+};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::{Errno, FdFlags};
 
-use crate::failure::{Failure, errno, reject, warn};
+use crate::failure::{CallGuard, Failure, errno, reject, warn};
 
-/// The system calls that the filter rejects. The first two create a ring or an AIO context; the
-/// others could still use an inherited ring.
-const FORBIDDEN: [c_long; 4] = [
-    libc::SYS_io_uring_setup,
-    libc::SYS_io_setup,
-    libc::SYS_io_uring_enter,
-    libc::SYS_io_uring_register,
+/// A system call, the conditions that must all hold for us to reject it, and the resulting error.
+struct Rule(c_long, &'static [Condition], Errno);
+
+/// Holds if the bits `mask` of the system call's argument number `argument` equal `value`.
+struct Condition {
+    argument: usize,
+    mask: u32,
+    value: u32,
+}
+
+/// The type byte of the ioctl(2) requests of RDMA verbs, and of VFIO and iommufd.
+const RDMA_REQUESTS: u8 = 0x1b;
+const VFIO_REQUESTS: u8 = b';';
+/// The ioctl(2) request that passes a command and its buffer straight to a SCSI device.
+const SG_IO: c_int = 0x2285;
+/// The socket option that makes the kernel decrypt TLS records directly into the reader's buffer.
+const SOL_TLS: c_int = 282;
+const TLS_RX: c_int = 2;
+
+const RULES: &[Rule] = &[
+    Rule(libc::SYS_io_uring_setup, &[], Errno::NOSYS),
+    // These two could still use an inherited ring.
+    Rule(libc::SYS_io_uring_enter, &[], Errno::NOSYS),
+    Rule(libc::SYS_io_uring_register, &[], Errno::NOSYS),
+    Rule(libc::SYS_io_setup, &[], Errno::NOSYS),
+    Rule(libc::SYS_process_vm_writev, &[], Errno::PERM),
+    #[cfg(target_arch = "x86_64")]
+    Rule(libc::SYS_open, &[reads_directly(1)], Errno::INVAL),
+    Rule(libc::SYS_openat, &[reads_directly(2)], Errno::INVAL),
+    Rule(
+        libc::SYS_open_by_handle_at,
+        &[reads_directly(2)],
+        Errno::INVAL,
+    ),
+    // The flags of this call are in memory, where a filter can't read them.
+    Rule(libc::SYS_openat2, &[], Errno::NOSYS),
+    Rule(
+        libc::SYS_fcntl,
+        &[equals(1, libc::F_SETFL), has(2, libc::O_DIRECT)],
+        Errno::INVAL,
+    ),
+    Rule(
+        libc::SYS_ioctl,
+        &[is_request_of(RDMA_REQUESTS)],
+        Errno::PERM,
+    ),
+    Rule(
+        libc::SYS_ioctl,
+        &[is_request_of(VFIO_REQUESTS)],
+        Errno::PERM,
+    ),
+    Rule(libc::SYS_ioctl, &[equals(1, SG_IO)], Errno::PERM),
+    Rule(
+        libc::SYS_socket,
+        &[equals(0, libc::AF_ALG)],
+        Errno::AFNOSUPPORT,
+    ),
+    Rule(
+        libc::SYS_socket,
+        &[equals(0, libc::AF_XDP)],
+        Errno::AFNOSUPPORT,
+    ),
+    Rule(
+        libc::SYS_setsockopt,
+        &[equals(1, SOL_TLS), equals(2, TLS_RX)],
+        Errno::NOPROTOOPT,
+    ),
 ];
 /// This architecture's `AUDIT_ARCH_*` value from linux/audit.h.
 #[cfg(target_arch = "x86_64")]
@@ -30,43 +103,121 @@ const ARCHITECTURE: u32 = 0xc000_003e;
 const ARCHITECTURE: u32 = 0xc000_00b7;
 /// The exit code for a configuration error, the same that `mcomp run` uses.
 const EXIT_CONFIG: c_int = 78;
+const NO_DIRECT_READS: &str =
+    "a read with O_DIRECT could lose bytes of cluster memory: open the file without O_DIRECT";
 
-/// Whether the seccomp filter is active. Relaxed ordering suffices: the flag only decides whether
-/// we print an explanation, and the filter rejects the calls in any case.
+/// Whether the seccomp filter is active. Relaxed ordering suffices, because the flag is set before
+/// `main` runs.
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 replace! {
     fn [io_uring_queue_init, io_uring_queue_init_params](
         entries: c_uint, ring: *mut c_void, options: usize
-    ) -> c_int = |real| explain::<c_int>().map_or_else(real, |_| -libc::ENOSYS);
+    ) -> c_int = |real| reject_ring::<c_int>().map_or_else(real, |_| -libc::ENOSYS);
+    fn [process_vm_writev](
+        pid: c_int, local: usize, local_count: usize, remote: usize, count: usize, flags: usize
+    ) -> isize = |real| reject_foreign_write().unwrap_or_else(real);
+
+    // A process without the filter can send us a descriptor that it has opened with `O_DIRECT`.
+    fn [recvmsg](socket: c_int, message: *mut msghdr, flags: c_int) -> isize = |real| {
+        let len = real();
+        if len >= 0 {
+            // SAFETY: the call succeeded, so the kernel has filled in the message.
+            unsafe { check_received(message) };
+        }
+        len
+    };
+    fn [recvmmsg](
+        socket: c_int, messages: *mut mmsghdr, room: c_uint, flags: c_int, timeout: usize
+    ) -> c_int = |real| {
+        let count = real();
+        for index in 0..count.max(0) as usize {
+            // SAFETY: the kernel has filled in the first `count` messages.
+            unsafe { check_received(&raw const (*messages.add(index)).msg_hdr) };
+        }
+        count
+    };
 }
 
-/// If the seccomp filter is active, prints why io_uring is unavailable and fails with `ENOSYS`, as
-/// the filter would.
-pub(crate) fn explain<T: Failure>() -> Option<T> {
+const fn equals(argument: usize, value: c_int) -> Condition {
+    Condition {
+        argument,
+        mask: u32::MAX,
+        value: value.cast_unsigned(),
+    }
+}
+
+const fn has(argument: usize, flag: c_int) -> Condition {
+    Condition {
+        mask: flag.cast_unsigned(),
+        ..equals(argument, flag)
+    }
+}
+
+/// Matches open(2) flags that have `O_DIRECT`, unless the file is opened only for writing.
+const fn reads_directly(argument: usize) -> Condition {
+    Condition {
+        mask: (libc::O_DIRECT | libc::O_WRONLY).cast_unsigned(),
+        ..equals(argument, libc::O_DIRECT)
+    }
+}
+
+/// Matches all ioctl(2) requests that have this type byte.
+const fn is_request_of(kind: u8) -> Condition {
+    Condition {
+        argument: 1,
+        mask: 0xff00,
+        value: (kind as u32) << 8,
+    }
+}
+
+fn is_direct_reader(flags: c_int) -> bool {
+    let Condition { mask, value, .. } = reads_directly(0);
+    flags.cast_unsigned() & mask == value
+}
+
+/// If the filter is active, prints `message` and fails with `errno`, as the filter would.
+fn explain<T: Failure>(errno: Errno, message: &str) -> Option<T> {
+    IS_INSTALLED.load(Relaxed).then(|| reject(errno, message))
+}
+
+pub(crate) fn reject_ring<T: Failure>() -> Option<T> {
     let message = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: \
                    use read and write";
-    IS_INSTALLED
-        .load(Relaxed)
-        .then(|| reject(Errno::NOSYS, message))
+    explain(Errno::NOSYS, message)
 }
 
-/// Installs the seccomp filter against io_uring and AIO, unless we have inherited it. Terminates
-/// the program if that fails.
-pub(crate) fn forbid_pinning_calls() {
-    // SAFETY: we only probe with invalid arguments, so the calls have no effect.
-    let is_forbidden =
-        |call: &c_long| unsafe { libc::syscall(*call, 0, 0) } == -1 && errno() == libc::ENOSYS;
-    let mut is_filtered = FORBIDDEN[..2].iter().all(is_forbidden) || install();
-    if !is_filtered {
-        // Without `CAP_SYS_ADMIN`, a process can install a filter only after it has set
-        // `no_new_privs`. We try that second, because it disables setuid programs such as sudo.
-        is_filtered = rustix::thread::set_no_new_privs(true).is_ok() && install();
+pub(crate) fn reject_foreign_write<T: Failure>() -> Option<T> {
+    let message = "process_vm_writev could lose bytes of cluster memory, so it fails here: use \
+                   shared memory or a socket";
+    explain(Errno::PERM, message)
+}
+
+pub(crate) fn reject_direct_open(flags: c_int) -> Option<c_int> {
+    if !is_direct_reader(flags) {
+        return None;
     }
-    if !is_filtered {
+    explain(Errno::INVAL, NO_DIRECT_READS)
+}
+
+pub(crate) fn reject_direct_fcntl(command: c_int, flags: usize) -> Option<c_int> {
+    if command != libc::F_SETFL || flags as c_int & libc::O_DIRECT == 0 {
+        return None;
+    }
+    explain(Errno::INVAL, NO_DIRECT_READS)
+}
+
+/// Installs the seccomp filter, unless we have inherited it. Terminates the program if that fails.
+pub(crate) fn forbid_pinning_calls() {
+    // Without our filter, this call fails with `EBADF`.
+    // SAFETY: the descriptor is invalid, so the call has no effect.
+    unsafe { libc::syscall(libc::SYS_fcntl, -1, libc::F_SETFL, libc::O_DIRECT) };
+    if errno() != libc::EINVAL
+        && let Err(error) = install().and_then(|()| check_inherited())
+    {
         warn(format_args!(
-            "cannot forbid io_uring ({}): allow the system call seccomp",
-            std::io::Error::last_os_error()
+            "cannot forbid io_uring and direct reads ({error}): allow the system call seccomp, and \
+             mount /proc"
         ));
         // SAFETY: `_exit` has no preconditions.
         unsafe { libc::_exit(EXIT_CONFIG) };
@@ -74,39 +225,68 @@ pub(crate) fn forbid_pinning_calls() {
     IS_INSTALLED.store(true, Relaxed);
 }
 
-fn install() -> bool {
-    let step = |code: u32, k: u32, jt: usize, jf: usize| sock_filter {
-        code: code as u16,
-        jt: jt as u8,
-        jf: jf as u8,
-        k,
-    };
-    let load = |offset: usize| step(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0, 0);
-    let mut steps = vec![
-        load(std::mem::offset_of!(libc::seccomp_data, arch)),
-        step(
-            BPF_JMP | BPF_JEQ | BPF_K,
-            ARCHITECTURE,
-            0,
-            FORBIDDEN.len() + 1,
-        ),
-        load(std::mem::offset_of!(libc::seccomp_data, nr)),
-    ];
-    steps.extend(FORBIDDEN.iter().enumerate().map(|(at, call)| {
-        step(
-            BPF_JMP | BPF_JEQ | BPF_K,
-            *call as u32,
-            FORBIDDEN.len() - at,
-            0,
-        )
-    }));
-    steps.push(step(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW, 0, 0));
-    steps.push(step(
-        BPF_RET | BPF_K,
-        libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32,
-        0,
-        0,
+/// Checks the descriptors that were opened before the filter was installed.
+fn check_inherited() -> io::Result<()> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        if let Ok(file) = entry?.file_name().to_string_lossy().parse() {
+            disable_if_direct(file);
+        }
+    }
+    Ok(())
+}
+
+/// Checks the descriptors that came with a message.
+///
+/// # Safety
+/// `message` must have just been filled in by recvmsg(2).
+unsafe fn check_received(message: *const msghdr) {
+    // SAFETY: the kernel has written well-formed control messages, each with its length.
+    unsafe {
+        let mut header = libc::CMSG_FIRSTHDR(message);
+        while !header.is_null() {
+            let control = header.read_unaligned();
+            let has_files =
+                control.cmsg_level == libc::SOL_SOCKET && control.cmsg_type == libc::SCM_RIGHTS;
+            if has_files && IS_INSTALLED.load(Relaxed) {
+                let files = libc::CMSG_DATA(header).cast::<RawFd>();
+                let count = (control.cmsg_len - libc::CMSG_LEN(0) as usize) / size_of::<RawFd>();
+                for index in 0..count {
+                    disable_if_direct(files.add(index).read_unaligned());
+                }
+            }
+            header = libc::CMSG_NXTHDR(message, header);
+        }
+    }
+}
+
+/// If `number` is a descriptor for direct reads, makes all I/O on it fail with `EBADF`. We can't
+/// just clear its `O_DIRECT` flag, because it shares that flag with the process that opened it.
+fn disable_if_direct(number: RawFd) {
+    // SAFETY: `number` isn't negative. If it has been closed, the calls just fail.
+    let file = unsafe { BorrowedFd::borrow_raw(number) };
+    let flags = rustix::fs::fcntl_getfl(file).unwrap_or(OFlags::empty());
+    // On a pipe, `O_DIRECT` selects packet mode, which is harmless.
+    if !is_direct_reader(flags.bits().cast_signed()) || rustix::fs::tell(file) == Err(Errno::SPIPE)
+    {
+        return;
+    }
+    let _guard = CallGuard::begin();
+    warn(format_args!(
+        "descriptor {number} is disabled, because {NO_DIRECT_READS}"
     ));
+    let closes_on_exec = rustix::io::fcntl_getfd(file) == Ok(FdFlags::CLOEXEC);
+    let flags = if closes_on_exec { libc::O_CLOEXEC } else { 0 };
+    // SAFETY: the program hasn't used this descriptor yet. We keep its number occupied if we can.
+    unsafe {
+        match rustix::fs::open(c"/dev/null", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+            Ok(inert) => libc::dup3(inert.as_raw_fd(), number, flags),
+            Err(_) => libc::close(number),
+        };
+    }
+}
+
+fn install() -> io::Result<()> {
+    let mut steps = compile();
     let program = libc::sock_fprog {
         len: steps.len() as u16,
         filter: steps.as_mut_ptr(),
@@ -114,13 +294,53 @@ fn install() -> bool {
     // Without `SPEC_ALLOW`, older kernels enable Spectre mitigations for any process with a filter,
     // which would slow the program down.
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: `program` points to valid BPF instructions, which the kernel copies during the call.
-    unsafe {
-        libc::syscall(
-            libc::SYS_seccomp,
-            libc::SECCOMP_SET_MODE_FILTER,
-            flags,
-            &raw const program,
-        ) == 0
+    let set = || unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, ptr::from_ref(&program)) };
+    if set() == 0 {
+        return Ok(());
     }
+    // Without `CAP_SYS_ADMIN`, a process can install a filter only after it has set `no_new_privs`.
+    // We try that second, because it disables setuid programs such as sudo.
+    rustix::thread::set_no_new_privs(true)?;
+    if set() == 0 {
+        return Ok(());
+    }
+    Err(io::Error::last_os_error())
+}
+
+/// Translates [`RULES`] to classic BPF.
+fn compile() -> Vec<sock_filter> {
+    let step = |code: u32, k: u32| sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf: 0,
+        k,
+    };
+    let load = |offset: usize| step(BPF_LD | BPF_W | BPF_ABS, offset as u32);
+    let skip_unless = |value: u32, skipped_steps: usize| sock_filter {
+        jf: skipped_steps as u8,
+        ..step(BPF_JMP | BPF_JEQ | BPF_K, value)
+    };
+    // We build the program backwards, so that we know how many steps each jump has to skip.
+    let mut steps = Vec::new();
+    for Rule(call, conditions, errno) in RULES {
+        let rule_end = steps.len();
+        let result = libc::SECCOMP_RET_ERRNO | errno.raw_os_error().cast_unsigned();
+        steps.push(step(BPF_RET | BPF_K, result));
+        for condition in *conditions {
+            steps.push(skip_unless(condition.value, steps.len() - rule_end));
+            steps.push(step(BPF_ALU | BPF_AND | BPF_K, condition.mask));
+            // This loads the lower half of the argument, because our machines are little-endian.
+            let offset = offset_of!(seccomp_data, args) + condition.argument * size_of::<u64>();
+            steps.push(load(offset));
+        }
+        steps.push(skip_unless(*call as u32, steps.len() - rule_end));
+        steps.push(load(offset_of!(seccomp_data, nr)));
+    }
+    steps.push(skip_unless(ARCHITECTURE, steps.len()));
+    steps.push(load(offset_of!(seccomp_data, arch)));
+    steps.reverse();
+    steps.push(step(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW));
+    steps
 }

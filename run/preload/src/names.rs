@@ -16,7 +16,7 @@ use crate::failure::{CallGuard, Failure, or_errno, reject};
 use crate::pages::pointer;
 use crate::real::CStrPtr;
 use crate::start::start;
-use crate::{link, settings, state, views};
+use crate::{filter, link, settings, state, views};
 
 /// The prefixes that turn an object's name into the name of its cluster allocation.
 const MEMORY: &str = "shm/";
@@ -58,17 +58,24 @@ replace! {
         old_folder: c_int, old: CStrPtr, folder: c_int, path: CStrPtr, flags: c_int
     ) -> c_int = |real| reject_path(folder, path).unwrap_or_else(real);
     fn [open, open64](path: CStrPtr, flags: c_int, mode: c_uint) -> c_int =
-        |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [__open_2, __open64_2, creat, creat64](path: CStrPtr, flags_or_mode: c_int) -> c_int =
+        |real| reject_open(HERE, path, flags).unwrap_or_else(real);
+    fn [__open_2, __open64_2](path: CStrPtr, flags: c_int) -> c_int =
+        |real| reject_open(HERE, path, flags).unwrap_or_else(real);
+    fn [creat, creat64](path: CStrPtr, mode: c_uint) -> c_int =
         |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [openat, openat64](folder: c_int, path: CStrPtr, flags: c_int, mode: c_uint) -> c_int =
-        |real| reject_path(folder, path).unwrap_or_else(real);
+        |real| reject_open(folder, path, flags).unwrap_or_else(real);
     fn [__openat_2, __openat64_2](folder: c_int, path: CStrPtr, flags: c_int) -> c_int =
-        |real| reject_path(folder, path).unwrap_or_else(real);
+        |real| reject_open(folder, path, flags).unwrap_or_else(real);
     fn [fopen, fopen64](path: CStrPtr, mode: CStrPtr) -> *mut c_void =
         |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [freopen, freopen64](path: CStrPtr, mode: CStrPtr, stream: *mut c_void) -> *mut c_void =
         |real| reject_path(HERE, path).unwrap_or_else(real);
+}
+
+/// Fails the call if it opens a shared object by its path, or any file for direct reads.
+fn reject_open(folder: c_int, path: CStrPtr, flags: c_int) -> Option<c_int> {
+    reject_path(folder, path).or_else(|| filter::reject_direct_open(flags))
 }
 
 /// If the object's name matches a `--share` pattern, returns the name of its cluster allocation.

@@ -103,7 +103,8 @@ unsafe fn catch(
             // holds the flags.
             start_child(unsafe { pointer(a).cast::<u64>().read() }, real)
         }
-        libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::explain(),
+        libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::reject_ring(),
+        libc::SYS_process_vm_writev => filter::reject_foreign_write(),
         _ => None,
     }
 }

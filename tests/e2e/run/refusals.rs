@@ -5,9 +5,9 @@ use std::os::unix::fs::{PermissionsExt, chown};
 
 use rustix::process::geteuid;
 
-use super::programs::{c_program, c_program_with};
-use super::site::{Run, Site, allows_heap_or_skip};
-use super::{SHARE, SHARE_AND_HEAP};
+use super::SHARE;
+use super::programs::{PYTHON, c_program, c_program_with, source};
+use super::site::{Run, Site};
 use crate::harness::{Setup, copy_program, with_prefix};
 
 /// Arguments with which `launch.c` shows that it has started.
@@ -105,22 +105,32 @@ fn locks_that_need_one_kernel_are_refused() {
 
 #[test]
 fn transfers_that_bypass_page_faults_are_refused() {
-    check_refusals_of_calls(
-        SHARE,
-        &[("set_up_a_ring", "io_uring"), ("read_directly", "O_DIRECT")],
-    );
+    let cases = [
+        ("set_up_a_ring", "io_uring"),
+        ("open_for_direct_reads", "O_DIRECT"),
+        ("switch_to_direct_reads", "O_DIRECT"),
+        ("write_to_a_process", "process_vm_writev"),
+    ];
+    check_refusals_of_calls(SHARE, &cases);
     Site::new()
         .start(
             1,
             SHARE,
-            &[&c_program("refusals"), "set_up_a_ring_without_libc"],
+            &[&c_program("refusals"), "pin_pages_without_libc"],
         )
         .succeeds();
-    if allows_heap_or_skip() {
-        check_refusals_of_calls(
-            SHARE_AND_HEAP,
-            &[("read_directly_into_the_heap", "O_DIRECT")],
-        );
+}
+
+#[test]
+fn a_file_that_was_opened_for_direct_reads_outside_the_run_is_disabled() {
+    let site = Site::new();
+    let program = c_program("refusals");
+    let script = source("pass_direct_file.py");
+    for case in ["read_an_inherited_file", "read_a_received_file"] {
+        let command = site.command(1, SHARE, &[&program, case]);
+        site.spawn(with_prefix(&[PYTHON, &script], command))
+            .exits(0)
+            .says("O_DIRECT");
     }
 }
 

@@ -2,9 +2,16 @@
 #include "common.h"
 #include <linux/futex.h>
 #include <linux/io_uring.h>
+#include <linux/tls.h>
+#include <linux/vfio.h>
+#include <rdma/rdma_user_ioctl_cmds.h>
 #include <sched.h>
+#include <scsi/sg.h>
 #include <sys/file.h>
+#include <sys/ioctl.h>
 #include <sys/prctl.h>
+#include <sys/socket.h>
+#include <sys/uio.h>
 
 static int object;
 static char *memory;
@@ -47,27 +54,57 @@ static struct io_uring_params ring;
 
 static void set_up_a_ring(void) { FAILS(syscall(SYS_io_uring_setup, 1, &ring), ENOSYS); }
 
-// liburing makes its calls in this way.
-static void set_up_a_ring_without_libc(void) {
+// Makes a system call as liburing does, without the C library. Returns its error number.
+static long raw_error(long call, long a, long b, long c) {
 #if defined(__x86_64__)
     long result;
-    __asm__ volatile("syscall" : "=a"(result) : "a"(SYS_io_uring_setup), "D"(1), "S"(&ring) : "rcx", "r11", "memory");
+    __asm__ volatile("syscall" : "=a"(result) : "a"(call), "D"(a), "S"(b), "d"(c) : "rcx", "r11", "memory");
 #else
-    register long number __asm__("x8") = SYS_io_uring_setup, result __asm__("x0") = 1, second __asm__("x1") = (long)&ring;
-    __asm__ volatile("svc 0" : "+r"(result) : "r"(number), "r"(second) : "memory");
+    register long number __asm__("x8") = call, result __asm__("x0") = a, second __asm__("x1") = b, third __asm__("x2") = c;
+    __asm__ volatile("svc 0" : "+r"(result) : "r"(number), "r"(second), "r"(third) : "memory");
 #endif
-    RETURNS(-result, ENOSYS);
+    return result < 0 ? -result : 0;
 }
 
-static void read_directly_into(void *buffer) {
-    int file = open("/proc/self/exe", O_RDONLY | O_DIRECT);
-    CHECK(file >= 0);
-    CHECK(read(file, aligned_alloc(PAGE, PAGE), PAGE) == PAGE);
-    FAILS(read(file, buffer, PAGE), EINVAL);
+static void pin_pages_without_libc(void) {
+    long path = (long)"/proc/self/exe", file = open("/proc/self/exe", O_RDONLY);
+    RETURNS(raw_error(SYS_io_uring_setup, 1, (long)&ring, 0), ENOSYS);
+    RETURNS(raw_error(SYS_io_setup, 1, 0, 0), ENOSYS);
+    RETURNS(raw_error(SYS_process_vm_writev, getpid(), 0, 0), EPERM);
+    RETURNS(raw_error(SYS_openat, AT_FDCWD, path, O_RDONLY | O_DIRECT), EINVAL);
+    RETURNS(raw_error(SYS_openat, AT_FDCWD, (long)"/missing", O_RDWR | O_DIRECT), EINVAL);
+    RETURNS(raw_error(SYS_openat2, AT_FDCWD, path, 0), ENOSYS);
+    RETURNS(raw_error(SYS_fcntl, file, F_SETFL, O_DIRECT | O_WRONLY), EINVAL);
+    RETURNS(raw_error(SYS_ioctl, file, RDMA_VERBS_IOCTL, 0), EPERM);
+    RETURNS(raw_error(SYS_ioctl, file, VFIO_IOMMU_MAP_DMA, 0), EPERM);
+    RETURNS(raw_error(SYS_ioctl, file, SG_IO, 0), EPERM);
+    RETURNS(raw_error(SYS_socket, AF_ALG, SOCK_SEQPACKET, 0), EAFNOSUPPORT);
+    RETURNS(raw_error(SYS_setsockopt, file, SOL_TLS, TLS_RX), ENOPROTOOPT);
+    // Similar calls that let the kernel store nothing are allowed.
+    RETURNS(raw_error(SYS_openat, AT_FDCWD, (long)"/missing", O_WRONLY | O_DIRECT), ENOENT);
+    RETURNS(raw_error(SYS_fcntl, file, F_SETFL, O_NONBLOCK), 0);
+    RETURNS(raw_error(SYS_ioctl, file, TIOCGWINSZ, 0), ENOTTY);
 }
 
-static void read_directly(void) { read_directly_into(memory); }
-static void read_directly_into_the_heap(void) { read_directly_into(aligned_alloc(PAGE, MIB)); }
+static void open_for_direct_reads(void) { FAILS(open("/proc/self/exe", O_RDONLY | O_DIRECT), EINVAL); }
+static void switch_to_direct_reads(void) { FAILS(fcntl(open("/proc/self/exe", O_RDONLY), F_SETFL, O_DIRECT), EINVAL); }
+
+static void write_to_a_process(void) {
+    struct iovec from = {"x", 1}, to = {memory, 1};
+    FAILS(process_vm_writev(getpid(), &from, 1, &to, 1, 0), EPERM);
+}
+
+// In these two cases, the test passes a file that it has opened with O_DIRECT through the standard input.
+static void read_an_inherited_file(void) { FAILS(syscall(SYS_read, 0, memory, PAGE), EBADF); }
+
+static void read_a_received_file(void) {
+    int file;
+    struct cmsghdr control[2];
+    struct msghdr message = {.msg_iov = &(struct iovec){&file, 1}, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof control};
+    CHECK(recvmsg(0, &message, 0) == 1);
+    memcpy(&file, CMSG_DATA(control), sizeof file);
+    FAILS(syscall(SYS_read, file, memory, PAGE), EBADF);
+}
 
 static int load(void *address) { return prctl(PR_SET_DUMPABLE, 0) + *(volatile char *)address; }
 
@@ -109,9 +146,12 @@ int main(int count, char **arguments) {
         ON_REQUEST(requeue),
         ON_REQUEST(inherit_priority),
         ON_REQUEST(set_up_a_ring),
-        ON_REQUEST(set_up_a_ring_without_libc),
-        ON_REQUEST(read_directly),
-        ON_REQUEST(read_directly_into_the_heap),
+        ON_REQUEST(pin_pages_without_libc),
+        ON_REQUEST(open_for_direct_reads),
+        ON_REQUEST(switch_to_direct_reads),
+        ON_REQUEST(write_to_a_process),
+        ON_REQUEST(read_an_inherited_file),
+        ON_REQUEST(read_a_received_file),
         ON_REQUEST(load_after_clone),
         ON_REQUEST(load_after_raw_clone),
         ON_REQUEST(exceed_the_cluster),
